@@ -13,6 +13,29 @@ node_port() { port "$1" 1; }
 enrol_port() { port "$1" 2; }
 endpoints() { local n list=""; for n in "$@"; do list="$list,$host:$(node_port "$n")"; done; echo "${list#,}"; }
 enrol_endpoints() { local n list=""; for n in "$@"; do list="$list,$host:$(enrol_port "$n")"; done; echo "${list#,}"; }
+
+# taken BASE: the first port in use of those that three replicas need from BASE on; fails when there is none.
+taken() {
+    local used n offset
+    # Whoever waits out the end of a connection (06) holds nobody up.
+    used=$(awk '$4 != "06" { sub(/.*:/, "", $2); print $2 }' /proc/net/{tcp,udp}{,6} 2>/dev/null || true)
+    for n in 0 10 20; do
+        for offset in 0 1 2 3 4 5; do
+            grep -qx "$(printf %04X $(($1 + n + offset)))" <<<"$used" && echo $(($1 + n + offset)) && return
+        done
+    done
+    return 1
+}
+# own_ports BASE: where a cluster beside others begins: at BASE, or at the next hundred whose ports are free.
+own_ports() {
+    local at=$1 port
+    while port=$(taken "$at"); do
+        [ "$at" -lt 30000 ] || die "port $port is in use, and so are others from $1 on; PALYRA_BASE_PORT names a free one"
+        at=$((at + 100))
+    done
+    [ "$at" = "$1" ] || say "Port $(taken "$1") is in use: this cluster has the ports from $at on."
+    echo "$at"
+}
 palyra() { PALYRA_HOME="$run/operator" "$run/bin/palyra" "$@"; }
 
 # The first value of a field in JSON on standard input; enough for the flat answers of `palyra -o json`.
@@ -93,7 +116,8 @@ build() {
 
 # Births a cluster of three in $run: replica 1 with its root and first operator, then two that join by token.
 birth() {
-    local n
+    local n port
+    port=$(taken "$base") && die "port $port is in use; choose others: PALYRA_BASE_PORT=$((base + 1000)) and the same command"
     palyra cluster init --data-dir "$run/r1" --name r1 --listen-host "$host" --base-port "$(port 1 0)" --context local
     start_replica 1
     for n in 2 3; do

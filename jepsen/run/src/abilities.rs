@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::process::Command;
 
 use serde::{Deserialize, Serialize};
 
-use crate::inside::Ground;
+use crate::inside::{self, Ground};
+use crate::net::filter::FILTERS;
 
 /// Something that nemeses and settings need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -59,13 +61,14 @@ impl Abilities {
     #[must_use]
     pub fn of(ground: Ground) -> Abilities {
         let mut abilities = Abilities::default();
-        if ground.is_apart() {
-            abilities.yes(Ability::Network);
-        } else {
-            abilities.no(
+        let filters = || inside::attempt(Command::new("env"), FILTERS);
+        match ground.is_apart().then(filters) {
+            Some(Ok(())) => abilities.yes(Ability::Network),
+            Some(Err(why)) => abilities.no(Ability::Network, why),
+            None => abilities.no(
                 Ability::Network,
                 "there are no namespaces here; see jepsen doctor",
-            );
+            ),
         }
         abilities
     }

@@ -18,6 +18,8 @@ use crate::target::Target;
 pub const USAGE: u8 = 254;
 /// The harness failed.
 pub const BROKEN: u8 = 255;
+/// Nobody knows.
+const UNKNOWN: u8 = 2;
 
 /// Attacks a cluster of Palyra and says what it did wrong.
 ///
@@ -283,9 +285,27 @@ pub fn main() -> u8 {
     };
     done.unwrap_or_else(|error| {
         eprintln!("jepsen: {error:#}");
-        if error.is::<Usage>() { USAGE } else { BROKEN }
+        if error.is::<Usage>() {
+            USAGE
+        } else if error.is::<Unable>() {
+            UNKNOWN
+        } else {
+            BROKEN
+        }
     })
 }
+
+/// What was asked for cannot happen on this machine, so that nobody would know afterwards.
+#[derive(Debug)]
+pub struct Unable(pub String);
+
+impl std::fmt::Display for Unable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Unable {}
 
 /// An error that is the caller's.
 #[derive(Debug)]

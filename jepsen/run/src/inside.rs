@@ -8,6 +8,7 @@
 //!
 //! Never here: what runs inside. Invariant: nothing outside is changed, not even a folder in `/run`.
 
+use std::ffi::OsString;
 use std::io::Read as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
@@ -123,6 +124,30 @@ fn try_ground(ground: Ground) -> Result<(), String> {
     }
 }
 
+/// Runs a script that tries something, as the last words of `command`. What it says first is why not.
+pub(crate) fn attempt(mut command: Command, script: &str) -> Result<(), String> {
+    command.args(["sh", "-ec", script]).env("PATH", path());
+    command.stdin(Stdio::null()).stdout(Stdio::null());
+    match command.output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => {
+            let said = String::from_utf8_lossy(&output.stderr);
+            Err(said.lines().next().unwrap_or("it said nothing").to_owned())
+        }
+        Err(error) => Err(format!(
+            "{} does not start: {error}",
+            command.get_program().display()
+        )),
+    }
+}
+
+/// Where programs are. Debian's users have no `/usr/sbin` in theirs, where `nft` is.
+fn path() -> OsString {
+    let mut path = std::env::var_os("PATH").unwrap_or_default();
+    path.push(":/usr/sbin:/sbin");
+    path
+}
+
 /// Where this process is already, when it is the inner one.
 #[must_use]
 pub fn here() -> Option<Ground> {
@@ -142,7 +167,8 @@ pub fn enter(ground: Ground) -> Result<u8> {
         command.args(["--propagation", "private", "--"]);
     }
     command.arg(own).args(std::env::args_os().skip(1));
-    command.env(INSIDE, ground.word()).stdin(Stdio::piped());
+    command.env(INSIDE, ground.word()).env("PATH", path());
+    command.stdin(Stdio::piped());
     // The death signal comes when the thread that spawned ends: this is the main one, and it waits below.
     let mut child = command
         .spawn()

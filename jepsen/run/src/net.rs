@@ -5,7 +5,7 @@
 //! fabric). Invariants: a rule is about one direction; nothing but the namespaces of this run is touched.
 
 pub mod bridge;
-mod filter;
+pub(crate) mod filter;
 pub mod tap;
 
 use std::collections::BTreeMap;

@@ -13,7 +13,9 @@ use std::time::Duration;
 use palyra_control::{Control, ControlConfig, Limits, Timings};
 use palyra_jepsen_check::Recorder;
 use palyra_platform as platform;
-use palyra_replica::{Committed, OpenError, ProposeError, ReadError, Replica, ReplicaConfig, Status, View};
+use palyra_replica::{
+    Committed, OpenError, ProposeError, ReadError, Replica, ReplicaConfig, Status, Unfit, View,
+};
 use palyra_state::invariants::{self, Violation};
 use palyra_state::{Envelope, Id, Read, Reject, Reply};
 use palyra_storage::Engine;
@@ -401,6 +403,11 @@ impl Cluster {
             }
             if self.oracle.borrow_mut().is_due(glimpse.applied()) {
                 self.check_sound(id, invariants::check).await;
+            }
+            // Nobody's disk goes back in time here.
+            let unfit = replica.unfit().borrow().clone();
+            if let Some(why) = unfit.filter(|why| *why != Unfit::Removed) {
+                return self.problem(format!("replica.fit: r{id} takes no part: {why}"));
             }
             // Either is a reason to look again; a replica that is gone is seen by the next look.
             drop(platform::timeout(COMPARE, applied.changed()).await);

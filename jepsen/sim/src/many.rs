@@ -328,6 +328,7 @@ const CHECKS: &[&str] = &[
     "replica.freshness",
     "replica.lives",
     "replica.starts",
+    "replica.fit",
     "replica.panics",
     "cluster.heals",
     "journal.acknowledged",

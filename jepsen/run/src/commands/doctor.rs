@@ -1,6 +1,6 @@
 //! `jepsen doctor`: what this machine can do, found out by doing it, with the reason for each no.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::Result;
 use serde_json::json;
@@ -9,6 +9,7 @@ use crate::cli::{DoctorArgs, Form};
 use crate::clock;
 use crate::cluster::Programs;
 use crate::inside::{self, Ground};
+use crate::net::filter::FILTERS;
 
 /// One ability.
 struct Probe {
@@ -34,9 +35,7 @@ const PROBES: &[Probe] = &[
     Probe {
         name: "nft",
         serves: "partitions, loss:N, reset",
-        script: "nft 'table inet t { chain input { type filter hook input priority 0; \
-                 numgen random mod 100 < 5 counter drop; meta l4proto tcp counter reject with tcp reset; }; }'; \
-                 nft -j list ruleset >/dev/null",
+        script: FILTERS,
     },
     Probe {
         name: "tap",
@@ -137,16 +136,6 @@ fn apart(ground: Ground, reduced: Option<String>) -> Result<(), String> {
 /// Runs a script in namespaces of its own.
 fn attempt(ground: Ground, script: &str) -> Result<(), String> {
     let mut command = Command::new("unshare");
-    command
-        .args(ground.flags())
-        .args(["--propagation", "private", "sh", "-ec", script]);
-    command.stdin(Stdio::null()).stdout(Stdio::null());
-    match command.output() {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr);
-            Err(said.lines().next().unwrap_or("it said nothing").to_owned())
-        }
-        Err(error) => Err(format!("unshare does not start: {error}")),
-    }
+    command.args(ground.flags()).args(["--propagation", "private"]);
+    inside::attempt(command, script)
 }

@@ -11,7 +11,7 @@ use palyra_jepsen_check::{Facts, History};
 use tokio_util::sync::CancellationToken;
 
 use crate::abilities::{Abilities, Ability};
-use crate::cli::{Form, Keep, RunArgs, Usage};
+use crate::cli::{Form, Keep, RunArgs, Unable, Usage};
 use crate::cluster::{Cluster, Parts, Programs};
 use crate::conduct::{Course, Done, conduct};
 use crate::disk::{self, Disks, Medium};
@@ -139,7 +139,9 @@ async fn whole(
     let medium = medium(ground, &settings, &folder, &mut abilities)?;
     equipment::scene(&mut abilities, &settings, workload.hosts());
     let short_log = daemon::attempt(&mut abilities, &programs, &settings).await?;
-    let (asked, steps) = planned(&settings, &abilities, workload)?;
+    // What was made of the folder until now says nothing.
+    let forget = |_: &anyhow::Error| drop(std::fs::remove_dir_all(&folder));
+    let (asked, steps) = planned(&settings, &abilities, workload).inspect_err(forget)?;
     plan::write(&folder.join("plan.jsonl"), &steps)?;
     let names: Vec<String> = asked
         .iter()
@@ -223,6 +225,15 @@ fn needs(settings: &Settings, ability: Ability) -> Result<bool> {
     Ok(asked.iter().any(|asked| asked.kind.needs.contains(&ability)))
 }
 
+/// A fault that cannot happen here is said before the run, and not after it.
+fn check(asked: &[Asked], abilities: &Abilities) -> Result<()> {
+    for Asked { kind, nemesis } in asked {
+        let unable = |why| Unable(format!("{} cannot happen on this machine: {why}", nemesis.name()));
+        abilities.have(kind.needs).map_err(unable)?;
+    }
+    Ok(())
+}
+
 fn planned(
     settings: &Settings,
     abilities: &Abilities,
@@ -237,10 +248,11 @@ fn planned(
         replicas: (1..=settings.replicas).collect(),
         hosts: workload.hosts(),
     };
+    let asked = nemesis::parse(&asked_for(settings)?, can)?;
+    check(&asked, abilities)?;
     if let Some(path) = &settings.plan {
-        return Ok((nemesis::parse(&asked_for(settings)?, can)?, plan::read(path)?));
+        return Ok((asked, plan::read(path)?));
     }
-    let asked = nemesis::parse(&settings.nemeses, can)?;
     let wish = Wish {
         seed: settings.seed,
         window: settings.window(),
@@ -456,4 +468,24 @@ async fn progress(run: Arc<Run>, stop: CancellationToken) {
         );
     }
     eprint!("\r\x1b[K");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_that_cannot_happen_is_said_before_the_run() {
+        let asked = nemesis::parse(&["kill".to_owned(), "partition:leader".to_owned()], |_| true).unwrap();
+        let mut abilities = Abilities::default();
+        abilities.no(Ability::Network, "there is no nft: apt-get install nftables");
+        let refused = check(&asked, &abilities).unwrap_err();
+        assert!(refused.is::<Unable>());
+        assert_eq!(
+            refused.to_string(),
+            "partition:leader cannot happen on this machine: it needs network: there is no nft: apt-get install nftables"
+        );
+        abilities.yes(Ability::Network);
+        check(&asked, &abilities).unwrap();
+    }
 }

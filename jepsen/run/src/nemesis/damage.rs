@@ -400,7 +400,8 @@ fn copy_into(from: &Path, to: &Path) -> Result<()> {
             fs::create_dir(&target)?;
             fs::set_permissions(&target, fs::metadata(&path)?.permissions())?;
             copy_into(&path, &target)?;
-        } else {
+        } else if path.is_file() {
+            // A replica that was killed leaves its socket behind.
             fs::copy(&path, &target)?;
             File::open(&target)?.sync_all()?;
         }
