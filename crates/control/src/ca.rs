@@ -1,11 +1,12 @@
 //! The cluster's authorities, as operators see and move them.
 //!
 //! What never lives here: the rules of a rotation (`palyra_state::ca`), and what replicas do by themselves
-//! (`keep`). Invariants: a step names the phase that it leaves; before a step that leaves somebody behind, the refusal
-//! says how many, and the status says who.
+//! (`keep`, `lists`). Invariants: a step names the phase that it leaves; before a step that leaves somebody behind, the
+//! refusal says how many, and the status says who.
 
 mod acks;
 mod keep;
+mod lists;
 mod vault;
 
 pub use acks::TrustAnswer;

@@ -25,6 +25,7 @@ use crate::codec::{Fingerprint, sha256};
 use crate::entropy::draw;
 use crate::identity::{IdentityError, parse_certificate, to_ms};
 use crate::keys::{KeyError, KeyPair, check_csr};
+use crate::moment::date;
 use crate::{Entropy, Role, SpiffeId, TrustDomain};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -57,7 +58,10 @@ pub enum CaError {
     #[error("the certificate is no certificate authority")]
     NotAnAuthority,
     /// The issuer's own certificate is over.
-    #[error("the issuing certificate ended at {not_after_ms} ms and it is now {now_ms} ms; renew it first")]
+    #[error(
+        "the issuing certificate ended on {}, and this machine's clock shows {}; renew it first",
+        date(*.not_after_ms), date(*.now_ms)
+    )]
     IssuerExpired {
         /// When the issuer's certificate ended.
         not_after_ms: u64,
@@ -220,7 +224,7 @@ impl Root {
         self.0.key.spki_sha256()
     }
 
-    /// Signs the authority of a replica (path length 0, one year) over the key in its signing request.
+    /// Signs the first authority of a replica (path length 0, one year) over the key in its signing request.
     pub fn sign_authority(
         &self,
         csr_der: &[u8],
@@ -228,14 +232,25 @@ impl Root {
         now_ms: u64,
         rng: &mut dyn Entropy,
     ) -> Result<IssuedCert, CaError> {
+        self.sign_next_authority(csr_der, replica_id, 1, now_ms, rng)
+    }
+
+    /// The replica's authority with this number. From the second on the number is in its name: whoever verifies a
+    /// certificate finds its issuer, and that issuer's list of revoked ones, by name.
+    pub fn sign_next_authority(
+        &self,
+        csr_der: &[u8],
+        replica_id: u64,
+        number: u32,
+        now_ms: u64,
+        rng: &mut dyn Entropy,
+    ) -> Result<IssuedCert, CaError> {
         let request = check_csr(csr_der)?;
-        let name = format!("palyra replica {replica_id} authority");
-        let domain = self.0.domain.clone();
-        let limit = self.0.usable_until(now_ms)?;
-        let mut params = base_params(&name, &domain, now_ms, AUTHORITY_VALIDITY_MS, limit, rng)?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        self.0.sign(params, &request.public_key)
+        let name = match number {
+            0 | 1 => format!("palyra replica {replica_id} authority"),
+            later => format!("palyra replica {replica_id} authority {later}"),
+        };
+        self.certify(&name, &request.public_key, u64::MAX, now_ms, rng)
     }
 
     /// Signs an authority that another root of the cluster has signed: the same key under the same name, to the same
@@ -243,23 +258,37 @@ impl Root {
     pub fn certify_authority(
         &self,
         authority_der: &[u8],
-        replica_id: u64,
         now_ms: u64,
         rng: &mut dyn Entropy,
     ) -> Result<IssuedCert, CaError> {
-        let signed = parse_certificate(authority_der)?;
-        if !signed.is_ca() {
-            return Err(CaError::NotAnAuthority);
-        }
-        let end = to_ms(signed.validity().not_after.timestamp());
-        let public_key = SubjectPublicKeyInfo::from_der(signed.public_key().raw).map_err(encoding)?;
-        let name = format!("palyra replica {replica_id} authority");
-        let domain = self.0.domain.clone();
-        let limit = self.0.usable_until(now_ms)?.min(end);
-        let mut params = base_params(&name, &domain, now_ms, AUTHORITY_VALIDITY_MS, limit, rng)?;
+        let signed = Certified::read(authority_der)?;
+        self.certify(&signed.name, &signed.public_key, signed.not_after_ms, now_ms, rng)
+    }
+
+    /// Signs an authority that has ended: the same key under the same name, for another year.
+    pub fn extend_authority(
+        &self,
+        authority_der: &[u8],
+        now_ms: u64,
+        rng: &mut dyn Entropy,
+    ) -> Result<IssuedCert, CaError> {
+        let signed = Certified::read(authority_der)?;
+        self.certify(&signed.name, &signed.public_key, u64::MAX, now_ms, rng)
+    }
+
+    fn certify(
+        &self,
+        name: &str,
+        public_key: &impl PublicKeyData,
+        end_ms: u64,
+        now_ms: u64,
+        rng: &mut dyn Entropy,
+    ) -> Result<IssuedCert, CaError> {
+        let limit = self.0.usable_until(now_ms)?.min(end_ms);
+        let mut params = base_params(name, &self.0.domain, now_ms, AUTHORITY_VALIDITY_MS, limit, rng)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        self.0.sign(params, &public_key)
+        self.0.sign(params, public_key)
     }
 
     /// Signs a list of revoked certificates that this root has issued.
@@ -279,6 +308,29 @@ impl Root {
         rng: &mut dyn Entropy,
     ) -> Result<IssuedCert, CaError> {
         self.0.issue(csr_der, id, validity_ms, names, now_ms, rng)
+    }
+}
+
+/// Of an authority that is signed again, what stays.
+struct Certified {
+    name: String,
+    public_key: SubjectPublicKeyInfo,
+    not_after_ms: u64,
+}
+
+impl Certified {
+    fn read(der: &[u8]) -> Result<Self, CaError> {
+        let signed = parse_certificate(der)?;
+        let name = signed.subject().iter_common_name().next();
+        let name = name.and_then(|name| name.as_str().ok());
+        match name.filter(|_| signed.is_ca()) {
+            Some(name) => Ok(Self {
+                name: name.to_owned(),
+                public_key: SubjectPublicKeyInfo::from_der(signed.public_key().raw).map_err(encoding)?,
+                not_after_ms: to_ms(signed.validity().not_after.timestamp()),
+            }),
+            None => Err(CaError::NotAnAuthority),
+        }
     }
 }
 

@@ -198,8 +198,10 @@ pub(crate) async fn a_stranger_checks_the_lists_of_revoked_certificates(cluster:
     std::fs::write(place("list.pem"), fetch("pem")).unwrap();
     let verify = |crl: &str| {
         let paths = ["roots.pem", "authorities.pem", crl, "leaf.pem"].map(place);
+        // The stranger's clock is a little behind.
+        let now = palyra_client::wall_ms() / 1000 - 200;
         let output = Command::new("openssl")
-            .args(["verify", "-crl_check", "-CAfile"])
+            .args(["verify", "-attime", &now.to_string(), "-crl_check", "-CAfile"])
             .arg(&paths[0])
             .arg("-untrusted")
             .arg(&paths[1])

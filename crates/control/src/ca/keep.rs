@@ -1,5 +1,5 @@
 //! What each replica does for the authorities by itself: takes the steps of a rotation, renews its own authority,
-//! signs lists of revoked certificates; and what the leader does for all of them.
+//! has lists of revoked certificates signed (`lists`); and what the leader does for all of them.
 //!
 //! Invariants: each pass looks at the state and does what is missing, so a pass that finds nothing proposes nothing;
 //! a replica says that it has taken a step only after its disk and its listeners have it; a new key is on disk before
@@ -9,13 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_pki::ca::{Crl, Revoked, RevokedFor, describe};
 use palyra_pki::{Authority, KeyPair, Purpose, layout};
 use palyra_platform as platform;
 use palyra_replica::View;
 use palyra_state::ca::{
-    self, AuthorityStatus, CertifyAuthority, Phase, PublishCrl, ReplicaReady, RetireAuthority,
-    RotateAuthority,
+    self, AuthorityStatus, CertifyAuthority, Phase, ReplicaReady, RetireAuthority, RotateAuthority,
 };
 use palyra_state::{Actor, Read, cluster, limits};
 
@@ -30,10 +28,9 @@ const LOOK: Duration = Duration::from_millis(200);
 const TICK: Duration = Duration::from_secs(30);
 /// After a pass that did not get through.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long a list of revoked certificates is good; a newer one is out at half of it.
-const CRL_LIFE_MS: u64 = limits::DAY;
-/// The shortest time between two lists of one issuer.
-const CRL_PAUSE_MS: u64 = 2_000;
+/// The feature level from which each authority has a name of its own: a leader below it gives an authority that it signs
+/// with another root the name of its replica's first.
+const NAMES_LEVEL: u32 = 4;
 /// How long after its last certificate has expired an authority is kept: clocks differ.
 const RETIRE_AFTER_MS: u64 = 10 * limits::MINUTE;
 
@@ -104,7 +101,7 @@ impl Control {
         renewed
     }
 
-    async fn as_this(&self, command: impl Into<palyra_state::Command>) -> Result<(), Error> {
+    pub(super) async fn as_this(&self, command: impl Into<palyra_state::Command>) -> Result<(), Error> {
         let written = self.propose(self.fresh_id(), self.as_replica(), command).await?;
         self.applied(written.receipt).await
     }
@@ -268,12 +265,14 @@ impl Control {
                 .insert(name, HeldKey { key, sealed });
         }
         let (root, signer) = self.open_root()?;
+        let number = active.number + 1;
+        let (id, named) = (self.replica_id(), self.number_in_name(number));
         let signed = signer
-            .sign_authority(&csr, self.replica_id(), now, &mut platform::fill_random)
+            .sign_next_authority(&csr, id, named, now, &mut platform::fill_random)
             .map_err(|error| internal("a new authority", &error))?;
         let rotate = RotateAuthority {
             replica_id: self.replica_id(),
-            number: active.number + 1,
+            number,
             root,
             der: signed.der.into(),
         };
@@ -284,6 +283,12 @@ impl Control {
             "rotating this replica's authority"
         );
         self.as_this(rotate).await
+    }
+
+    /// The number that a new authority of this replica has in its name.
+    fn number_in_name(&self, number: u32) -> u32 {
+        let level = cluster::cluster(&self.replica().view()).map_or(0, |born| born.feature_level);
+        if level < NAMES_LEVEL { 1 } else { number }
     }
 
     fn is_due(&self, view: &dyn Read, active: &ca::Authority) -> bool {
@@ -338,110 +343,6 @@ impl Control {
         Ok(())
     }
 
-    /// Whether something is revoked that no published list of this replica, or of a root, has.
-    fn has_unlisted(&self) -> bool {
-        let view = self.replica().view();
-        let behind = |replica_id, number, index: u64| {
-            index > 0 && ca::crl(&view, replica_id, number).is_none_or(|crl| crl.crl_number < index)
-        };
-        let own = ca::authorities_of(&view, self.replica_id());
-        let roots = if self.replica().leads() {
-            ca::trusted_roots(&view)
-        } else {
-            Vec::new()
-        };
-        own.iter()
-            .any(|one| behind(one.replica_id, one.number, one.revoked_index))
-            || roots
-                .iter()
-                .any(|root| behind(0, root.number, root.revoked_index))
-    }
-
-    /// Signs a new list for each authority of this replica whose list is old, or does not have what was revoked.
-    async fn publish_own_lists(&self) -> Result<(), Error> {
-        let lists = {
-            let view = self.replica().view();
-            let mut lists = Vec::new();
-            for record in ca::authorities_of(&view, self.replica_id()) {
-                let issuer = (record.replica_id, record.number);
-                let own = certificates_of(&view, &record);
-                let Some(crl) = self.due_list(&view, issuer, record.revoked_index, Vec::new()) else {
-                    continue;
-                };
-                let inside = self.authorities().read();
-                let keys = inside.keys.as_ref();
-                let held = own
-                    .first()
-                    .and_then(|der| self.authorities().key_of(der))
-                    .and_then(|name| keys?.get(&name));
-                let Some(held) = held else { continue };
-                let signed = authority_of(&own, &held.key)?.sign_crl(&crl.list);
-                lists.push(crl.signed(signed.map_err(|error| internal("a list", &error))?));
-            }
-            lists
-        };
-        for list in lists {
-            self.as_this(list).await?;
-        }
-        Ok(())
-    }
-
-    /// The same for the roots, which list the authorities of replicas that are gone.
-    async fn publish_root_lists(&self) -> Result<(), Error> {
-        let lists = {
-            let view = self.replica().view();
-            let mut lists = Vec::new();
-            for record in ca::trusted_roots(&view) {
-                let gone = gone_authorities(&view, record.number);
-                let Some(crl) = self.due_list(&view, (0, record.number), record.revoked_index, gone) else {
-                    continue;
-                };
-                let signed = self.open_root_of(&record)?.sign_crl(&crl.list);
-                lists.push(crl.signed(signed.map_err(|error| internal("a list", &error))?));
-            }
-            lists
-        };
-        for list in lists {
-            self.as_this(list).await?;
-        }
-        Ok(())
-    }
-
-    fn due_list(
-        &self,
-        view: &View,
-        (replica_id, number): (u64, u32),
-        revoked_index: u64,
-        more: Vec<Revoked>,
-    ) -> Option<DueList> {
-        let now = self.now_ms(view);
-        if let Some(known) = ca::crl(view, replica_id, number) {
-            let half = known.this_update + known.next_update.saturating_sub(known.this_update) / 2;
-            let behind = known.crl_number < revoked_index && now > known.this_update + CRL_PAUSE_MS;
-            if now < half && !behind {
-                return None;
-            }
-        }
-        let found = ca::revoked_of(view, replica_id, number, now, limits::CRL_ENTRIES - more.len());
-        let all = ca::count_revoked(view, replica_id, number, now);
-        let left_out = all.saturating_sub(found.len() as u64);
-        let listed = found.into_iter().map(|one| Revoked {
-            serial: one.serial.to_vec(),
-            revoked_at_ms: one.revoked_at,
-            reason: RevokedFor::PrivilegeWithdrawn,
-        });
-        Some(DueList {
-            issuer: (replica_id, number),
-            left_out: u32::try_from(left_out).unwrap_or(u32::MAX),
-            list: Crl {
-                number: view.index(),
-                this_update_ms: now,
-                next_update_ms: now + CRL_LIFE_MS,
-                revoked: listed.chain(more).collect(),
-            },
-        })
-    }
-
     /// Signs authorities that lack a certificate under a trusted root. The leader does it for all: it takes the root's
     /// key, which every replica can open, and nothing of the authority's.
     async fn certify_authorities(&self) -> Result<(), Error> {
@@ -464,12 +365,7 @@ impl Control {
                         continue;
                     };
                     let signed = root
-                        .certify_authority(
-                            &known.der,
-                            one.replica_id,
-                            self.now_ms(&view),
-                            &mut platform::fill_random,
-                        )
+                        .certify_authority(&known.der, self.now_ms(&view), &mut platform::fill_random)
                         .map_err(|error| internal("an authority under another root", &error))?;
                     missing.push(CertifyAuthority {
                         replica_id: one.replica_id,
@@ -548,52 +444,8 @@ impl Wanted {
     }
 }
 
-/// A list that is to be signed.
-struct DueList {
-    issuer: (u64, u32),
-    left_out: u32,
-    list: Crl,
-}
-
-impl DueList {
-    fn signed(self, der: Vec<u8>) -> PublishCrl {
-        PublishCrl {
-            crl: ca::Crl {
-                replica_id: self.issuer.0,
-                number: self.issuer.1,
-                der: der.into(),
-                crl_number: self.list.number,
-                this_update: self.list.this_update_ms,
-                next_update: self.list.next_update_ms,
-                entries: u32::try_from(self.list.revoked.len()).unwrap_or(u32::MAX),
-                left_out: self.left_out,
-            },
-        }
-    }
-}
-
-/// The certificates that a root has given to authorities of replicas that are gone.
-fn gone_authorities(view: &dyn Read, root: u32) -> Vec<Revoked> {
-    let gone = cluster::replicas(view).into_iter().filter(|one| !one.is_member());
-    let mut found = Vec::new();
-    for replica in gone {
-        for one in ca::authorities_of(view, replica.id) {
-            let described = one
-                .under(root)
-                .and_then(|certificate| describe(&certificate.der).ok());
-            found.extend(described.map(|described| Revoked {
-                serial: described.serial,
-                revoked_at_ms: replica.removed_at,
-                reason: RevokedFor::Cessation,
-            }));
-        }
-    }
-    found.truncate(limits::CRL_ENTRIES / 2);
-    found
-}
-
 /// An authority with the first of its certificates.
-fn authority_of(own: &[Vec<u8>], key: &Arc<KeyPair>) -> Result<Authority, Error> {
+pub(super) fn authority_of(own: &[Vec<u8>], key: &Arc<KeyPair>) -> Result<Authority, Error> {
     let der = own.first().cloned().unwrap_or_default();
     Authority::new(der, Arc::clone(key)).map_err(|error| internal("an authority", &error))
 }

@@ -233,7 +233,7 @@ fn an_authority_under_two_roots_makes_chains_that_either_trusts() {
     let mut rng = Seeded::new(77);
     let next = Root::create_next("01JD7Z8QK3M5N7P9R1S3T5V7X9", 2, &cluster.domain, NOW, &mut rng).unwrap();
     let again = next
-        .certify_authority(cluster.authority.der(), 1, NOW, &mut rng)
+        .certify_authority(cluster.authority.der(), NOW, &mut rng)
         .unwrap();
     assert_eq!(again.spki_sha256, cluster.authority.key().spki_sha256());
     assert!(again.not_after_ms <= cluster.authority.not_after_ms());
@@ -301,4 +301,105 @@ fn a_list_of_revoked_certificates_is_signed_and_read_back() {
         ..crl
     };
     assert!(cluster.authority.sign_crl(&empty).is_ok());
+}
+
+/// A leaf for an operator of that name.
+fn leaf(authority: &Authority, domain: &TrustDomain, name: &str, rng: &mut Seeded) -> IssuedCert {
+    let csr = KeyPair::generate(rng).unwrap().make_csr().unwrap();
+    let id = SpiffeId::new(domain.clone(), Role::Operator, name).unwrap();
+    let none = HostNames::default();
+    authority
+        .issue_from_csr(&csr, &id, DAY_MS, &none, NOW, rng)
+        .unwrap()
+}
+
+/// rustls takes the first list that has the name of a certificate's issuer.
+#[test]
+fn rustls_finds_the_list_of_each_authority() {
+    use rustls::server::WebPkiClientVerifier;
+    use rustls::{CertificateError, Error, RootCertStore};
+    use rustls_pki_types::UnixTime;
+    let cluster = cluster(1);
+    let mut rng = Seeded::new(78);
+    let key = KeyPair::generate(&mut rng).unwrap();
+    let csr = key.make_csr().unwrap();
+    let second = cluster
+        .root
+        .sign_next_authority(&csr, 1, 2, NOW, &mut rng)
+        .unwrap();
+    let second = Authority::new(second.der, key).unwrap();
+    let of = |authority: &Authority, name, rng: &mut Seeded| leaf(authority, &cluster.domain, name, rng);
+    let good = [
+        of(&cluster.authority, "ann", &mut rng),
+        of(&second, "ben", &mut rng),
+    ];
+    let revoked = of(&second, "carl", &mut rng);
+
+    let list = |revoked: Vec<Revoked>| Crl {
+        number: 1,
+        this_update_ms: NOW - BACKDATE_MS,
+        next_update_ms: NOW + DAY_MS,
+        revoked,
+    };
+    let named = Revoked {
+        serial: hex::decode(&revoked.serial).unwrap(),
+        revoked_at_ms: NOW,
+        reason: RevokedFor::PrivilegeWithdrawn,
+    };
+    let lists = [
+        cluster.authority.sign_crl(&list(Vec::new())).unwrap(),
+        second.sign_crl(&list(vec![named])).unwrap(),
+        cluster.root.sign_crl(&list(Vec::new())).unwrap(),
+    ];
+    let mut roots = RootCertStore::empty();
+    roots
+        .add(CertificateDer::from(cluster.root.der().to_vec()))
+        .unwrap();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+        .with_crls(lists.map(Into::into))
+        .build()
+        .unwrap();
+    let check = |leaf: &IssuedCert, authority: &Authority| {
+        let leaf = CertificateDer::from(leaf.der.as_slice());
+        let issuer = CertificateDer::from(authority.der());
+        let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(NOW));
+        verifier.verify_client_cert(&leaf, &[issuer], now)
+    };
+    check(&good[0], &cluster.authority).unwrap();
+    check(&good[1], &second).unwrap();
+    assert_eq!(
+        check(&revoked, &second).unwrap_err(),
+        Error::InvalidCertificate(CertificateError::Revoked)
+    );
+}
+
+#[test]
+fn an_authority_that_is_signed_again_keeps_its_name() {
+    let cluster = cluster(1);
+    let mut rng = Seeded::new(79);
+    let key = KeyPair::generate(&mut rng).unwrap();
+    let csr = key.make_csr().unwrap();
+    let sign = |number, rng: &mut Seeded| cluster.root.sign_next_authority(&csr, 1, number, NOW, rng);
+    let third = sign(3, &mut rng).unwrap();
+    let late = third.not_after_ms + DAY_MS;
+    let name = |der: &[u8]| parse_certificate(der).unwrap().subject().to_string();
+    let again = cluster
+        .root
+        .certify_authority(&third.der, NOW + DAY_MS, &mut rng)
+        .unwrap();
+    let extended = cluster.root.extend_authority(&third.der, late, &mut rng).unwrap();
+    assert_eq!(
+        (again.not_after_ms, extended.not_after_ms),
+        (third.not_after_ms, late + AUTHORITY_VALIDITY_MS)
+    );
+    for other in [&again, &extended] {
+        assert_eq!(other.spki_sha256, third.spki_sha256);
+        assert_eq!(name(&other.der), name(&third.der));
+    }
+    assert_ne!(name(&third.der), name(&sign(2, &mut rng).unwrap().der));
+    assert_ne!(name(&third.der), name(cluster.authority.der()));
+    let leaf = leaf(&cluster.authority, &cluster.domain, "ann", &mut rng);
+    let refused = cluster.root.certify_authority(&leaf.der, NOW, &mut rng);
+    assert_eq!(refused.unwrap_err(), CaError::NotAnAuthority);
 }
