@@ -1,12 +1,13 @@
-//! Operators: who am I, who else is there, add, remove.
+//! Operators: who am I, who else is there, add, remove, and an admin when none can get in.
 
-use palyra_pki::{PeerIdentity, Role as CertificateRole};
-use palyra_state::access::{self, AddOperator, Operator, RemoveOperator, Role};
+use palyra_pki::{PeerIdentity, Role as CertificateRole, TrustBundle};
+use palyra_state::access::{self, AddOperator, Operator, RecoverAdmin, RemoveOperator, Role};
 use palyra_state::identity::{self, Certificate, CertificateKind};
+use palyra_state::{Fingerprint, cluster};
 
 use crate::caller::Caller;
 use crate::caller::millis;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo};
+use crate::control::{Control, ReadInfo, ReadOptions, Receipt, WriteInfo};
 use crate::error::Error;
 use crate::limits::{ENFORCE_WAIT, OPERATOR_TTL_MAX_MS};
 use crate::pairing::requests::chain_of;
@@ -40,6 +41,17 @@ pub struct Added {
     pub roots: Vec<Vec<u8>>,
     /// The entry.
     pub write: WriteInfo,
+}
+
+/// What the credential of a recovered admin is made of, besides its key.
+#[derive(Debug, Clone)]
+pub struct Recovered {
+    /// Certificate and issuer, DER, leaf first, without the root.
+    pub chain: Vec<Vec<u8>>,
+    /// What to trust.
+    pub trust: TrustBundle,
+    /// Where the replicas serve operators.
+    pub endpoints: Vec<String>,
 }
 
 impl Control {
@@ -104,16 +116,33 @@ impl Control {
             ));
         }
         let certificate = self.sign(csr, CertificateRole::Operator, name, ttl_ms)?;
-        let (spki, fingerprint) = (certificate.spki, certificate.fingerprint());
+        let signed = (certificate.fingerprint(), certificate.spki);
         let command = AddOperator {
             name: name.to_owned(),
             role: role as i32,
             certificate,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
-        self.applied(written.receipt).await?;
+        let chain = self.first_chain(written.receipt, name, signed).await?;
+        let trust = self.trust_bundle()?;
+        Ok(Added {
+            chain,
+            roots: trust.roots().iter().map(|root| root.to_vec()).collect(),
+            write: written.info,
+        })
+    }
+
+    /// The recorded chain of an operator that was just let in. A request that was sent again has signed another
+    /// certificate (fingerprint and key), which nobody recorded: the first one's key is the same.
+    async fn first_chain(
+        &self,
+        receipt: Receipt,
+        name: &str,
+        (signed, spki): (Fingerprint, Fingerprint),
+    ) -> Result<Vec<Vec<u8>>, Error> {
+        self.applied(receipt).await?;
         let view = self.replica().view();
-        let recorded = identity::certificate_by_fingerprint(&view, fingerprint).or_else(|| {
+        let recorded = identity::certificate_by_fingerprint(&view, signed).or_else(|| {
             identity::certificates_of(&view, CertificateKind::Operator, name)
                 .into_iter()
                 .rfind(|c| c.spki == spki)
@@ -122,16 +151,42 @@ impl Control {
             let next = "remove the operator and add it again under a new request id";
             Error::invalid("request_id", "it added an operator with another key before", next)
         })?;
-        let roots = self
-            .trust_bundle()?
-            .roots()
-            .iter()
-            .map(|root| root.to_vec())
-            .collect();
-        Ok(Added {
-            chain: chain_of(&view, recorded.fingerprint)?,
-            roots,
-            write: written.info,
+        chain_of(&view, recorded.fingerprint)
+    }
+
+    /// Lets an admin in for whom somebody on this replica's machine asks, because no admin can get in. The caller has
+    /// made sure that they may: who reads the data folder has the cluster's keys. `asked_by` goes into the journal.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad name or CSR; [`Error::Unavailable`] without a majority; what the state machine
+    /// refuses.
+    pub async fn recover_admin(
+        &self,
+        request_id: &str,
+        name: &str,
+        asked_by: &str,
+        csr: &[u8],
+    ) -> Result<Recovered, Error> {
+        let request_id = self.request_id(request_id)?;
+        let ttl_ms = millis(self.timings().operator_validity);
+        let certificate = self.sign(csr, CertificateRole::Operator, name, ttl_ms)?;
+        let signed = (certificate.fingerprint(), certificate.spki);
+        // A leader that has just lost the others takes the entry, and cannot say what becomes of it.
+        self.barrier().await?;
+        let command = RecoverAdmin {
+            name: name.to_owned(),
+            certificate,
+            asked_by: asked_by.to_owned(),
+        };
+        let written = self.propose(request_id, self.as_replica(), command).await?;
+        tracing::warn!(admin = name, asked_by, "an admin was let in from this machine");
+        let chain = self.first_chain(written.receipt, name, signed).await?;
+        let members = cluster::replicas(&self.replica().view()).into_iter();
+        let members = members.filter(cluster::Replica::is_member);
+        Ok(Recovered {
+            chain,
+            trust: self.trust_bundle()?,
+            endpoints: members.map(|member| member.addresses.node).collect(),
         })
     }
 

@@ -249,7 +249,7 @@ impl Control {
         wait_ms: u64,
     ) -> Result<Rotated, Error> {
         let request_id = self.request_id(request_id)?;
-        let device_id = self.resolve_device(device).await?;
+        let device_id = self.resolve_node(device).await?;
         let command = RotateDevice {
             device_id,
             reason: reason.to_owned(),

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use palyra_platform as platform;
 use palyra_state::cluster::{self, Replica as Record, ReplicaStatus};
 use palyra_state::identity;
-use palyra_state::{Read, dispatch, nodes, pairing};
+use palyra_state::{Code, Command, Read, Reject, access, dispatch, nodes, pairing};
 
 use crate::caller::millis;
 use crate::control::{Control, ReadInfo};
@@ -31,7 +31,7 @@ pub struct ClusterStatus {
     pub feature_level: u32,
     /// Replicas with a vote.
     pub voters: u32,
-    /// How many more voters may be lost now: reachable ones beyond a majority.
+    /// How many more voters may be lost now: those that take part, beyond a majority.
     pub failures_tolerated: u32,
     /// All replicas that are not removed.
     pub replicas: Vec<ReplicaView>,
@@ -97,6 +97,14 @@ pub struct ReplicaView {
     pub certificate_not_after_ms: u64,
 }
 
+impl ReplicaView {
+    /// Whether it counts for a majority: it answers, and is in touch with one. A replica that follows nobody also
+    /// answers.
+    pub(crate) fn takes_part(&self) -> bool {
+        self.reachable && self.contact_age_ms <= self.max_staleness_ms
+    }
+}
+
 impl Control {
     /// How the cluster is, as far as this replica can tell. Needs no quorum.
     ///
@@ -116,19 +124,20 @@ impl Control {
             .iter()
             .filter(|replica| replica.record.status() == ReplicaStatus::Voter)
             .collect();
-        let reachable = voters.iter().filter(|replica| replica.reachable).count();
+        let present = voters.iter().filter(|replica| replica.takes_part()).count();
         let majority = voters.len() / 2 + 1;
         Ok(ClusterStatus {
             leader_id: status.leader,
             term: status.term,
             feature_level,
             voters: count(voters.len()),
-            failures_tolerated: count(reachable.saturating_sub(majority)),
+            failures_tolerated: count(present.saturating_sub(majority)),
             fleet: fleet(&view),
             warnings: self
                 .staleness_warning(&view)
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
                 .into_iter()
+                .chain(admin_warning(&view, self.now_ms(&view)))
                 .collect(),
             read: self.read_info(view.index()),
             replicas,
@@ -252,6 +261,32 @@ impl Control {
     }
 }
 
+fn admin_warning(view: &dyn Read, now: u64) -> Option<String> {
+    if access::last_admin_certificate(view, now).is_some() {
+        return None;
+    }
+    let next = "as root on a replica's machine: palyrad admin-recover --data-dir DIR";
+    Some(format!("E0204: no admin can get in; {next}"))
+}
+
+/// [`cluster::check_level`], and names the replicas that have to be updated first.
+pub(crate) fn check_level(state: &dyn Read, command: &Command) -> Result<(), Reject> {
+    cluster::check_level(state, command).map_err(|_| {
+        let needed = command.feature_level();
+        let has = cluster::cluster(state).map_or(0, |born| born.feature_level);
+        let behind: Vec<String> = cluster::replicas(state)
+            .into_iter()
+            .filter(|replica| replica.is_member() && replica.understands() < needed)
+            .map(|replica| replica.name)
+            .collect();
+        let has = match behind.as_slice() {
+            [] => format!("{has}, for a moment yet"),
+            names => format!("{has}, which is all that {} can do", names.join(", ")),
+        };
+        Reject::new(Code::FeatureMissing, [&command.name(), &needed, &has])
+    })
+}
+
 fn no_hand_over(problem: String) -> Error {
     Error::invalid(
         "to",
@@ -274,4 +309,34 @@ fn fleet(view: &dyn Read) -> FleetCounts {
 
 fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_answers_and_follows_nobody_does_not_count() {
+        let replica = |reachable, contact_age_ms| ReplicaView {
+            record: Record::default(),
+            reachable,
+            role: "follower".to_owned(),
+            last_log_index: 9,
+            applied_index: 9,
+            snapshot_index: 0,
+            contact_age_ms,
+            version: String::new(),
+            state_hash: String::new(),
+            clock_skew_ms: 0,
+            sessions: 0,
+            max_staleness_ms: 5_000,
+            draining: false,
+            attaches_waiting: 0,
+            renewals: RenewalCounts::default(),
+            certificate_not_after_ms: 0,
+        };
+        assert!(replica(true, 120).takes_part());
+        assert!(!replica(true, u64::MAX).takes_part() && !replica(true, 5_001).takes_part());
+        assert!(!replica(false, 0).takes_part());
+    }
 }

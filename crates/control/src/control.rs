@@ -12,12 +12,13 @@ use std::time::Duration;
 use palyra_pki::{Authority, Kek, TrustBundle, TrustDomain};
 use palyra_platform as platform;
 use palyra_replica::{ProposeError, Replica, View};
-use palyra_state::{Actor, Command, Envelope, Id, Read, Reply, ca, cluster};
+use palyra_state::{Actor, Command, Envelope, Id, Read, Reply, ca};
 use tokio::sync::{Semaphore, watch};
 
 use crate::admission::Admission;
 use crate::ca::{Authorities, MemoryVault, Vault};
 use crate::caller::millis;
+use crate::cluster::check_level;
 use crate::connections::Connections;
 use crate::drain::COMMITS;
 use crate::endpoints::Told;
@@ -434,8 +435,7 @@ impl Control {
     fn check_level(&self, command: &Command) -> Result<(), Error> {
         let needed = command.feature_level();
         if needed > self.inner.level.load(Ordering::Relaxed) {
-            self.replica()
-                .look(|state| cluster::check_level(state, command))?;
+            self.replica().look(|state| check_level(state, command))?;
             self.inner.level.fetch_max(needed, Ordering::Relaxed);
         }
         Ok(())

@@ -52,7 +52,7 @@ impl Leaving {
 /// Whether the voters that are left can do without the one that goes: with one to spare, or with `force` just so. A
 /// change on which they cannot decide holds everything up from the moment at which it is begun.
 fn check_majority(replica_id: u64, left: &[&ReplicaView], force: bool) -> Result<(), Refusal> {
-    let alive = left.iter().filter(|replica| replica.reachable).count();
+    let alive = left.iter().filter(|replica| replica.takes_part()).count();
     let spare = usize::from(!force);
     if alive > left.len() / 2 + spare {
         return Ok(());

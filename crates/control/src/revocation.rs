@@ -209,7 +209,7 @@ impl Control {
         };
         drop(view);
         if index == 0 {
-            let next = format!("revoke it: palyra device revoke {device_id}");
+            let next = format!("revoke it: palyra device revoke {device_id} --reason WHY");
             return Err(Error::invalid(
                 "device_id",
                 format!("{device_id} is not revoked"),

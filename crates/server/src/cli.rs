@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
+use palyra_pki::address::read_host;
+use palyra_pki::{Address, layout};
 
-use crate::config::{Config, split};
+use crate::config::Config;
 use crate::exit::{Code, Failure};
-use crate::{join, logging, offline, startup};
+use crate::{join, logging, offline, recover, startup};
 
 /// One replica of a Palyra cluster.
 #[derive(Debug, Parser)]
@@ -36,6 +38,14 @@ enum Verb {
     /// Checks the hash chain of the journal in the data folder of a replica that does not run.
     #[command(after_help = "Example:\n  palyrad journal-verify --data-dir /var/lib/palyra/r1 -o json")]
     JournalVerify(JournalVerifyArgs),
+    /// Lets a new admin in when no admin can get in.
+    ///
+    /// For root and the user that the replica of the data folder runs as. That replica has to run, and as many others as
+    /// make a majority. The journal says who asked, and on which machine.
+    #[command(
+        after_help = "Example:\n  palyrad admin-recover --data-dir /var/lib/palyra/r1 --out admin.json"
+    )]
+    AdminRecover(recover::Args),
     /// Prints the version.
     #[command(after_help = "Example:\n  palyrad version")]
     Version,
@@ -85,13 +95,20 @@ struct RunArgs {
     /// Needed once, after all of them have moved.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = peer_address)]
     peers: Vec<String>,
+    /// Take part although others remember more of this replica than its folder holds (E9116): all replicas were restored
+    /// from copies. With one that was not, changes would be lost.
+    #[arg(long)]
+    restored: bool,
 }
 
 fn peer_address(text: &str) -> Result<String, String> {
-    let found = split(text).map(|_| text.to_owned());
-    found.ok_or_else(|| {
-        "it is no address; write HOST:PORT, as 192.0.2.7:7444 or [2001:db8::7]:7444".to_owned()
-    })
+    let read = Address::read(text, layout::BASE_PORT + layout::PEERS_PORT);
+    read.map(|address| address.to_string())
+        .map_err(|error| error.told())
+}
+
+fn host(text: &str) -> Result<String, String> {
+    read_host(text).map_err(|error| error.told())
 }
 
 /// What `palyrad join` is told.
@@ -115,13 +132,13 @@ pub(crate) struct JoinArgs {
     #[arg(long, value_name = "NAME")]
     pub(crate) name: String,
     /// Address to listen on.
-    #[arg(long, value_name = "HOST", default_value = "127.0.0.1")]
+    #[arg(long, value_name = "HOST", default_value = "127.0.0.1", value_parser = host)]
     pub(crate) listen_host: String,
     /// First of six ports: +1 nodes and operators, +2 enrolment, +4 replicas, +5 metrics.
     #[arg(long, value_name = "PORT", default_value_t = 7450)]
     pub(crate) base_port: u16,
     /// Host that others reach this replica at, when it is not the address it listens on.
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", value_parser = host)]
     pub(crate) advertise_host: Option<String>,
 }
 
@@ -136,6 +153,7 @@ pub fn main() -> ExitCode {
         Verb::Join(args) => with_runtime(|| join::join(args)),
         Verb::CheckConfig(file) => startup::check(&file.config),
         Verb::JournalVerify(args) => offline::verify_journal(&args.data_dir, args.output == "json"),
+        Verb::AdminRecover(args) => with_runtime(|| recover::ask(args)),
         Verb::Version => {
             println!("palyrad {}", env!("CARGO_PKG_VERSION"));
             Ok(())
@@ -186,6 +204,7 @@ fn use_small_pages() {
 fn run(args: RunArgs) -> Result<(), Failure> {
     let config = Config {
         peers: args.peers,
+        restored: args.restored,
         ..Config::load(&args.file.config)?
     };
     logging::start(&config.log);

@@ -45,6 +45,10 @@ pub(crate) enum Code {
     Damaged,
     /// The replica was removed from its cluster.
     Removed,
+    /// The data folder is an older copy.
+    Outdated,
+    /// The others have lost what this replica has.
+    Overruled,
     /// The disk is full, fails, or doesn't answer.
     Disk,
     /// The clock stands before the cluster's beginning.
@@ -62,7 +66,8 @@ impl Code {
             Code::Auth => 3,
             Code::Unreachable => 4,
             Code::Unsupported => 5,
-            Code::Precondition | Code::AddressDenied | Code::Foreign | Code::Damaged | Code::Removed => 7,
+            Code::Precondition | Code::AddressDenied | Code::Foreign | Code::Damaged => 7,
+            Code::Removed | Code::Outdated | Code::Overruled => 7,
             Code::Conflict => 11,
             Code::Problems => 14,
             Code::Address | Code::InUse | Code::Disk | Code::Clock | Code::Absent => MAY_PASS,
@@ -85,6 +90,8 @@ impl Code {
             Code::Foreign => "E9110",
             Code::Damaged => "E9111",
             Code::Removed => "E9112",
+            Code::Outdated => "E9116",
+            Code::Overruled => "E9117",
             Code::Disk => "E9113",
             Code::Clock => "E9114",
             Code::Absent => "E9115",
@@ -155,7 +162,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    const ALL: [Code; 17] = [
+    const ALL: [Code; 19] = [
         Code::Internal,
         Code::Usage,
         Code::Auth,
@@ -170,6 +177,8 @@ mod tests {
         Code::Foreign,
         Code::Damaged,
         Code::Removed,
+        Code::Outdated,
+        Code::Overruled,
         Code::Disk,
         Code::Clock,
         Code::Absent,

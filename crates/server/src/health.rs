@@ -140,6 +140,8 @@ fn control_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
     let offline = fleet
         .nodes
         .saturating_sub(fleet.online + fleet.suspect + fleet.gone);
+    let now = replica.log_ms();
+    let last_admin = palyra_state::access::last_admin_certificate(&replica.view(), now);
     [
         ("sessions", "Sessions of nodes that this replica holds.", sessions),
         ("connections", "Connections of nodes and operators.", connections),
@@ -170,6 +172,11 @@ fn control_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
             enforced,
         ),
         ("feed_lag", "How far they are behind the newest row.", behind),
+        (
+            "admin_access_seconds",
+            "Until the last certificate of an admin ends; 0 when no admin can get in.",
+            last_admin.map_or(0, |last| last.not_after.saturating_sub(now) / 1000),
+        ),
     ]
     .map(gauge)
     .to_vec()

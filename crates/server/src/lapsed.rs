@@ -4,7 +4,7 @@
 //! other, and they talk with certificates that their authorities issue: a cluster that was off for longer than these
 //! live could never begin. So a replica signs its ended authority anew, with the root's key in its own state.
 //!
-//! Invariants: the authority keeps its key; what is signed here is in memory only, and the log has a new authority soon
+//! Invariants: the authority keeps its key and its name; what is signed here is in memory only, and the log has a new authority soon
 //! after there is a leader.
 
 use std::sync::Arc;
@@ -50,7 +50,6 @@ fn signed_by(root: &ca::Root, config: &Config, files: &ReplicaFiles, now: u64) -
     let context = layout::root_context(&config.replica.cluster_id);
     let key = files.kek.open(Purpose::RootKey, &context, &root.key_sealed)?;
     let root = Root::open(root.der.to_vec(), KeyPair::from_pkcs8(&key)?)?;
-    let csr = files.authority.key().make_csr()?;
-    let signed = root.sign_authority(&csr, config.replica.id, now, &mut palyra_platform::fill_random)?;
+    let signed = root.extend_authority(files.authority.der(), now, &mut palyra_platform::fill_random)?;
     Ok(signed.der)
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use palyra_control::Control;
 use palyra_replica::transport::AddressBook;
-use palyra_replica::{Peer, Replica};
+use palyra_replica::{Peer, Replica, Unfit};
 use palyra_state::cluster::{self, Addresses, ReplicaStatus, UpdateReplicaAddresses};
 use palyra_state::{Actor, Envelope, Id, limits};
 use tokio_util::sync::CancellationToken;
@@ -85,9 +85,7 @@ async fn look(
         return Ok(true);
     };
     if me.status() == ReplicaStatus::Removed {
-        let next = "delete its folder, and join again with an empty one";
-        let message = format!("replica {} was removed from the cluster; {next}", me.id);
-        return Err(Failure::new(Code::Removed, message));
+        return Err(unfit(me.id, &Unfit::Removed));
     }
     let level = cluster::cluster(&replica.view()).map_or(0, |born| born.feature_level);
     if level > limits::FEATURE_LEVEL {
@@ -149,6 +147,34 @@ async fn look(
             Ok(false)
         }
     }
+}
+
+/// Fails once this replica must take no part in the cluster.
+pub(crate) async fn stay_fit(replica: Replica, stop: CancellationToken) -> Result<(), Failure> {
+    let mut known = replica.unfit();
+    let found = stop.run_until_cancelled(known.wait_for(Option::is_some)).await;
+    match found.and_then(|why| why.ok()?.clone()) {
+        Some(why) => Err(unfit(replica.id(), &why)),
+        None => Ok(()),
+    }
+}
+
+fn unfit(id: u64, why: &Unfit) -> Failure {
+    let replace =
+        format!("let a new replica join with an empty folder, then `palyra cluster remove-replica {id}`");
+    let (code, next) = match why {
+        Unfit::Removed => {
+            let next = "delete its folder, and join again with an empty one";
+            let message = format!("replica {id} was removed from the cluster; {next}");
+            return Failure::new(Code::Removed, message);
+        }
+        Unfit::Behind { .. } => (
+            Code::Outdated,
+            format!("put its newest folder back, or {replace}"),
+        ),
+        Unfit::Overruled { .. } => (Code::Overruled, format!("keep its folder, and {replace}")),
+    };
+    Failure::new(code, format!("replica {id} takes no part: {why}; {next}"))
 }
 
 /// Tells the cluster which certificate this replica shows, at its start and after each renewal, so that `palyra cluster

@@ -1,10 +1,13 @@
 //! Operators' credentials: copies of one, and the last one that can administer the cluster.
 
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use palyra_tests::cluster::{Answer, Cluster, binary, eventually};
+
+use crate::disks::page;
 
 /// An operator's machine.
 struct Home(PathBuf);
@@ -16,16 +19,16 @@ impl Home {
 
     fn palyra(&self, arguments: &[&str]) -> Answer {
         let mut command = Command::new(binary("palyra"));
-        let output = command
-            .args(arguments)
-            .env("PALYRA_HOME", &self.0)
-            .output()
-            .unwrap();
-        Answer {
-            code: output.status.code().unwrap(),
-            out: String::from_utf8(output.stdout).unwrap(),
-            err: String::from_utf8(output.stderr).unwrap(),
-        }
+        run(command.args(arguments).env("PALYRA_HOME", &self.0))
+    }
+}
+
+fn run(command: &mut Command) -> Answer {
+    let output = command.output().unwrap();
+    Answer {
+        code: output.status.code().unwrap(),
+        out: String::from_utf8(output.stdout).unwrap(),
+        err: String::from_utf8(output.stderr).unwrap(),
     }
 }
 
@@ -91,4 +94,120 @@ pub(crate) fn the_last_admin_does_not_leave_unasked(_: &mut Cluster) {
     let _ = cluster.palyra(&["context", "rm", "spare"]).ok();
     let _ = cluster.palyra(&["context", "rm", "local", "--yes"]).ok();
     assert!(!credential.exists());
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+}
+
+/// The last admin's credential is gone: whoever has a replica's folder lets another one in.
+pub(crate) async fn an_admin_is_let_in_from_a_replicas_machine(_: &mut Cluster) {
+    let mut cluster = Cluster::birth(3);
+    cluster
+        .becomes("three voters of today's level", |status| {
+            status.voters == 3 && status.feature_level >= 4
+        })
+        .await;
+    let metrics = page(&cluster, 2, "/metrics");
+    let name = "palyra_admin_access_seconds ";
+    let left = metrics.lines().find_map(|line| line.strip_prefix(name));
+    assert!(left.unwrap().parse::<u64>().unwrap() > 0, "{metrics}");
+    let _ = cluster.palyra(&["context", "rm", "local", "--yes"]).ok();
+    let out = cluster.path().join("new.json");
+    let path = out.display().to_string();
+    let folder = cluster.folder(2);
+    let recover = |more: &[&str]| {
+        let mut words = vec!["admin-recover", "--data-dir", &folder, "--out", &path];
+        words.extend(more);
+        cluster.palyrad(&words)
+    };
+
+    std::fs::write(&out, "mine").unwrap();
+    let refused = recover(&[]);
+    assert_eq!(refused.code, 7, "{}", refused.err);
+    assert!(refused.err.contains("--out FILE"), "{}", refused.err);
+    assert_eq!(std::fs::read_to_string(&out).unwrap(), "mine");
+    std::fs::remove_file(&out).unwrap();
+    let taken = recover(&["--name", "admin"]);
+    assert_eq!(taken.code, 7, "{}", taken.err);
+    assert!(taken.err.contains("E0202"), "{}", taken.err);
+    assert!(!out.exists(), "nothing is left of what was refused");
+
+    let told = recover(&[]).ok();
+    assert!(told.out.contains("palyra context add recovered"), "{}", told.out);
+    assert_eq!(out.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let home = Home::new(&cluster, "rescuer");
+    let _ = home
+        .palyra(&["context", "add", "recovered", "--credential", &path])
+        .ok();
+    assert_eq!(home.palyra(&["whoami", "-o", "json"]).ok().field("role"), "admin");
+    let rows = home
+        .palyra(&["journal", "tail", "--last", "50", "-o", "json"])
+        .ok();
+    assert!(
+        rows.out.contains("access.admin_recovered") && rows.out.contains("asked_by"),
+        "{}",
+        rows.out
+    );
+    let _ = home.palyra(&["operator", "remove", "admin"]).ok();
+
+    others_are_not_heard(&cluster, &folder);
+    std::fs::remove_file(&out).unwrap();
+    a_majority_is_needed(&mut cluster, &folder, &out);
+}
+
+fn a_majority_is_needed(cluster: &mut Cluster, folder: &str, out: &Path) {
+    let path = out.display().to_string();
+    let recover = [
+        "admin-recover",
+        "--data-dir",
+        folder,
+        "--out",
+        &path,
+        "--name",
+        "late",
+    ];
+    for id in [1, 3] {
+        cluster.kill(id);
+    }
+    let alone = cluster.palyrad(&recover);
+    assert_eq!(alone.code, 4, "{}", alone.err);
+    assert!(alone.err.contains("as make a majority"), "{}", alone.err);
+    cluster.terminate(2);
+    let off = cluster.palyrad(&recover);
+    assert_eq!(off.code, 4, "{}", off.err);
+    assert!(off.err.contains("no replica answers in"), "{}", off.err);
+    assert!(!out.exists());
+}
+
+/// A user who is neither root nor the replica's own: the kernel keeps the folder shut, and if somebody has opened it,
+/// the replica refuses.
+fn others_are_not_heard(cluster: &Cluster, folder: &str) {
+    if !nix::unistd::geteuid().is_root() {
+        println!("skipped: others_are_not_heard: only root can ask as somebody else");
+        return;
+    }
+    set_mode(cluster.path(), 0o711);
+    let theirs = cluster.path().join("theirs");
+    std::fs::create_dir(&theirs).unwrap();
+    set_mode(&theirs, 0o777);
+    // Where the tests were built, nobody else may look.
+    let program = theirs.join("palyrad");
+    std::fs::copy(binary("palyrad"), &program).unwrap();
+    let out = theirs.join("new.json");
+    let ask = || {
+        let mut command = Command::new(&program);
+        command.args(["admin-recover", "--name", "eve", "--data-dir", folder, "--out"]);
+        run(command.arg(&out).uid(65_534).gid(65_534).current_dir("/"))
+    };
+    let refused = ask();
+    assert_eq!(refused.code, 7, "{}", refused.err);
+    assert!(refused.err.contains("ask as root"), "{}", refused.err);
+    let folder = Path::new(folder);
+    set_mode(folder, 0o755);
+    set_mode(&folder.join("admin.sock"), 0o666);
+    let refused = ask();
+    assert_eq!(refused.code, 7, "{}", refused.err);
+    assert!(refused.err.contains("only root and the user"), "{}", refused.err);
+    set_mode(folder, 0o700);
 }

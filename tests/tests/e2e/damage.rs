@@ -10,7 +10,7 @@ use palyra_tests::node::identity;
 use crate::dispatch::{invoke, request, working_node};
 use crate::faults::caught_up;
 
-fn copy_folder(from: &Path, to: &Path) {
+pub(crate) fn copy_folder(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
     assert!(copied.success());
 }

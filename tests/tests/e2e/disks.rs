@@ -78,7 +78,7 @@ fn start(cluster: &Cluster, folder: &Path) -> Answer {
 }
 
 /// What a page of the metrics port says.
-fn page(cluster: &Cluster, id: u64, path: &str) -> String {
+pub(crate) fn page(cluster: &Cluster, id: u64, path: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", cluster.port(id, 5))).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
     let mut said = String::new();

@@ -29,6 +29,12 @@ args = ["no json"]
 effect = "idempotent"
 
 [[capability]]
+name = "garbles"
+program = "/bin/sh"
+args = ["-c", "printf '\\377'"]
+effect = "idempotent"
+
+[[capability]]
 name = "slow"
 program = "/bin/sh"
 args = ["-c", "echo begun >> slow; exec sleep 600"]
@@ -154,6 +160,11 @@ pub(crate) async fn every_replica_reaches_the_node(cluster: &mut Cluster) {
         ])
         .ok();
     assert_eq!(shown.field("a"), serde_json::json!([1]), "{}", shown.out);
+    let text = invoke(cluster, 2, request(&device_id, "talks", "{}")).await;
+    assert_eq!(
+        (text.state.as_str(), &text.result[..]),
+        ("succeeded", &b"\"no json\""[..])
+    );
     let identity = invoke(cluster, 2, request(&device_id, "system.identity", "{}")).await;
     let identity: serde_json::Value = serde_json::from_slice(&identity.result).unwrap();
     assert_eq!(identity["device_id"], device_id.as_str());
@@ -167,7 +178,7 @@ pub(crate) async fn failures_say_what_failed(cluster: &mut Cluster) {
     let (_dir, device_id, _agent) = working_node(cluster, "failing").await;
     for (capability, code, words) in [
         ("fails", "program_failed", "the cause"),
-        ("talks", "output_not_json", "JSON"),
+        ("garbles", "output_not_json", "JSON"),
         ("hangs", "timeout", "timeout of 500ms"),
     ] {
         let done = invoke(cluster, 1, request(&device_id, capability, "{}")).await;

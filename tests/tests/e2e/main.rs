@@ -68,7 +68,9 @@ const TESTS: &[Test] = &[
     ("what_nobody_decides_ends_in_time", |c| {
         Box::pin(async { approvals::what_nobody_decides_ends_in_time(c) })
     }),
-    ("curl_does_what_palyra_does", |c| Box::pin(api::curl_does_what_palyra_does(c))),
+    ("curl_does_what_palyra_does", |c| {
+        Box::pin(api::curl_does_what_palyra_does(c))
+    }),
     ("a_list_names_what_other_commands_take", |c| {
         Box::pin(lists::a_list_names_what_other_commands_take(c))
     }),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 
+use palyra_tests::cluster::Answer;
 use palyra_tests::hands::{Hands, PATIENCE, text};
 use palyra_tests::released::{Build, Release, Relics};
 use serde_json::{Value, json};
@@ -52,6 +53,11 @@ pub(crate) fn one_by_one(_: &Release, relics: &mut Relics) {
     let noted = std::fs::read_to_string(relics.dir.join("palyra-notes.txt")).unwrap();
     compare(&ended, &noted);
     assert_eq!(new.ask(&["journal", "verify"])["intact"], true);
+
+    // The level has risen by itself.
+    new.until(&["cluster", "status"], |status| status["feature_level"] == 4);
+    let recovered = recover_admin(relics, 1);
+    assert_eq!(recovered.code, 0, "{}", recovered.err);
 
     // The node's turn.
     node.stop();
@@ -145,10 +151,31 @@ fn upgrade(relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<
             // The way back is open until all are of today.
             replace(relics, operator, next, Build::Released, &mut work);
             replace(relics, operator, next, Build::Today, &mut work);
+            newer_commands_wait(relics, next);
         }
         old.remove(&next);
     }
     ended
+}
+
+/// Asks the replica, which is of today, to let an admin in.
+fn recover_admin(relics: &Relics, id: u64) -> Answer {
+    let mut palyrad = relics.hands(Build::Today);
+    palyrad.program = relics.program(Build::Today, "palyrad");
+    let folder = text(&relics.dir.join(format!("r{id}")));
+    let out = text(&relics.dir.join("recovered.json"));
+    palyrad.say(&["admin-recover", "--data-dir", &folder, "--out", &out])
+}
+
+/// A command that the release does not know is refused as long as replicas of it serve, which would stop at it.
+fn newer_commands_wait(relics: &Relics, today: u64) {
+    let refused = recover_admin(relics, today);
+    assert_eq!(refused.code, 7, "{}", refused.err);
+    assert!(refused.err.contains("E0115"), "{}", refused.err);
+    for id in 1..=3 {
+        let is_named = refused.err.contains(&format!("r{id}"));
+        assert_eq!(is_named, id != today, "{}", refused.err);
+    }
 }
 
 /// Stops a replica and starts it as another build, with `work` while it is away and once it is back.

@@ -1,8 +1,8 @@
 //! Machines that share a name, and how long what is asked of one may take.
 
 use palyra_control::{Error, ReadOptions};
-use palyra_state::nodes::{Capability, Effect};
 use palyra_state::limits;
+use palyra_state::nodes::{Capability, Effect};
 
 use crate::levels::upgrade;
 use crate::support::{Cluster, Machine};
@@ -13,7 +13,10 @@ async fn a_name_means_the_machine_that_is_in_use() {
     let (control, operator) = (&cluster.control, cluster.operator());
     let revoked = cluster.node("web-1").await;
     let id = revoked.device_id.to_string();
-    control.revoke_device(&operator, "", &id, "broken", 0).await.unwrap();
+    control
+        .revoke_device(&operator, "", &id, "broken", 0)
+        .await
+        .unwrap();
     let mut never_seen = Machine::new("web-1");
     let accepted = never_seen.pair_by_ticket(&cluster, 1).await.unwrap();
     never_seen.let_in(&cluster, &accepted).await;

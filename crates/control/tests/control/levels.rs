@@ -1,0 +1,79 @@
+//! What waits until every replica understands it: an admin who is let in from a replica's machine, and names of
+//! authorities.
+
+use palyra_control::Error;
+use palyra_pki::{KeyPair, PeerIdentity};
+use palyra_platform as platform;
+use palyra_state::access::Role;
+use palyra_state::ca;
+use palyra_state::cluster::{self, UpdateReplicaAddresses};
+use palyra_state::{Actor, Code, Envelope, limits};
+
+use crate::support::{Cluster, addresses, fresh_id, until};
+
+/// Has replica 1 say what this build understands; the leader raises the cluster's level.
+pub(crate) async fn upgrade(one: &Cluster) {
+    let announce = UpdateReplicaAddresses {
+        replica_id: 1,
+        addresses: addresses(),
+        feature_level: limits::FEATURE_LEVEL,
+        max_staleness_ms: 0,
+    };
+    let envelope = Envelope::new(fresh_id(), Actor::Replica { id: 1 }, announce);
+    one.replica.propose(envelope).await.unwrap().reply.unwrap();
+    until(&one.replica, |view| {
+        cluster::cluster(view).is_some_and(|born| born.feature_level == limits::FEATURE_LEVEL)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_admin_is_let_in_once_every_replica_understands_it() {
+    let one = Cluster::found().await;
+    let csr = KeyPair::generate(&mut platform::fill_random)
+        .unwrap()
+        .make_csr()
+        .unwrap();
+    let request = fresh_id().to_string();
+    let recover = || one.control.recover_admin(&request, "ann", "root on r1", &csr);
+    let before = one.last_log();
+    let Error::Rejected(refused) = recover().await.unwrap_err() else {
+        panic!("the cluster has no reason to refuse");
+    };
+    assert_eq!(refused.kind(), Code::FeatureMissing);
+    assert!(refused.message().contains("all that r1 can do"), "{refused}");
+    assert_eq!(
+        one.last_log(),
+        before,
+        "a replica of the release would stop at it"
+    );
+
+    upgrade(&one).await;
+    let recovered = recover().await.unwrap();
+    assert_eq!(recovered.endpoints, [addresses().node]);
+    let ann = PeerIdentity::from_der(&recovered.chain[0]).unwrap();
+    assert!(one.control.admit_operator(&ann, Role::Admin).is_ok());
+    // An answer that was lost is asked for again.
+    assert_eq!(recover().await.unwrap().chain, recovered.chain);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn authorities_have_names_of_their_own_once_every_replica_keeps_them() {
+    let one = Cluster::found().await;
+    let next = async |number: u32| {
+        let operator = one.operator();
+        let asked = one.control.rotate_authorities(&operator, "", 0, "due");
+        asked.await.unwrap();
+        until(&one.replica, |view| {
+            ca::active_authority(view, 1).is_some_and(|active| active.number == number)
+        })
+        .await;
+        let active = ca::active_authority(&one.replica.view(), 1).unwrap();
+        let name = format!("palyra replica 1 authority {number}");
+        let der = active.certificates[0].der.clone();
+        der.windows(name.len()).any(|text| text == name.as_bytes())
+    };
+    assert!(!next(2).await);
+    upgrade(&one).await;
+    assert!(next(3).await);
+}

@@ -1,0 +1,151 @@
+//! The command `palyrad admin-recover`: asks the replica that runs on a data folder, and writes the credential.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::Uid;
+use palyra_pki::{Credential, KeyPair, TrustBundle, TrustDomain};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use zeroize::Zeroizing;
+
+use super::{Answer, Question, address, user};
+use crate::exit::{Code, Failure};
+
+const ANSWER_MAX: u64 = 1024 * 1024;
+
+/// What `palyrad admin-recover` is told.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The data folder of a replica that runs on this machine.
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// The new admin's name; no operator of the cluster has it.
+    #[arg(long, value_name = "NAME", default_value = "recovered")]
+    name: String,
+    /// A new file for the credential; without it NAME.json.
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+}
+
+/// Has the replica of a data folder let an admin in, and writes the credential.
+///
+/// # Errors
+/// [`Code::Unreachable`] when no replica runs there or no majority does, [`Code::Precondition`] when the credential can't
+/// be written or the admin is refused.
+pub(crate) async fn ask(args: Args) -> Result<(), Failure> {
+    let Args { data_dir, name, out } = args;
+    let out = out.unwrap_or_else(|| PathBuf::from(format!("{name}.json")));
+    let stream = connect(&data_dir).await?;
+    // Before anybody is let in: a credential must not be lost for want of a place.
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&out)
+        .map_err(|error| unwritten(&out, &error, "name another file: --out FILE"))?;
+    let done = match credential(stream, &name).await {
+        Ok(text) => write(&mut file, &text).map_err(|error| {
+            let next = format!("{name} was let in: ask again with another --name, and remove it");
+            unwritten(&out, &error, &next)
+        }),
+        Err(failure) => Err(failure),
+    };
+    if done.is_err() {
+        // It holds nothing of use. If it stays, the next try names it.
+        let _ = fs::remove_file(&out);
+    }
+    done?;
+    let out = out.display();
+    println!(
+        "admin       {name}\ncredential  {out} (secret)\nnext        palyra context add {name} --credential {out}"
+    );
+    Ok(())
+}
+
+async fn connect(dir: &Path) -> Result<UnixStream, Failure> {
+    let connected = match File::open(dir) {
+        Ok(folder) => UnixStream::connect(address(dir, &folder)).await,
+        Err(error) => Err(error),
+    };
+    connected.map_err(|error| {
+        let (code, next) = match error.kind() {
+            io::ErrorKind::PermissionDenied => (
+                Code::Precondition,
+                "ask as root, or as the user that the replica runs as",
+            ),
+            _ => (
+                Code::Unreachable,
+                "start the replica of this folder, and as many others as make a majority",
+            ),
+        };
+        Failure::new(
+            code,
+            format!("no replica answers in {}: {error}; {next}", dir.display()),
+        )
+    })
+}
+
+/// The credential of the new admin, as the file has it.
+async fn credential(stream: UnixStream, name: &str) -> Result<Zeroizing<String>, Failure> {
+    let key = KeyPair::generate(&mut palyra_platform::fill_random).map_err(anyhow::Error::from)?;
+    let question = Question {
+        name: name.to_owned(),
+        csr: key.make_csr().map_err(anyhow::Error::from)?,
+        login: login(),
+    };
+    let answer = exchange(stream, &question).await.map_err(|error| {
+        let message = format!("the replica did not answer: {error}; see its log, and ask again");
+        Failure::new(Code::Unreachable, message)
+    })?;
+    match answer {
+        Answer::Admitted {
+            cluster_id,
+            trust_domain,
+            chain,
+            roots,
+            endpoints,
+        } => {
+            let domain = TrustDomain::new(&trust_domain).map_err(anyhow::Error::from)?;
+            let trust = TrustBundle::new(&cluster_id, domain, roots).map_err(anyhow::Error::from)?;
+            let credential = Credential::new(&trust, endpoints, &chain, &key).map_err(anyhow::Error::from)?;
+            Ok(credential.to_json().map_err(anyhow::Error::from)?)
+        }
+        Answer::Refused { why, may_pass } => {
+            let code = if may_pass {
+                Code::Unreachable
+            } else {
+                Code::Precondition
+            };
+            Err(Failure::new(code, format!("no admin was let in: {why}")))
+        }
+    }
+}
+
+async fn exchange(mut stream: UnixStream, question: &Question) -> io::Result<Answer> {
+    stream.write_all(&serde_json::to_vec(question)?).await?;
+    stream.shutdown().await?;
+    let mut answer = Vec::new();
+    stream.take(ANSWER_MAX).read_to_end(&mut answer).await?;
+    Ok(serde_json::from_slice(&answer)?)
+}
+
+/// Who has logged in to this session.
+fn login() -> Option<String> {
+    let text = fs::read_to_string("/proc/self/loginuid").ok()?;
+    // The kernel's word for nobody is the highest number.
+    let uid = text.trim().parse().ok().filter(|uid| *uid != u32::MAX)?;
+    Some(user(Uid::from_raw(uid)))
+}
+
+fn write(file: &mut File, text: &str) -> io::Result<()> {
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
+}
+
+fn unwritten(path: &Path, error: &io::Error, next: &str) -> Failure {
+    let message = format!("cannot write {}: {error}; {next}", path.display());
+    Failure::new(Code::Precondition, message)
+}
