@@ -10,10 +10,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_client::error::{Failure, classify};
+use palyra_client::error::{Failure, classify, never_sent};
 use palyra_client::{
-    Class, ConnectError, ConnectErrorKind, ConnectOptions, Endpoints, connect, fill_random, new_ulid, wall_ms,
+    Class, ConnectErrorKind, ConnectOptions, Endpoints, Missed, WrongPort, connect, fill_random, new_ulid,
+    wall_ms,
 };
+use palyra_pki::layout::{BASE_PORT, ENROL_PORT};
 use palyra_pki::pin::{ClientState, PinError, client_begin, client_finish};
 use palyra_pki::tls::SeenServer;
 use palyra_pki::transcript::{NONCE_LEN, Opening};
@@ -44,6 +46,8 @@ enum Try {
     Next(String),
     /// The same, but this try may count against the PIN.
     Spent(String),
+    /// Machines never enrol there.
+    Elsewhere(WrongPort),
     /// No other replica will say anything else.
     Final(Error),
 }
@@ -64,15 +68,19 @@ impl From<Error> for Try {
     }
 }
 
-impl From<ConnectError> for Try {
-    fn from(error: ConnectError) -> Self {
+impl From<Missed> for Try {
+    fn from(missed: Missed) -> Self {
+        let error = missed.error;
+        if let Some(wrong_port) = missed.wrong_port {
+            return Self::Elsewhere(*wrong_port);
+        }
         if error.kind == ConnectErrorKind::Unreachable {
             return Self::Next(error.cause);
         }
-        if let Some(ChainError::NotYetValid { .. } | ChainError::Expired { .. }) = error.chain {
+        if error.chain.as_ref().is_some_and(ChainError::is_about_time) {
             let message = format!("{} can't be told from a stranger: {}", error.address, error.cause);
-            let next =
-                "set the clock of this machine and that of the replica; the ticket is as good as before";
+            let next = "set the clock that is wrong: compare `date -u` here and on the replica; the ticket is as good as \
+                        before";
             return Self::Final(Error::new(Kind::Precondition, "N0208", message, next));
         }
         let message = format!(
@@ -107,12 +115,14 @@ pub(crate) async fn prove(method: &PairMethod, name: &str, ui: &dyn PairUi) -> R
         key,
         csr,
     };
-    let endpoints = secret.endpoints()?;
+    let mut endpoints = secret.endpoints()?.as_slice().to_vec();
+    let mut elsewhere = Vec::new();
     let until = Instant::now() + SEARCH;
     let mut failures: Vec<String> = Vec::new();
     let mut spent = 0;
     loop {
-        for endpoint in endpoints.as_slice() {
+        let mut wrong = Vec::new();
+        for endpoint in &endpoints {
             ui.event(PairEvent::Trying {
                 endpoint: endpoint.clone(),
             });
@@ -124,6 +134,11 @@ pub(crate) async fn prove(method: &PairMethod, name: &str, ui: &dyn PairUi) -> R
                 Ok(pending) => return Ok(pending),
                 Err(Try::Final(error)) => return Err(error),
                 Err(Try::Next(why)) => why,
+                Err(Try::Elsewhere(wrong_port)) => {
+                    wrong.push(endpoint.clone());
+                    elsewhere.extend(wrong_port.instead);
+                    wrong_port.cause
+                }
                 Err(Try::Spent(why)) => {
                     spent += 1;
                     why
@@ -143,12 +158,24 @@ pub(crate) async fn prove(method: &PairMethod, name: &str, ui: &dyn PairUi) -> R
                 return Err(nobody(&failures, next));
             }
         }
+        endpoints.retain(|endpoint| !wrong.contains(endpoint));
+        if endpoints.is_empty() {
+            return Err(nobody(&failures, &right(&elsewhere)));
+        }
         if Instant::now() + PAUSE >= until {
             let next =
                 "is the cluster running, and are these its enrol addresses? see: palyra cluster status";
             return Err(nobody(&failures, next));
         }
         sleep(PAUSE).await;
+    }
+}
+
+/// Where to enrol when it was tried at other ports only.
+fn right(elsewhere: &[String]) -> String {
+    match elsewhere {
+        [] => "an operator sees where machines enrol: palyra cluster status -o json".to_owned(),
+        some => format!("run it again with --enrol {}", some.join(",")),
     }
 }
 
@@ -197,15 +224,15 @@ impl Secret {
                 Kind::Precondition,
                 "N0106",
                 "no pairing waits in this folder",
-                "begin one: palyra node pair --pin …, or --ticket …",
+                "begin one: palyra node pair --ticket TICKET, or --pin PIN --enrol HOST:PORT",
             )),
         }
     }
 
     fn endpoints(&self) -> Result<Endpoints> {
         Ok(match self {
-            Self::Pin { endpoints, .. } => Endpoints::new(endpoints)?,
-            Self::Ticket(ticket) => Endpoints::new(&ticket.endpoints)?,
+            Self::Pin { endpoints, .. } => Endpoints::usual(endpoints, BASE_PORT + ENROL_PORT)?,
+            Self::Ticket(ticket) => Endpoints::usual(&ticket.endpoints, BASE_PORT + ENROL_PORT)?,
         })
     }
 }
@@ -217,7 +244,7 @@ async fn dial(
     tls: &Arc<rustls::ClientConfig>,
     seen: &SeenServer,
 ) -> std::result::Result<(Client, [u8; 32]), Try> {
-    let channel = connect::connect(endpoint, tls, &ConnectOptions::default()).await?;
+    let channel = connect::reach(endpoint, tls, &ConnectOptions::default()).await?;
     let end_point = seen
         .end_point()
         .ok_or_else(|| internal("the server showed no certificate"))?;
@@ -425,6 +452,9 @@ async fn answer<T>(
 ) -> std::result::Result<T, Try> {
     let status = match timeout(CALL, call).await {
         Ok(Ok(response)) => return Ok(response.into_inner()),
+        Ok(Err(status)) if never_sent(&status) => {
+            return Err(Try::Next("the connection had ended".to_owned()));
+        }
         Ok(Err(status)) => status,
         Err(_) => return Err(Try::Spent(format!("no answer within {} s", CALL.as_secs()))),
     };

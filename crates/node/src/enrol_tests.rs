@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
-use tonic::transport::{Identity, Server, ServerTlsConfig};
+use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 use zeroize::Zeroizing;
 
 use super::*;
@@ -456,6 +456,34 @@ async fn unknown_outcomes_do_not_burn_the_code() {
     assert_eq!((error.code.as_str(), error.exit_code()), ("N0201", 4), "{error}");
     assert!(error.next.contains("five"), "{error}");
     assert_eq!(fake.heard.lock().unwrap().begun, 2, "five burn the code");
+}
+
+#[tokio::test]
+async fn at_the_port_for_nodes_the_one_for_enrolment_is_told() {
+    let (fake, _) = listener(Lie::Nothing).await;
+    let chain = certificates_to_pem(&fake.cluster.chain);
+    let root = Certificate::from_pem(certificates_to_pem(&fake.cluster.chain[2..]));
+    let identity = Identity::from_pem(chain, fake.cluster.key.to_pem().as_bytes());
+    let tls = ServerTlsConfig::new().identity(identity).client_ca_root(root);
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = socket.local_addr().unwrap().port();
+    let service = EnrolServiceServer::from_arc(fake);
+    let server = Server::builder().tls_config(tls).unwrap().add_service(service);
+    tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(socket)));
+    let error = with_pin(&format!("127.0.0.1:{port}"), PIN)
+        .await
+        .map(drop)
+        .unwrap_err();
+    assert_eq!((error.code.as_str(), error.exit_code()), ("N0201", 4), "{error}");
+    assert!(
+        error.message.contains("nodes and operators connect to this port"),
+        "{error}"
+    );
+    assert!(
+        error.next.ends_with(&format!("--enrol 127.0.0.1:{}", port + 1)),
+        "{}",
+        error.next
+    );
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Runs one program of the owner's: JSON in, JSON out, within its limits.
+//! Runs one program of the owner's: JSON in, JSON or text out, within its limits.
 //!
 //! What never lives here: which program, and whether it may run (see `capability` and `work`).
 //!
@@ -19,7 +19,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::capability::Program;
+use crate::capability::{MAX_OUTPUT, Program};
 use crate::output::Output;
 use crate::work::{Outcome, Stop, stopped};
 
@@ -266,7 +266,7 @@ fn keep_tail(kept: &mut Vec<u8>, piece: &[u8]) -> bool {
     true
 }
 
-fn judge(end: End, mut output: Vec<u8>, tail: &[u8], run: &Run<'_>, stopped: &Stopped) -> Outcome {
+fn judge(end: End, output: Vec<u8>, tail: &[u8], run: &Run<'_>, stopped: &Stopped) -> Outcome {
     let path = run.program.path.display();
     let status = match end {
         End::Deadline => {
@@ -301,16 +301,10 @@ fn judge(end: End, mut output: Vec<u8>, tail: &[u8], run: &Run<'_>, stopped: &St
     if output.len() > run.max_output {
         return too_large(run);
     }
-    let trimmed = output.trim_ascii_end().len();
-    output.truncate(trimmed);
-    if is_json(&output) {
-        return Outcome::Succeeded(output);
+    match answer(output, MAX_OUTPUT) {
+        Ok(answer) => Outcome::Succeeded(answer),
+        Err((code, why)) => Outcome::failed(code, with_tail(format!("{path} ended well, but {why}"), tail)),
     }
-    let message = format!(
-        "{path} ended well but its output of {} bytes is not one JSON value of at most {JSON_DEPTH} levels",
-        output.len()
-    );
-    Outcome::failed("output_not_json", with_tail(message, tail))
 }
 
 fn too_large(run: &Run<'_>) -> Outcome {
@@ -338,6 +332,36 @@ fn with_tail(message: String, tail: &[u8]) -> String {
     } else {
         format!("{message}; stderr ends with: {tail}")
     }
+}
+
+/// What a program that ended well has answered: the JSON that it wrote, or else its text as a JSON string. White space at
+/// the end is left out.
+///
+/// Errors: the code of the failure, and what is wrong with the output.
+pub(crate) fn answer(mut output: Vec<u8>, most: usize) -> Result<Vec<u8>, (&'static str, String)> {
+    output.truncate(output.trim_ascii_end().len());
+    if is_json(&output) {
+        return Ok(output);
+    }
+    let unfit = |what: &str| {
+        (
+            "output_not_json",
+            format!("its output of {} bytes is {what}", output.len()),
+        )
+    };
+    let text = std::str::from_utf8(&output).map_err(|_| unfit("neither JSON nor text in UTF-8"))?;
+    if serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok() {
+        return Err(unfit(&format!("JSON of more than {JSON_DEPTH} levels")));
+    }
+    let string = serde_json::Value::from(text).to_string();
+    if string.len() > most {
+        let why = format!(
+            "its text takes {} bytes as a JSON string, more than the {most} allowed",
+            string.len()
+        );
+        return Err(("output_too_large", why));
+    }
+    Ok(string.into_bytes())
 }
 
 /// Whether `bytes` are exactly one JSON value in UTF-8 that the control plane takes. Does not recurse.
@@ -456,13 +480,11 @@ mod tests {
 
     #[tokio::test]
     async fn output_is_checked_and_bounded() {
-        for script in ["echo hello", "true", "echo 1 2", "printf '\"\\377\"'"] {
-            assert_eq!(
-                failure(outcome(&sh(script), b"", LONG).await).0,
-                "output_not_json",
-                "{script}"
-            );
-        }
+        let (code, message) = failure(outcome(&sh("printf '\"\\377\"'"), b"", LONG).await);
+        assert!(
+            code == "output_not_json" && message.contains("UTF-8"),
+            "{message}"
+        );
         let (code, _) = failure(outcome(&sh("while :; do echo 1234567890; done"), b"", LONG).await);
         assert_eq!(code, "output_too_large");
         let (_, message) =
@@ -532,6 +554,27 @@ mod tests {
             held.open_gate().await;
         });
         assert_eq!(end, Outcome::Succeeded(b"true".to_vec()));
+    }
+
+    #[test]
+    fn text_is_as_good_an_answer_as_json() {
+        let told = |output: &str| String::from_utf8(answer(output.into(), 100).unwrap()).unwrap();
+        for (output, expected) in [
+            ("{\"a\": 1}\n", "{\"a\": 1}"),
+            ("Size Used\n 20G   7G\n", "\"Size Used\\n 20G   7G\""),
+            ("1 2", "\"1 2\""),
+            ("[info] up", "\"[info] up\""),
+            ("", "\"\""),
+        ] {
+            assert_eq!(told(output), expected);
+            assert!(is_json(told(output).as_bytes()));
+        }
+        assert_eq!(
+            answer("\u{1}".repeat(99).into(), 100).unwrap_err().0,
+            "output_too_large"
+        );
+        let deep = "[".repeat(JSON_DEPTH + 1) + &"]".repeat(JSON_DEPTH + 1);
+        assert!(answer(deep.into(), 1000).unwrap_err().1.contains("64 levels"));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::time::Duration;
 use palyra_client::{Class, ConnectOptions, Endpoints, Limits, Pool, Repeat, connect, wall_ms};
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::credential::to_rustls;
+use palyra_pki::layout::{BASE_PORT, ENROL_PORT};
 use palyra_pki::tls::SharedTrust;
 use palyra_pki::{Credential, KeyPair, PeerIdentity, Role, Ticket, TrustBundle, TrustDomain};
 use palyra_proto::pairing::v1 as wire;
@@ -277,6 +278,16 @@ pub(crate) fn bundle(
     TrustBundle::new(cluster_id, domain, roots).map_err(|error| error.to_string())
 }
 
+/// The replicas that may know what was decided: those that a person names, and those that the proof was made to.
+fn enrolling(pending: &Pending, named: &[String]) -> Result<Pool> {
+    let tls = connect::enrol_trusted(SharedTrust::new(trust_of(pending)?))
+        .map_err(|error| broken(&error.to_string()))?;
+    let known = pending.replicas.iter().map(|replica| &replica.enrol_addr);
+    let enrol = named.iter().chain(known.filter(|address| !address.is_empty()));
+    let endpoints = Endpoints::usual(enrol, BASE_PORT + ENROL_PORT)?;
+    Ok(Pool::new(&endpoints, tls, ConnectOptions::default()))
+}
+
 async fn wait_for_decision(
     home: &Home,
     pending: &Pending,
@@ -284,11 +295,7 @@ async fn wait_for_decision(
     wait: Duration,
 ) -> Result<wire::FetchResponse> {
     let until = Instant::now() + wait;
-    let tls = connect::enrol_trusted(SharedTrust::new(trust_of(pending)?))
-        .map_err(|error| broken(&error.to_string()))?;
-    let known = pending.replicas.iter().map(|replica| &replica.enrol_addr);
-    let enrol = named.iter().chain(known.filter(|address| !address.is_empty()));
-    let pool = Pool::new(&Endpoints::new(enrol)?, tls, ConnectOptions::default());
+    let pool = enrolling(pending, named)?;
     let token = hex::decode(&pending.fetch_token).map_err(|error| broken(&error.to_string()))?;
     let mut silent = None;
     while Instant::now() < until {
@@ -338,15 +345,14 @@ async fn wait_for_decision(
             "see whether the cluster runs (palyra cluster status), then run `palyra node pair` here again";
         return Err(Error::new(Kind::Unreachable, "N0201", message, next));
     }
-    Err(Error::new(
-        Kind::Precondition,
-        "N0210",
-        format!(
-            "the operator has not decided about pairing {} yet",
-            pending.pairing_id
-        ),
-        "approve it with `palyra pairing approve`, then run `palyra node pair` here again",
-    ))
+    Err(undecided(&pending.pairing_id))
+}
+
+fn undecided(pairing: &str) -> Error {
+    let message = format!("the operator has not decided about pairing {pairing} yet");
+    let next =
+        format!("approve it with `palyra pairing approve {pairing}`, then run `palyra node pair` here again");
+    Error::new(Kind::Precondition, "N0210", message, next)
 }
 
 /// Why there is no outcome and none will come by asking again.

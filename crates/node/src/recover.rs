@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_client::error::{Failure, classify};
-use palyra_client::{ConnectErrorKind, ConnectOptions, connect, fill_random};
+use palyra_client::{ConnectError, ConnectErrorKind, ConnectOptions, connect, fill_random};
 use palyra_pki::tls::{SeenServer, SharedTrust};
 use palyra_pki::transcript::NONCE_LEN;
-use palyra_pki::{Credential, PeerIdentity, Recovery, sha256};
+use palyra_pki::{ChainError, Credential, PeerIdentity, Recovery, sha256};
 use palyra_proto::pairing::v1 as wire;
 use palyra_proto::pairing::v1::enrol_service_client::EnrolServiceClient;
 use tokio::time::timeout;
@@ -32,6 +32,8 @@ pub(crate) enum Outcome {
     Done,
     /// Nobody could be asked, or not now.
     Later(Error),
+    /// It comes too late, unless an operator gives it more time.
+    Closed(Error),
     /// No replica will ever say anything else.
     Never(Error),
 }
@@ -60,6 +62,7 @@ pub(crate) async fn recover(home: &Home, known: &[Known], enrol: &[String]) -> O
                     last = Outcome::Never(error);
                     continue;
                 }
+                Err(Try::Closed(error)) => return Outcome::Closed(error),
                 Err(Try::Never(error)) => return Outcome::Never(error),
             };
             break;
@@ -70,6 +73,7 @@ pub(crate) async fn recover(home: &Home, known: &[Known], enrol: &[String]) -> O
 
 enum Try {
     Later(Error),
+    Closed(Error),
     Unknown(Error),
     Never(Error),
 }
@@ -91,12 +95,10 @@ async fn one(home: &Home, with: &Known, request: &Request, address: &str) -> std
     let channel = connect::connect(address, &tls, &ConnectOptions::default())
         .await
         .map_err(|error| match error.kind {
-            ConnectErrorKind::WrongServer => unreachable_error(&format!(
-                "{error}; if that is about time, set the clock of this machine"
-            )),
-            ConnectErrorKind::Unreachable | ConnectErrorKind::Refused => {
-                unreachable_error(&error.to_string())
+            ConnectErrorKind::WrongServer if is_about_time(&error) => {
+                unreachable_error(&format!("{error}; set the clock that is wrong"))
             }
+            _ => unreachable_error(&error.to_string()),
         })?;
     let end_point = seen
         .end_point()
@@ -112,6 +114,10 @@ async fn one(home: &Home, with: &Known, request: &Request, address: &str) -> std
     home.set_credential(&next, true)?;
     renewal::stored(home)?;
     Ok(())
+}
+
+fn is_about_time(error: &ConnectError) -> bool {
+    error.chain.as_ref().is_some_and(ChainError::is_about_time)
 }
 
 fn signed(
@@ -188,7 +194,12 @@ fn refused(error: palyra_client::Error) -> Try {
         )),
         "E0314" => Try::Never(copied(&words)),
         "E0303" | "E0316" => Try::Unknown(over(&words)),
-        "E0315" => Try::Never(over(&words)),
+        "E0315" => Try::Closed(Error {
+            next: "the agent goes on asking; an operator gives it more time: palyra device policy --recovery 90d; or pair \
+                   again: palyra node pair --replace"
+                .to_owned(),
+            ..over(&words)
+        }),
         _ => Try::Later(error.into()),
     }
 }
@@ -209,7 +220,7 @@ pub(crate) fn copied(words: &str) -> Error {
         Kind::Auth,
         "N0801",
         format!("this folder is a copy of another node's, or an older state of its own: {words}"),
-        "pair this machine as one of its own: palyra node pair --replace; or ask the operator: palyra device describe",
+        "pair this machine as one of its own: palyra node pair --replace; or ask the operator: palyra device ls",
     )
 }
 
@@ -232,13 +243,20 @@ mod tests {
 
     #[test]
     fn a_refusal_is_final_when_no_other_replica_would_say_anything_else() {
-        for (code, expected) in [("E0302", "N0501"), ("E0314", "N0801"), ("E0315", "N0503")] {
+        for (code, expected) in [("E0302", "N0501"), ("E0314", "N0801")] {
             let Try::Never(error) = refused(refusal(code)) else {
                 panic!("{code} is final");
             };
             assert_eq!(error.code, expected);
         }
         assert!(matches!(refused(refusal("E0316")), Try::Unknown(_)));
+        let Try::Closed(late) = refused(refusal("E0315")) else {
+            panic!("an operator may change that")
+        };
+        assert!(
+            late.code == "N0503" && late.next.contains("palyra device policy"),
+            "{late}"
+        );
         assert!(matches!(refused(refusal("E1012")), Try::Later(_)));
     }
 }

@@ -16,6 +16,9 @@ const FIRST_MS: u64 = 100;
 const LAST_MS: u64 = 5_000;
 /// A session that lived this long was a good one: what follows its end is not a row of failures.
 const STEADY: Duration = Duration::from_secs(5);
+/// How long a node waits at most that can do nothing until an operator acts: so it comes back within the hour, and a
+/// thousand of them cost nothing.
+const REST: Duration = Duration::from_mins(20);
 /// No replica's word keeps a node away for longer.
 const LONGEST_TOLD: Duration = Duration::from_secs(60);
 
@@ -29,6 +32,8 @@ pub(crate) struct Route {
     flaps: u32,
     /// When to try next, as a replica told.
     told: Option<Pace>,
+    /// Only an operator can change what the replicas say.
+    rests: bool,
 }
 
 /// When to come back, as a replica tells those that it sends away.
@@ -61,6 +66,7 @@ impl Route {
             served_at: None,
             flaps: 0,
             told: None,
+            rests: false,
         }
     }
 
@@ -71,6 +77,11 @@ impl Route {
 
     /// How long to wait before the next try.
     pub(crate) fn pause(&self) -> Duration {
+        if self.rests {
+            let half = REST / 2;
+            return half
+                + Duration::from_millis(random_below(u64::try_from(half.as_millis()).unwrap_or(u64::MAX)));
+        }
         if self.failures == 0 || self.served_at.is_some() {
             return Duration::ZERO;
         }
@@ -82,6 +93,11 @@ impl Route {
             .saturating_mul(1 << (self.failures - 1).min(10))
             .min(LAST_MS);
         Duration::from_millis(random_below(ceiling + 1))
+    }
+
+    /// Whether to come back now and then only: nothing but an operator can change what the replicas say.
+    pub(crate) fn rest(&mut self, rests: bool) {
+        self.rests = rests;
     }
 
     /// The first replica sends the node away, and says when to come, here or elsewhere.
@@ -246,6 +262,10 @@ mod tests {
         route.failed(now + STEADY);
         assert!(route.pause() <= Duration::from_millis(200), "its own pace again");
         route.sent_away(now, Pace::told(u64::MAX, u64::MAX));
+        assert!(route.pause() <= 2 * LONGEST_TOLD);
+        route.rest(true);
+        assert!((REST / 2..=REST).contains(&route.pause()));
+        route.rest(false);
         assert!(route.pause() <= 2 * LONGEST_TOLD);
     }
 

@@ -3,14 +3,15 @@
 //! Invariants: an address is only where to look: who answers there is believed by the roots that the node has; what the
 //! cluster says of its replicas replaces what was named.
 
-use palyra_client::{Class, Endpoints, Error};
-use palyra_pki::layout::{ENROL_PORT, NODE_PORT, QUIC_PORT};
+use palyra_client::{Class, Error};
+use palyra_pki::Address;
+use palyra_pki::layout::{BASE_PORT, ENROL_PORT, NODE_PORT, QUIC_PORT};
 
 use crate::Result;
 use crate::home::{Home, KnownReplica, NodeRecord};
 
-/// The replicas at these addresses: `enrol` where machines enrol, `nodes` where nodes connect (`host:port`). The ports
-/// beside the given one are taken to be where a replica has them unless it is told otherwise.
+/// The replicas at these addresses: `enrol` where machines enrol, `nodes` where nodes connect; without a port at the usual
+/// one. The ports beside the given one are taken to be where a replica has them unless it is told otherwise.
 ///
 /// Errors: what is no address.
 pub fn replicas_at(enrol: &[String], nodes: &[String]) -> Result<Vec<KnownReplica>> {
@@ -23,26 +24,20 @@ pub fn replicas_at(enrol: &[String], nodes: &[String]) -> Result<Vec<KnownReplic
 }
 
 fn at(address: &str, offset: u16) -> Result<KnownReplica> {
-    let checked = Endpoints::new([address])?;
-    let whole = checked
-        .as_slice()
-        .first()
-        .and_then(|address| address.rsplit_once(':'));
-    let parts = whole.and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?.checked_sub(offset)?)));
-    let Some((host, base)) = parts.filter(|(_, base)| *base <= u16::MAX - QUIC_PORT) else {
+    let refuse = |message, right: &str| Error::local(Class::Invalid, message, format!("write {right}"));
+    let read = Address::read(address, BASE_PORT + offset)
+        .map_err(|error| refuse(error.to_string(), &error.right))?;
+    let base = read.port().checked_sub(offset);
+    let Some(base) = base.filter(|base| *base <= u16::MAX - QUIC_PORT) else {
         let message = format!("{address:?} is no address of a replica");
-        return Err(Error::local(
-            Class::Invalid,
-            message,
-            "write HOST:PORT, for example r1.example:7442",
-        )
-        .into());
+        return Err(refuse(message, &read.at(BASE_PORT + offset).to_string()).into());
     };
+    let at = |offset| read.at(base + offset).to_string();
     Ok(KnownReplica {
         replica_id: 0,
-        node_addr: format!("{host}:{}", base + NODE_PORT),
-        enrol_addr: format!("{host}:{}", base + ENROL_PORT),
-        quic_addr: format!("{host}:{}", base + QUIC_PORT),
+        node_addr: at(NODE_PORT),
+        enrol_addr: at(ENROL_PORT),
+        quic_addr: at(QUIC_PORT),
     })
 }
 
@@ -75,13 +70,9 @@ mod tests {
             (both[1].enrol_addr.as_str(), both[1].quic_addr.as_str()),
             ("[::1]:7452", "[::1]:7453")
         );
-        for bad in [
-            "r1.example",
-            "r1.example:1",
-            "r1.example:0",
-            ":7442",
-            "r1.example:x",
-        ] {
+        let usual = replicas_at(&texts(&["r1.example"]), &[]).unwrap();
+        assert_eq!(usual[0].enrol_addr, "r1.example:7442");
+        for bad in ["r1.example:1", "r1.example:0", ":7442", "r1.example:x"] {
             assert_eq!(
                 replicas_at(&texts(&[bad]), &[]).unwrap_err().exit_code(),
                 2,

@@ -263,7 +263,11 @@ impl Warden {
         match order {
             Order::Extend(term) => {
                 // An end that was reckoned before time went by uncounted is too late.
-                let known = if self.term.counts() { self.term.kill_at_ms } else { 0 };
+                let known = if self.term.counts() {
+                    self.term.kill_at_ms
+                } else {
+                    0
+                };
                 let kill_at_ms = term.kill_at_ms.max(known);
                 self.term = Term { kill_at_ms, ..term };
                 self.arm();
