@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::failure::{Failure, Result};
 use crate::output::Source;
 use crate::output::time::{Moment, millis, parse_limit};
-use crate::session::{Global, Session};
+use crate::session::{Global, Session, parse_host};
 
 /// What can be done about the cluster.
 #[derive(Debug, Subcommand)]
@@ -27,8 +27,14 @@ pub(crate) enum Verb {
                             --advertise-host r1.example --context prod"
     )]
     Init(Init),
+    /// Lists replicas
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra cluster ls -o wide")]
+    Ls,
     /// Shows the cluster and its replicas
-    #[command(after_help = "Example:\n  palyra cluster status -o wide\n  palyra cluster status --watch")]
+    #[command(
+        visible_aliases = ["describe", "get"],
+        after_help = "Example:\n  palyra cluster status -o wide\n  palyra cluster status --watch"
+    )]
     Status {
         /// Print it again whenever something changes, until interrupted
         #[arg(short, long)]
@@ -78,10 +84,10 @@ pub(crate) struct Init {
     #[arg(long, default_value = "r1")]
     pub(crate) name: String,
     /// Address to listen on
-    #[arg(long, value_name = "HOST", default_value = "127.0.0.1")]
+    #[arg(long, value_name = "HOST", default_value = "127.0.0.1", value_parser = parse_host)]
     pub(crate) listen_host: String,
     /// Host that nodes, operators and other replicas reach it at, when it is not the address it listens on
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
     pub(crate) advertise_host: Option<String>,
     /// First of six ports: +1 nodes and operators, +2 enrolment, +4 replicas, +5 metrics
     #[arg(long, value_name = "PORT", default_value_t = palyra_pki::layout::BASE_PORT)]
@@ -101,6 +107,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     }
     let session = global.open()?;
     match verb {
+        Verb::Ls => status::list(global, &session).await?,
         Verb::Status { watch: true } => status::watch(global, &session).await?,
         Verb::Init(_) | Verb::Status { .. } => status::once(global, &session).await?,
         Verb::JoinToken { name, ttl } => join_token(global, &session, name, ttl).await?,

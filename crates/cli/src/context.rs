@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use palyra_client::context::{Adding, Context, Contexts, read_credential};
 use palyra_client::{Class, Client, ConnectOptions, Endpoints, Error};
+use palyra_pki::moment::date;
 use palyra_pki::{Credential, PeerIdentity};
 use serde::Serialize;
 
@@ -19,7 +20,7 @@ use crate::session::Global;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Lists contexts
-    #[command(after_help = "Example:\n  palyra context ls")]
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra context ls")]
     Ls,
     /// Makes a context the current one
     #[command(after_help = "Example:\n  palyra context use prod")]
@@ -28,8 +29,8 @@ pub(crate) enum Verb {
         name: String,
     },
     /// Shows a context: its replicas, and whose credential it holds
-    #[command(after_help = "Example:\n  palyra context show")]
-    Show {
+    #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra context describe")]
+    Describe {
         /// The context's name; without it the current one
         name: Option<String>,
     },
@@ -91,7 +92,7 @@ pub(crate) fn run(global: &Global, verb: Verb) -> Result {
             let text = format!("current context: {}\n", used.name);
             out.plain(&used, &text)
         }
-        Verb::Show { name } => show(global, name.as_deref()),
+        Verb::Describe { name } => show(global, name.as_deref()),
         Verb::Add(add) => {
             let (name, context) = add_context(&home, add)?;
             let current = Contexts::load(&home)?.current.as_deref() == Some(name.as_str());
@@ -181,7 +182,7 @@ fn confirm_last(home: &Path, name: &str) -> Result {
     if copied {
         return Ok(());
     }
-    let client = Endpoints::new(&context.endpoints)
+    let client = Endpoints::kept(&context.endpoints)
         .and_then(|endpoints| Client::new(&credential, Some(endpoints), ConnectOptions::default()));
     // A context that no command has reached its cluster with leads nowhere yet.
     let asked = client.ok().filter(|_| context.learned_at_ms != 0);
@@ -214,17 +215,19 @@ fn show(global: &Global, name: Option<&str>) -> Result {
     let contexts = Contexts::load(&home)?;
     let (name, context) = contexts.select(name.or(global.context.as_deref()))?;
     let mut view = view(name, context, contexts.current.as_deref() == Some(name));
-    let identity = context
-        .credential(&home)
-        .map_err(|error| error.message.clone())
-        .and_then(|credential| credential.identity().map_err(|error| error.to_string()));
-    let told = match identity {
+    let identity = context.credential(&home).and_then(|credential| {
+        let again = format!("palyra context add {name} --credential FILE");
+        let read = credential.identity();
+        read.map_err(|error| Error::local(Class::Denied, error.to_string(), again))
+    });
+    let (told, next) = match identity {
         Ok(identity) => {
             view.identity = Some(identity.id.to_string());
             view.certificate_not_after = Moment(identity.not_after_ms);
-            identity.id.to_string()
+            let next = way_back(name, &identity, palyra_client::wall_ms());
+            (identity.id.to_string(), next)
         }
-        Err(problem) => format!("unusable: {problem}"),
+        Err(problem) => (format!("unusable: {}", problem.message), problem.next),
     };
     let pairs = [
         (
@@ -246,8 +249,35 @@ fn show(global: &Global, name: Option<&str>) -> Result {
                 view.certificate_not_after.told(palyra_client::wall_ms())
             ),
         ),
+        ("next", next),
     ];
     global.out().plain(&view, &facts(&pairs))
+}
+
+/// What to do about a certificate that is not good now; nothing about one that is.
+fn way_back(context: &str, own: &PeerIdentity, now_ms: u64) -> String {
+    let operator = own.id.id();
+    let clock = format!(
+        "this machine's clock shows {}; set it if that is wrong",
+        date(now_ms)
+    );
+    if now_ms < own.not_before_ms {
+        return format!(
+            "the certificate begins on {}, and {clock}",
+            date(own.not_before_ms)
+        );
+    }
+    if now_ms < own.not_after_ms {
+        return String::new();
+    }
+    format!(
+        "the certificate ended on {}, and {clock}\n\
+         an admin lets you in again: palyra operator remove {operator}\n\
+         \u{20}                           palyra operator add {operator} --role operator --out FILE\n\
+         then here:                   palyra context add {context} --credential FILE\n\
+         without any admin, on a replica's machine: palyrad admin-recover --data-dir DIR --out FILE",
+        date(own.not_after_ms)
+    )
 }
 
 /// A context as it is printed.
@@ -296,5 +326,64 @@ impl Record for ContextView {
             self.endpoints.join(","),
             self.credential.display().to_string(),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::check::{self, id};
+    use palyra_pki::{Role, SpiffeId, TrustDomain};
+
+    #[test]
+    fn a_certificate_that_is_not_good_now_is_told_with_the_way_back() {
+        const NOW: u64 = 1_795_262_400_000;
+        let domain = TrustDomain::new("palyra.internal").unwrap();
+        let told = |not_before_ms, not_after_ms| {
+            let own = PeerIdentity {
+                id: SpiffeId::new(domain.clone(), Role::Operator, "ann").unwrap(),
+                fingerprint: [0; 32],
+                serial: "1".to_owned(),
+                not_before_ms,
+                not_after_ms,
+                spki_sha256: [0; 32],
+            };
+            way_back("prod", &own, NOW)
+        };
+        assert_eq!(told(NOW - 1, NOW + 1), "");
+        let early = told(NOW + 60_000, NOW + 120_000);
+        assert!(
+            early.contains("begins on 2026-11-21 12:01:00 UTC") && early.contains("set it"),
+            "{early}"
+        );
+        let over = told(NOW - 120_000, NOW - 60_000);
+        for part in [
+            "ended on 2026-11-21 11:59:00 UTC",
+            "operator add ann",
+            "context add prod",
+            "admin-recover",
+        ] {
+            assert!(over.contains(part), "{over}");
+        }
+    }
+
+    #[test]
+    fn the_list_is_as_every_list() {
+        let context = Context {
+            cluster_id: id('N'),
+            endpoints: [
+                "r1.example.com:7441",
+                "r2.example.com:7441",
+                "r3.example.com:7441",
+            ]
+            .map(str::to_owned)
+            .to_vec(),
+            credential: PathBuf::from("credentials/prod.json"),
+            learned_at_ms: 1,
+        };
+        check::list(
+            &[view("production", &context, true), view("local", &context, false)],
+            0,
+        );
     }
 }

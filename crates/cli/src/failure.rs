@@ -61,9 +61,13 @@ impl Failure {
         let class = match error.kind() {
             std::io::ErrorKind::NotFound => Class::NotFound,
             std::io::ErrorKind::PermissionDenied => Class::Denied,
+            std::io::ErrorKind::InvalidData => Class::Invalid,
             _ => Class::Internal,
         };
-        let next = "check the path, its owner, and the room on the disk";
+        let next = match class {
+            Class::Invalid => "then the same command again",
+            _ => "check the path, its owner, and the room on the disk",
+        };
         Failure::local(class, format!("cannot {what} {}: {error}", path.display()), next)
     }
 

@@ -1,5 +1,6 @@
 //! `palyra job`: what was asked of nodes, and what came of it.
 
+mod left;
 mod logs;
 mod view;
 
@@ -10,17 +11,20 @@ use clap::{Args, Subcommand};
 use palyra_client::{Client, MAX_WAIT_MS};
 use palyra_proto::dispatch::v1::{CancelRequest, DispatchInfo, GetRequest, ListRequest};
 use palyra_proto::node::v1::ListDevicesRequest;
+use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::complete::one_of;
 use crate::failure::Result;
+use crate::output::table::harmless;
 use crate::output::time::millis;
-use crate::output::{Out, Source};
+use crate::output::{Out, Source, pretty};
 use crate::pages::{ALL, Limit};
 use crate::session::Global;
 use crate::watch::watch;
 
-use logs::told;
-pub(crate) use logs::{Seen, follow, show, tell};
+pub(crate) use left::interrupted;
+pub(crate) use logs::{Seen, follow, show, tell, told};
 pub(crate) use view::{JobView, embedded};
 
 /// How long `cancel --wait` waits when nothing is said: the node has a minute for its answer.
@@ -28,19 +32,40 @@ const CANCEL_WAIT: Duration = Duration::from_secs(90);
 /// How much longer than its wait an answer may take.
 const ANSWER_GRACE: Duration = Duration::from_secs(1);
 
+/// How a job's end becomes an exit code.
+const ENDS: &str = "exit code: 0 succeeded, 1 failed, 6 rejected, 7 cancelled or never handed to the node, 13 timed \
+                    out, session lost or still running";
+
+/// What a job can be.
+const STATES: &[&str] = &[
+    "queued",
+    "dispatched",
+    "awaiting_local_mediation",
+    "cancelling",
+    "succeeded",
+    "failed",
+    "timed_out",
+    "rejected",
+    "cancelled",
+    "session_lost",
+];
+
 /// What can be done about jobs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Lists jobs
-    #[command(after_help = "Example:\n  palyra job ls --state queued\n  \
-                      palyra job ls --node 01J9ZKWM3V3BQ0YH5B7RF4X2CN -w")]
+    #[command(
+        visible_alias = "list",
+        after_help = "Example:\n  palyra job ls --state queued\n  \
+                      palyra job ls --node 01J9ZKWM3V3BQ0YH5B7RF4X2CN -w"
+    )]
     Ls(List),
     /// Shows a job with its input and result
     #[command(
-        after_help = "Example:\n  palyra job get 01J9ZM --wait\n\nWith --wait the exit code tells the end, as \
-                            that of palyra node invoke does."
+        visible_aliases = ["get", "show"],
+        after_help = format!("Example:\n  palyra job describe 01J9ZM --wait\n\nWith --wait the {ENDS}")
     )]
-    Get {
+    Describe {
         /// Job id, or the beginning of one
         id: String,
         /// Wait until it ended (--timeout, 30s without it)
@@ -49,8 +74,7 @@ pub(crate) enum Verb {
     },
     /// Waits until a job has ended
     #[command(
-        after_help = "Example:\n  palyra job wait 01J9ZM --timeout 5m\n\nThe exit code tells the end, as that of \
-                            palyra node invoke does."
+        after_help = format!("Example:\n  palyra job wait 01J9ZM --timeout 5m\n\nThe {ENDS}")
     )]
     Wait {
         /// Job id, or the beginning of one
@@ -98,9 +122,14 @@ pub(crate) struct List {
         hide_default_value = true
     )]
     node: String,
-    /// Only jobs in this state: queued, dispatched, awaiting_local_mediation, cancelling, succeeded, failed,
-    /// timed_out, rejected, cancelled, session_lost
-    #[arg(long, value_name = "STATE", default_value = "", hide_default_value = true)]
+    /// Only jobs in this state
+    #[arg(
+        long,
+        value_name = "STATE",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = one_of(STATES)
+    )]
     state: String,
     /// Print what changes, until interrupted
     #[arg(short, long)]
@@ -122,7 +151,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let (items, source) = jobs(client, &list, list.limit).await?;
             out.list(&items, source)?;
         }
-        Verb::Get { id, wait } => get(global, client, out, id, wait).await?,
+        Verb::Describe { id, wait } => get(global, client, out, id, wait).await?,
         Verb::Wait { id } => get(global, client, out, id, true).await?,
         Verb::Logs { id, follow } => {
             let ask = async |request| Ok(client.dispatch_logs(request).await?);
@@ -234,6 +263,18 @@ pub(crate) async fn wait_for_end(
     Ok((dispatch, source))
 }
 
+/// What a program answered, for people: text of several lines as it was written, all else as JSON.
+pub(crate) fn answer(result: &Value) -> Result<String> {
+    match result {
+        Value::String(text) if text.contains('\n') => {
+            // Columns stay columns; all else that steers a terminal goes.
+            let columns: Vec<String> = text.split('\t').map(harmless).collect();
+            Ok(columns.join("\t") + "\n")
+        }
+        _ => pretty(result),
+    }
+}
+
 /// Whether a dispatch, or a run, in this state changes no more.
 pub(crate) fn is_over(state: &str) -> bool {
     !matches!(
@@ -248,4 +289,18 @@ pub(crate) fn is_over(state: &str) -> bool {
             | "running"
             | "fenced"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_in_lines_is_shown_as_it_was_written() {
+        let shown = |text: &str| answer(&serde_json::from_str(text).unwrap()).unwrap();
+        assert_eq!(shown(r#""Size\tUsed\n20G\t7G""#), "Size\tUsed\n20G\t7G\n");
+        assert!(!shown(r#""\u001b[2J\n""#).contains('\u{1b}'));
+        assert_eq!(shown(r#""up""#), "\"up\"\n");
+        assert_eq!(shown("[1]"), "[\n  1\n]\n");
+    }
 }

@@ -3,14 +3,17 @@
 mod check;
 pub(crate) mod host;
 mod invoke;
+pub(crate) mod labels;
 mod mediation;
 mod offer;
+mod rename;
 mod view;
 
 use clap::{Args, Subcommand};
 use palyra_client::Client;
-use palyra_proto::node::v1::{GetNodeRequest, ListNodesRequest};
+use palyra_proto::node::v1::GetNodeRequest;
 
+use crate::complete::one_of;
 use crate::failure::{Failure, Result};
 use crate::output::{Out, Source, note};
 use crate::pages::{ALL, Limit};
@@ -22,10 +25,13 @@ use view::NodeView;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Lists nodes
-    #[command(after_help = "Example:\n  palyra node ls --status online -l site=brno\n  palyra node ls -w")]
+    #[command(
+        visible_alias = "list",
+        after_help = "Example:\n  palyra node ls --status online -l site=brno\n  palyra node ls -w"
+    )]
     Ls(List),
     /// Shows one node with its capabilities
-    #[command(after_help = "Example:\n  palyra node describe web-1")]
+    #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra node describe web-1")]
     Describe {
         /// Device id, name, or the beginning of an id
         node: String,
@@ -35,11 +41,17 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra node invoke web-1 echo --input '{\"hello\":1}'\n  \
                             palyra node invoke web-1 logs.summary --input @query.json --timeout 2m\n  \
                             make-query | palyra node invoke web-1 logs.summary --input -\n\n\
-                            --timeout is the deadline of the job, 30s without it.\n\
+                            --timeout is the deadline of the job; without it 30s, or more where the capability \
+                            has a longer timeout.\nCtrl-C ends the wait and not the job: palyra job cancel ID.\n\
                             Exit codes: 0 succeeded, 1 failed, 6 rejected, 7 cancelled or never handed \
                             to the node, 13 timed out, session lost or still running"
     )]
     Invoke(invoke::Invoke),
+    /// Gives a node another name; where two have the same, name it by its id
+    #[command(
+        after_help = "Example:\n  palyra node rename web-1 web-2\n  palyra node rename 01J9ZKWM3V3BQ0YH5B7RF4X2CN web-1-old"
+    )]
+    Rename(rename::Rename),
     /// On this machine: becomes a node, with a PIN or a ticket
     #[command(
         after_help = "Example:\n  palyra node pair --pin 48219034 --enrol r1.example:7442,r2.example:7442\n  \
@@ -87,12 +99,17 @@ pub(crate) enum Verb {
 /// What is listed.
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only nodes of this status: online, suspect, offline, gone
-    #[arg(long, value_name = "STATUS", default_value = "", hide_default_value = true)]
+    /// Only nodes of this status
+    #[arg(
+        long,
+        value_name = "STATUS",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = one_of(&["online", "suspect", "offline", "gone"])
+    )]
     status: String,
-    /// Only nodes with this label; several must all match
-    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    #[command(flatten)]
+    labels: labels::Labels,
     /// Print what changes, until interrupted
     #[arg(short, long)]
     watch: bool,
@@ -122,7 +139,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Install(install) => return host::install(global, install),
         Verb::Uninstall(folder) => return host::uninstall(out, &folder),
         Verb::Mediation(verb) => return mediation::run(out, verb).await,
-        Verb::Ls(_) | Verb::Describe { .. } | Verb::Invoke(_) => {}
+        Verb::Ls(_) | Verb::Describe { .. } | Verb::Invoke(_) | Verb::Rename(_) => {}
     }
     let session = global.open()?;
     let client = &session.client;
@@ -134,8 +151,13 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Ls(list) => {
             let (items, source) = nodes(client, &list, list.limit).await?;
             out.list(&items, source)?;
-            if items.is_empty() && out.format.is_table() {
-                note(if list.status.is_empty() && list.labels.is_empty() {
+            let selector = list.labels.selector();
+            if items.is_empty() && !selector.is_all() {
+                note(&format!(
+                    "no node matches {selector}; their labels: palyra node ls -o wide"
+                ));
+            } else if items.is_empty() && out.format.is_table() {
+                note(if list.status.is_empty() {
                     "there are no nodes yet; let one in: palyra pairing code"
                 } else {
                     "no node is like that: palyra node ls -o wide"
@@ -143,6 +165,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             }
         }
         Verb::Describe { node } => describe(client, out, node).await?,
+        Verb::Rename(rename) => rename::run(global, client, rename).await?,
         Verb::Invoke(invoke) => {
             let done = invoke::run(global, client, invoke).await;
             session.close().await;
@@ -155,22 +178,8 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
 }
 
 async fn nodes(client: &Client, list: &List, limit: Limit) -> Result<(Vec<NodeView>, Source)> {
-    limit
-        .all(async |page| {
-            let request = ListNodesRequest {
-                status: list.status.clone(),
-                labels: list.labels.iter().cloned().collect(),
-                page: Some(page),
-                read: None,
-            };
-            let answer = client.list_nodes(request).await?;
-            Ok((
-                answer.nodes.into_iter().map(NodeView::from).collect(),
-                answer.page,
-                answer.read.into(),
-            ))
-        })
-        .await
+    let (found, source) = labels::nodes(client, &list.status, &list.labels.selector(), limit).await?;
+    Ok((found.into_iter().map(NodeView::from).collect(), source))
 }
 
 async fn describe(client: &Client, out: Out, node: String) -> Result {

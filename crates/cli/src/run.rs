@@ -16,10 +16,11 @@ use palyra_proto::dispatch::v1::{DispatchInfo, LogsRequest, LogsResponse};
 use palyra_proto::run::v1::{CancelRunRequest, GetRunRequest, ListRunsRequest, RunInfo, RunLogsRequest};
 use tokio::time::Instant;
 
+use crate::complete::one_of;
 use crate::failure::Result;
 use crate::job::{is_over, show};
 use crate::output::time::millis;
-use crate::output::{Out, Source};
+use crate::output::{Out, Source, note};
 use crate::pages::{ALL, Limit};
 use crate::session::Global;
 use crate::watch::watch;
@@ -29,6 +30,22 @@ use view::RunView;
 const WAIT: Duration = Duration::from_secs(630);
 /// How much longer than its wait an answer may take.
 const ANSWER_GRACE: Duration = Duration::from_secs(1);
+
+/// What a run can be.
+const STATES: &[&str] = &[
+    "awaiting_input",
+    "queued",
+    "leased",
+    "running",
+    "fenced",
+    "succeeded",
+    "failed",
+    "refused",
+    "cancelling",
+    "cancelled",
+    "timed_out",
+    "lost",
+];
 
 /// What can be done about runs.
 #[derive(Debug, Subcommand)]
@@ -44,14 +61,17 @@ pub(crate) enum Verb {
     )]
     Start(Box<start::Start>),
     /// Lists runs
-    #[command(after_help = "Example:\n  palyra run ls --state running --worker web-1\n  palyra run ls -w")]
+    #[command(
+        visible_alias = "list",
+        after_help = "Example:\n  palyra run ls --state running --worker web-1\n  palyra run ls -w"
+    )]
     Ls(List),
     /// Shows a run with its parameters, files and result
     #[command(
-        visible_alias = "show",
-        after_help = "Example:\n  palyra run get 01J9ZM -o json"
+        visible_aliases = ["get", "show"],
+        after_help = "Example:\n  palyra run describe 01J9ZM -o json"
     )]
-    Get {
+    Describe {
         /// Run id, or the beginning of one
         id: String,
     },
@@ -109,9 +129,14 @@ pub(crate) struct List {
     /// Only runs whose present or last lease is on this worker
     #[arg(long, value_name = "WORKER", default_value = "", hide_default_value = true)]
     worker: String,
-    /// Only runs in this state: `awaiting_input`, queued, leased, running, fenced, succeeded, failed, refused,
-    /// cancelling, cancelled, `timed_out`, lost
-    #[arg(long, value_name = "STATE", default_value = "", hide_default_value = true)]
+    /// Only runs in this state
+    #[arg(
+        long,
+        value_name = "STATE",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = one_of(STATES)
+    )]
     state: String,
     /// Print what changes, until interrupted
     #[arg(short, long)]
@@ -138,7 +163,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let (items, source) = runs(client, &list, list.limit).await?;
             out.list(&items, source)?;
         }
-        Verb::Get { id } => {
+        Verb::Describe { id } => {
             let (info, source) = find(client, id).await?;
             let view = RunView::from(info);
             out.one(&view, source, &view.facts())?;
@@ -204,6 +229,12 @@ async fn wait_for_end(
     mut source: Source,
     until: Instant,
 ) -> Result<(RunInfo, Source)> {
+    if run.state == "queued" && !run.waits_for.is_empty() {
+        note(&format!(
+            "the run waits for {}; to cancel it: palyra run cancel {}",
+            run.waits_for, run.id
+        ));
+    }
     while !is_over(&run.state) {
         let left = millis(until.saturating_duration_since(Instant::now()));
         if left == 0 {

@@ -11,7 +11,8 @@ use std::time::Duration;
 use clap::Args;
 use palyra_client::context::{Context, Contexts};
 use palyra_client::{Class, Client, ConnectOptions, Endpoints, new_ulid, wall_ms};
-use palyra_pki::Credential;
+use palyra_pki::address::read_host;
+use palyra_pki::{Address, Credential, layout};
 use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use tokio::task::JoinHandle;
 
@@ -19,6 +20,7 @@ use crate::failure::{Failure, Result};
 use crate::operator::admins::{self, Able};
 use crate::output::time::parse_limit;
 use crate::output::{Format, Out, note};
+use crate::settings::Color;
 
 /// How old a context's list of replicas may become before it is compared with the cluster's.
 const LEARN_AFTER_MS: u64 = 5 * 60 * 1_000;
@@ -54,6 +56,9 @@ pub(crate) struct Global {
     /// Never use colour, also on a terminal
     #[arg(long, global = true)]
     pub(crate) no_color: bool,
+    /// What the settings say of colour.
+    #[arg(skip)]
+    pub(crate) color: Color,
     /// How long the command may take, for example 500ms, 30s, 10m
     #[arg(long, global = true, value_parser = parse_limit, value_name = "DURATION")]
     pub(crate) timeout: Option<Duration>,
@@ -84,10 +89,15 @@ fn parse_ulid(text: &str) -> std::result::Result<String, String> {
     }
 }
 
+/// Reads a host to which the ports are given elsewhere.
+pub(crate) fn parse_host(text: &str) -> std::result::Result<String, String> {
+    read_host(text).map_err(|error| error.told())
+}
+
 impl Global {
     /// Where answers go.
     pub(crate) fn out(&self) -> Out {
-        Out::new(self.output, self.no_color)
+        Out::new(self.output, if self.no_color { Color::Never } else { self.color })
     }
 
     /// The request id of this command's one change.
@@ -115,7 +125,7 @@ impl Global {
         let pinned = given.is_some();
         let endpoints = match given {
             Some(endpoints) => endpoints,
-            None => Endpoints::new(&context.endpoints)?,
+            None => Endpoints::kept(&context.endpoints)?,
         };
         let mut client =
             Client::new(&credential, Some(endpoints), ConnectOptions::default())?.at_least(self.min_index);
@@ -265,7 +275,15 @@ impl Session {
 
     /// Endpoints for somebody who gets a credential from this session.
     pub(crate) fn known_endpoints(&self) -> Vec<String> {
-        self.context.endpoints.clone()
+        let known = self
+            .context
+            .endpoints
+            .iter()
+            .map(|known| match known.parse::<Address>() {
+                Ok(address) => layout::address(address.plain_host(), address.port(), 0),
+                Err(_) => known.clone(),
+            });
+        known.collect()
     }
 }
 
@@ -276,13 +294,18 @@ fn tell_trust(generation: u64) {
 }
 
 fn merge(context: &mut Context, live: &[String], removed: &[String]) {
+    let read = |list: &[String]| -> Vec<String> {
+        let addresses = list.iter().filter_map(|text| text.parse::<Address>().ok());
+        addresses.map(|address| address.to_string()).collect()
+    };
+    let (live, removed) = (read(live), read(removed));
     // An address may have gone from a removed replica to a new one.
     context
         .endpoints
         .retain(|known| !removed.contains(known) || live.contains(known));
     for address in live {
-        if !context.endpoints.contains(address) && Endpoints::new([address]).is_ok() {
-            context.endpoints.push(address.clone());
+        if !context.endpoints.contains(&address) {
+            context.endpoints.push(address);
         }
     }
     context.learned_at_ms = wall_ms();

@@ -289,9 +289,9 @@ pub(crate) fn run(global: &Global, verb: Verb) -> Result {
         }
         Verb::Describe { key } => key,
         Verb::Set { key, value } => {
-            let value = key.check(&value).map_err(|problem| {
-                Failure::usage(problem, "palyra config ls")
-            })?;
+            let value = key
+                .check(&value)
+                .map_err(|problem| Failure::usage(problem, "palyra config ls"))?;
             write(key, Some(&value))?;
             key
         }

@@ -14,6 +14,7 @@ use clap::{Args, Subcommand};
 use palyra_client::Client;
 use palyra_proto::worker::v1::{GetWorkerRequest, ListWorkersRequest, WorkerInfo};
 
+use crate::complete::one_of;
 use crate::failure::Result;
 use crate::output::{Out, Source, note};
 use crate::pages::{ALL, Limit};
@@ -21,15 +22,31 @@ use crate::session::Global;
 use crate::watch::watch;
 use view::{FleetView, WorkerView};
 
+/// What a worker can be.
+const LIFECYCLES: &[&str] = &[
+    "registered",
+    "available",
+    "busy",
+    "degraded",
+    "draining",
+    "quarantined",
+    "orphaned",
+    "offline",
+    "failed",
+];
+
 /// What can be done about workers.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Lists workers
-    #[command(after_help = "Example:\n  palyra worker ls --lifecycle available\n  palyra worker ls -w")]
+    #[command(
+        visible_alias = "list",
+        after_help = "Example:\n  palyra worker ls --lifecycle available\n  palyra worker ls -w"
+    )]
     Ls(List),
     /// Shows one worker: what it proved, what it holds, why it gets no work
     #[command(
-        visible_alias = "show",
+        visible_aliases = ["get", "show"],
         after_help = "Example:\n  palyra worker describe web-1"
     )]
     Describe {
@@ -91,13 +108,14 @@ pub(crate) enum Verb {
 /// What is listed.
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only workers there: registered, available, busy, degraded, draining, quarantined, orphaned, offline, failed
+    /// Only workers in this state
     #[arg(
         long,
-        visible_alias = "state",
-        value_name = "LIFECYCLE",
+        value_name = "STATE",
         default_value = "",
-        hide_default_value = true
+        hide_default_value = true,
+        visible_alias = "state",
+        value_parser = one_of(LIFECYCLES)
     )]
     lifecycle: String,
     /// Print what changes, until interrupted

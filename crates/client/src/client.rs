@@ -48,7 +48,7 @@ impl Client {
         options: ConnectOptions,
     ) -> Result<Client, Error> {
         let unusable = |error: String| {
-            let next = "get a new one from an admin: palyra operator add, or palyra context add";
+            let next = "have an admin make a new one, then: palyra context add NAME --credential FILE";
             Error::local(
                 Class::Denied,
                 format!("the credential can't be used: {error}"),

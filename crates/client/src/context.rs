@@ -103,7 +103,7 @@ impl Contexts {
             Error::local(
                 Class::Invalid,
                 message,
-                "repair or move it, then: palyra context add",
+                "repair or move it, then: palyra context add NAME --credential FILE",
             )
         })
     }

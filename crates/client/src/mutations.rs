@@ -7,8 +7,8 @@ use palyra_proto::access::v1::{
 use palyra_proto::cluster::v1::{MintJoinTokenRequest, RemoveReplicaRequest};
 use palyra_proto::dispatch::v1::{CancelRequest, InvokeRequest};
 use palyra_proto::node::v1::{
-    ClearCloneRequest, PurgeDeviceRequest, RemoveDeviceRequest, RenameDeviceRequest, RevokeDeviceRequest, RotateDeviceRequest,
-    SetCertificatePolicyRequest,
+    ClearCloneRequest, PurgeDeviceRequest, RemoveDeviceRequest, RenameDeviceRequest, RevokeDeviceRequest,
+    RotateDeviceRequest, SetCertificatePolicyRequest,
 };
 use palyra_proto::pairing::v1::{
     ApproveRequest, MintPinRequest, MintTicketRequest, RejectRequest, RevokeCodeRequest,

@@ -29,10 +29,9 @@ use palyra_proto::node::v1::{
     ClearCloneRequest, ClearCloneResponse, GetCertificatePolicyRequest, GetCertificatePolicyResponse,
     GetDeviceRequest, GetDeviceResponse, GetNodeRequest, GetNodeResponse, ListDevicesRequest,
     ListDevicesResponse, ListNodesRequest, ListNodesResponse, PurgeDeviceRequest, PurgeDeviceResponse,
-    RemoveDeviceRequest, RemoveDeviceResponse, RenameDeviceRequest, RenameDeviceResponse, RevokeDeviceRequest,
-    RevokeDeviceResponse,
-    RotateDeviceRequest, RotateDeviceResponse, SetCertificatePolicyRequest, SetCertificatePolicyResponse,
-    fleet_service_client::FleetServiceClient,
+    RemoveDeviceRequest, RemoveDeviceResponse, RenameDeviceRequest, RenameDeviceResponse,
+    RevokeDeviceRequest, RevokeDeviceResponse, RotateDeviceRequest, RotateDeviceResponse,
+    SetCertificatePolicyRequest, SetCertificatePolicyResponse, fleet_service_client::FleetServiceClient,
 };
 use palyra_proto::pairing::v1::{
     ApproveRequest, ApproveResponse, GetRequestRequest, GetRequestResponse, ListCodesRequest,

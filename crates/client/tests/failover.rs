@@ -152,8 +152,14 @@ async fn at_a_wrong_port_the_right_one_is_told() {
 async fn a_clock_that_is_wrong_is_told_with_dates() {
     const HOUR_MS: u64 = 3_600_000;
     for (now_ms, told) in [
-        (wall_ms() + 49 * HOUR_MS, "2 days after the time that this machine's clock shows"),
-        (wall_ms() - 49 * HOUR_MS, "2 days before the time that this machine's clock shows"),
+        (
+            wall_ms() + 49 * HOUR_MS,
+            "2 days after the time that this machine's clock shows",
+        ),
+        (
+            wall_ms() - 49 * HOUR_MS,
+            "2 days before the time that this machine's clock shows",
+        ),
     ] {
         let cluster = Cluster::at(now_ms);
         let replica = cluster.start(1, Behaviour::Works).await;

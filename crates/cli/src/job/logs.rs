@@ -10,6 +10,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::is_over;
+use super::left::waiting;
 use crate::failure::Result;
 use crate::output::table::{harmless, harmless_json};
 use crate::output::time::{Moment, millis};
@@ -121,9 +122,9 @@ impl Reader {
     }
 }
 
-/// Tells on stderr that somebody has to act, or that the job is on its way again.
+/// Tells on stderr what the job waits for: somebody who has to act, or its turn.
 pub(crate) fn told(dispatch: &DispatchInfo) {
-    if let Some(words) = waiting_words(dispatch) {
+    if let Some(words) = waiting_words(dispatch).or_else(|| waiting(dispatch)) {
         note(&words);
     }
 }

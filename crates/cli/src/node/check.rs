@@ -21,6 +21,12 @@ program = "./disk-used"        # absolute, relative to this file, or looked up i
 effect = "idempotent"          # or "once": must not happen twice
 timeout = "30s"
 env = ["PATH"]                 # nothing else of the agent's environment is passed on
+
+[[capability]]
+name = "disk.table"
+program = "df"
+args = ["-h"]
+effect = "idempotent"
 "#;
 /// The program in it.
 const PROGRAM: &str = "#!/bin/sh
@@ -32,7 +38,7 @@ pub(super) fn help() -> String {
     let shown = |text: &str| text.lines().map(|line| format!("  {line}\n")).collect::<String>();
     format!(
         "Example:\n  palyra node check capabilities.toml\n\nA capability file:\n{}\n\
-         Its program `disk-used`, which gets JSON on standard input and answers JSON (here a number):\n{}\n\
+         Programs get JSON on standard input and answer JSON or text. This one, `disk-used`, answers a number:\n{}\n\
          Exit code 14: a capability cannot be run, or an agent would refuse the file.",
         shown(EXAMPLE),
         shown(PROGRAM)
@@ -154,7 +160,10 @@ mod tests {
         std::fs::write(&program, PROGRAM).unwrap();
         std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
         let all = review(std::slice::from_ref(&file));
-        assert!(all.len() == 1 && all[0].problem.is_empty(), "{all:?}");
+        assert!(
+            all.len() == 2 && all.iter().all(|one| one.problem.is_empty()),
+            "{all:?}"
+        );
         // Not by itself: while another test starts a process, the file may still be open for writing there.
         let answer = std::process::Command::new("sh")
             .arg(&program)

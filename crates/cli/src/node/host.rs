@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Class;
+use palyra_client::context::read_text;
 use palyra_node::pair::PairMethod;
 use palyra_node::run::WorkerConfig;
 use palyra_node::service::{self, AgentStatus, STOP_WAIT, ServiceStatus, StartConfig};
@@ -102,7 +103,7 @@ fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<Zeroizing
     match (given, file) {
         (Some(text), _) => Ok(Some(Zeroizing::new(text))),
         (None, Some(path)) => {
-            let text = std::fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?;
+            let text = read_text(path).map_err(|error| Failure::file("read", path, &error))?;
             Ok(Some(Zeroizing::new(Zeroizing::new(text).trim().to_owned())))
         }
         (None, None) => Ok(None),
@@ -553,8 +554,17 @@ mod tests {
     #[test]
     fn secrets_can_come_from_a_file() {
         let file = std::env::temp_dir().join(format!("palyra-secret-{}", std::process::id()));
-        std::fs::write(&file, "1234 5678\n").unwrap();
-        assert_eq!(secret(None, Some(&file)).unwrap().unwrap().as_str(), "1234 5678");
+        for text in ["1234 5678\n", "\u{feff}1234 5678\r\n"] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(secret(None, Some(&file)).unwrap().unwrap().as_str(), "1234 5678");
+        }
+        std::fs::write(&file, b"\xff\xfe1\0").unwrap();
+        let refused = secret(None, Some(&file)).unwrap_err();
+        assert!(
+            refused.exit_code() == 2 && refused.words().contains("UTF-16"),
+            "{}",
+            refused.words()
+        );
         std::fs::remove_file(&file).unwrap();
         assert!(secret(None, Some(&file)).is_err());
         assert!(secret(None, None).unwrap().is_none());

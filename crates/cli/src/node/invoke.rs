@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Client;
+use palyra_client::context::decode_text;
 use palyra_proto::dispatch::v1::{DispatchInfo, InvokeRequest};
 use tokio::time::Instant;
 
+use crate::complete::one_of;
 use crate::failure::{Failure, Result};
-use crate::job::{JobView, Seen, follow, is_over, tell, wait_for_end};
+use crate::job::{JobView, Seen, answer, follow, interrupted, is_over, tell, told, wait_for_end};
 use crate::output::time::millis;
-use crate::output::{Out, Source, note, pretty};
+use crate::output::{Out, Source, note};
 use crate::session::Global;
 
-/// The deadline of a dispatch when none is given.
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// How much longer than the deadline the command waits: what passes it is ended by the cluster, and that is
 /// told too.
 const GRACE: Duration = Duration::from_secs(2);
@@ -52,9 +52,14 @@ pub(crate) struct Invoke {
     /// Show what the program writes while it runs, on standard error
     #[arg(long, conflicts_with = "no_wait")]
     follow: bool,
-    /// Which of the jobs that wait for the node goes first: low, normal, high. A class passes what is up to five
-    /// minutes older
-    #[arg(long, value_name = "CLASS", default_value = "", hide_default_value = true)]
+    /// Which of the jobs that wait for the node goes first. A class passes what is up to five minutes older
+    #[arg(
+        long,
+        value_name = "CLASS",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = one_of(&["low", "normal", "high"])
+    )]
     priority: String,
     /// How often it may be tried again, fewer times than the capability allows
     #[arg(long, value_name = "COUNT")]
@@ -79,14 +84,14 @@ fn input(invoke: &Invoke) -> Result<Vec<u8>> {
         (None, None) => (b"{}".to_vec(), String::new()),
     };
     // As a text first: bytes that are none would pass a parser that only skips over strings.
-    let checked = std::str::from_utf8(&text)
+    let checked = decode_text(&text)
         .map_err(|error| error.to_string())
         .and_then(|text| {
             let parsed = serde_json::from_str::<serde::de::IgnoredAny>(text);
-            parsed.map_err(|error| error.to_string())
+            parsed.map(|_| text).map_err(|error| error.to_string())
         });
     match checked {
-        Ok(_) => Ok(text),
+        Ok(text) => Ok(text.as_bytes().to_vec()),
         Err(error) => {
             let next = "inputs are JSON; quote them for the shell: --input '{\"key\":\"value\"}'";
             Err(Failure::usage(format!("{origin} holds no JSON: {error}"), next))
@@ -110,15 +115,13 @@ fn read_limited(source: impl Read, path: &Path) -> Result<Vec<u8>> {
 /// Submits, waits, prints.
 pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Result {
     let payload = input(&invoke)?;
-    let timeout = global.timeout.unwrap_or(TIMEOUT);
-    let until = Instant::now() + timeout + GRACE;
     let wait = !invoke.no_wait;
     let request = InvokeRequest {
         request_id: global.request_id(),
         device_id: invoke.node.clone(),
         capability: invoke.capability,
         payload: payload.into(),
-        timeout_ms: millis(timeout),
+        timeout_ms: global.timeout.map_or(0, millis),
         // Accepted first: a cluster that cannot take it says so within the timeout, and not after the wait for its end.
         wait_ms: 0,
         priority: invoke.priority.clone(),
@@ -138,9 +141,14 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
     if wait && !is_over(&dispatch.state) {
         let duplicate = source.duplicate;
         let id = dispatch.id.clone();
+        let allowed = dispatch.deadline_at_ms.saturating_sub(dispatch.submitted_at_ms);
+        let until = Instant::now() + Duration::from_millis(allowed) + GRACE;
         let ended = tokio::select! {
             ended = end_of(client, dispatch, source, until, invoke.follow) => ended,
-            () = interrupt() => Err(Failure::Silent(INTERRUPTED)),
+            () = interrupt() => {
+                interrupted(client, &id).await;
+                return Err(Failure::Silent(INTERRUPTED));
+            }
         };
         // It was accepted, so it goes on without us: whoever waited needs its name.
         (dispatch, source) =
@@ -155,12 +163,14 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
 /// Waits for the end, and shows on the way what the program writes when that is asked for.
 async fn end_of(
     client: &Client,
-    dispatch: DispatchInfo,
+    mut dispatch: DispatchInfo,
     source: Source,
     until: Instant,
     follows: bool,
 ) -> Result<(DispatchInfo, Source)> {
     if follows {
+        told(&dispatch);
+        dispatch.waits_for.clear();
         let shown = |seen: Seen<'_>| {
             tell(&seen);
             Ok(())
@@ -196,12 +206,17 @@ fn print(out: Out, view: &JobView, source: Source, wait: bool, node: &str) -> Re
     }
     note(&view.summary(node));
     if let Some(result) = &view.result {
-        out.write(&pretty(result)?)?;
+        out.write(&answer(result)?)?;
     }
+    let mut out_of_time = view.state == "timed_out";
     for (label, value) in view.facts() {
         if label == "error" && !value.is_empty() {
             note(&format!("  {value}"));
+            out_of_time |= value.starts_with("deadline ");
         }
+    }
+    if out_of_time {
+        note("  for more time: --timeout 5m");
     }
     if !is_over(&view.state) {
         note(&format!(
@@ -251,7 +266,7 @@ mod tests {
     fn an_input_may_be_a_file() {
         let file = std::env::temp_dir().join(format!("palyra-input-{}", palyra_client::new_ulid()));
         let named = format!("@{}", file.display());
-        std::fs::write(&file, "{\"a\":1}").unwrap();
+        std::fs::write(&file, "\u{feff}{\"a\":1}").unwrap();
         assert_eq!(input(&invoke(Some(&named), None)).unwrap(), b"{\"a\":1}");
         assert_eq!(input(&invoke(None, Some(&file))).unwrap(), b"{\"a\":1}");
         std::fs::write(&file, b"\"\xff\"").unwrap();

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::host::Folder;
 use crate::failure::Result;
-use crate::output::table::{Column, column, wide};
+use crate::output::table::{Column, column, text, wide};
 use crate::output::time::Moment;
 use crate::output::{Out, Record, Source};
 
@@ -14,7 +14,7 @@ use crate::output::{Out, Record, Source};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Lists what waits for a decision
-    #[command(after_help = "Example:\n  palyra node mediation ls")]
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra node mediation ls")]
     Ls(Folder),
     /// Lets a dispatch run
     #[command(after_help = "Example:\n  palyra node mediation allow 01J9ZM")]
@@ -60,11 +60,11 @@ impl From<Pending> for QuestionView {
 
 impl Record for QuestionView {
     const COLUMNS: &'static [Column] = &[
-        column("DISPATCH"),
         column("CAPABILITY"),
-        column("INPUT"),
+        text("INPUT"),
         column("ASKED"),
         column("LAPSES"),
+        column("ID"),
         wide("DESCRIPTION"),
     ];
 
@@ -74,11 +74,11 @@ impl Record for QuestionView {
 
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![
-            self.id.clone(),
             self.capability.clone(),
             self.input.clone(),
             self.since.told(now_ms),
             self.deadline_at.told(now_ms),
+            self.id.clone(),
             self.description.clone(),
         ]
     }

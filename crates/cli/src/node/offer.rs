@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use palyra_node::Options;
 
-use super::parse_label;
+use super::labels::{Given, parse_given};
 use crate::failure::Result;
 
 /// What the agent offers.
@@ -16,9 +16,9 @@ pub(crate) struct Offer {
     /// A file that declares capabilities; may be repeated
     #[arg(long, value_name = "FILE")]
     capabilities: Vec<PathBuf>,
-    /// A label, for operators to select by; may be repeated
-    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    /// Labels, for operators to select by: role=web,site=brno; may be repeated
+    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_given)]
+    labels: Vec<Given>,
     /// Away for longer, this node is gone and nothing waits for it: 24h, 30d, never
     #[arg(long, value_name = "TIME", value_parser = parse_away)]
     lost_after: Option<String>,
@@ -38,7 +38,7 @@ impl Offer {
         let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
         Options {
             capabilities: self.capabilities.into_iter().map(absolute).collect(),
-            labels: self.labels.into_iter().collect(),
+            labels: self.labels.into_iter().flat_map(|given| given.0).collect(),
             lost_after: self.lost_after,
             transport: self.transport,
             worker: None,

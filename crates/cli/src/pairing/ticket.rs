@@ -150,7 +150,7 @@ mod tests {
         let folder = std::env::temp_dir().join(format!("palyra-ticket-{}", palyra_client::new_ulid()));
         std::fs::create_dir(&folder).unwrap();
         let path = folder.join("web-1.ticket");
-        drop(Place::reserve(&path).unwrap());
+        assert!(Place::reserve(&path).is_ok());
         assert_eq!(
             std::fs::read_dir(&folder).unwrap().count(),
             0,

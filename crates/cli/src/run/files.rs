@@ -33,15 +33,7 @@ pub(crate) struct Input {
 pub(crate) fn inputs(given: &[String]) -> Result<Vec<Input>> {
     let mut inputs = Vec::new();
     for one in given {
-        let (path, name) = match one.rsplit_once('=') {
-            Some((path, name)) if !name.is_empty() => (Path::new(path), name.to_owned()),
-            _ => {
-                let path = Path::new(one);
-                let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
-                (path, name.unwrap_or_default())
-            }
-        };
-        relative(&name)?;
+        let (path, name) = named(one)?;
         collect(path, &name, &mut inputs)?;
     }
     inputs.sort_by(|a, b| a.entry.path.cmp(&b.entry.path));
@@ -60,13 +52,41 @@ pub(crate) fn inputs(given: &[String]) -> Result<Vec<Input>> {
     Ok(inputs)
 }
 
+/// The path and the name that one `--input` means. What exists under the whole text is meant, whatever signs are in it. A
+/// folder without a name of its own, as `.`, gives none to what is in it.
+fn named(given: &str) -> Result<(&Path, String)> {
+    let exists = |path: &str| fs::symlink_metadata(path).is_ok();
+    let splits = given
+        .rmatch_indices('=')
+        .map(|(at, _)| (&given[..at], &given[at + 1..]));
+    let renamed = splits
+        .filter(|(_, name)| !name.is_empty())
+        .find(|(path, _)| exists(path));
+    match renamed {
+        Some((path, name)) if !exists(given) => {
+            relative(name)?;
+            Ok((Path::new(path), name.to_owned()))
+        }
+        _ => {
+            let path = Path::new(given);
+            let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
+            Ok((path, name.unwrap_or_default()))
+        }
+    }
+}
+
 fn collect(path: &Path, name: &str, inputs: &mut Vec<Input>) -> Result {
     let meta = fs::metadata(path).map_err(|error| Failure::file("read", path, &error))?;
     if meta.is_dir() {
         let entries = fs::read_dir(path).map_err(|error| Failure::file("list", path, &error))?;
         for entry in entries {
             let entry = entry.map_err(|error| Failure::file("list", path, &error))?;
-            let below = format!("{name}/{}", entry.file_name().to_string_lossy());
+            let own = entry.file_name().to_string_lossy().into_owned();
+            let below = if name.is_empty() {
+                own
+            } else {
+                format!("{name}/{own}")
+            };
             collect(&entry.path(), &below, inputs)?;
         }
         return Ok(());
@@ -346,6 +366,30 @@ mod tests {
         assert_eq!(inputs(&twice).unwrap_err().exit_code(), 2);
         let outside = [format!("{}=../z", folder.join("c").display())];
         assert_eq!(inputs(&outside).unwrap_err().exit_code(), 2);
+        fs::remove_dir_all(folder).unwrap();
+    }
+
+    #[test]
+    fn a_path_that_exists_is_meant_whatever_signs_it_has() {
+        let folder = folder();
+        let day = folder.join("date=2024-05-01");
+        fs::create_dir(&day).unwrap();
+        fs::write(day.join("a.csv"), "1").unwrap();
+        let names = |given: &str| -> Vec<String> {
+            let found = inputs(&[format!("{}/{given}", folder.display())]).unwrap();
+            found.into_iter().map(|input| input.entry.path).collect()
+        };
+        assert_eq!(names("date=2024-05-01/a.csv"), ["a.csv"]);
+        assert_eq!(names("date=2024-05-01"), ["date=2024-05-01/a.csv"]);
+        assert_eq!(names("date=2024-05-01/a.csv=day=1/b.csv"), ["day=1/b.csv"]);
+        assert_eq!(
+            names("date=2024-05-01/.."),
+            ["date=2024-05-01/a.csv"],
+            "it has no name to give"
+        );
+        assert_eq!(named(".").unwrap(), (Path::new("."), String::new()));
+        let missing = inputs(&["no/date=1/b.csv".to_owned()]).unwrap_err();
+        assert!(missing.words().contains("no/date=1/b.csv"), "{}", missing.words());
         fs::remove_dir_all(folder).unwrap();
     }
 

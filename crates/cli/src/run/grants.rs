@@ -34,14 +34,24 @@ pub(super) async fn create(client: &Client, ask: &Start, run_id: &str) -> Result
     Ok(client.create_grant(request).await?.grant.unwrap_or_default())
 }
 
+/// What is left of a grant when nobody waits for its approval any more.
+pub(super) fn left_open(grant: &GrantInfo) -> String {
+    let (id, approval, tool) = (&grant.id, &grant.approval_id, &grant.tool);
+    format!(
+        "interrupted; nothing was started, and approval {approval} is open\n  to take it back: palyra grant revoke {id} \
+         --reason \"not needed\"\n  to go on: palyra run start --grant {id} --tool {tool}, with the rest as before"
+    )
+}
+
 /// Waits until it is decided; answers the run that may be started.
 ///
 /// Errors: it was denied, has expired, or was used; nobody decided in time.
 pub(super) async fn wait_active(client: &Client, mut grant: GrantInfo, until: Instant) -> Result<String> {
     if grant.state == "pending" {
         note(&format!(
-            "waits for approval {}; who may decide: palyra approval decide {} --allow",
-            grant.approval_id, grant.approval_id
+            "waits for approval {}; who may decide: palyra approval decide {} --allow\n  \
+             to take it back: palyra grant revoke {} --reason \"not needed\"",
+            grant.approval_id, grant.approval_id, grant.id
         ));
     }
     while grant.state == "pending" {
@@ -65,7 +75,10 @@ fn verdict(grant: GrantInfo) -> Result<String> {
         "pending" => (
             Class::Precondition,
             format!("nobody decided approval {} in time", grant.approval_id),
-            format!("once it is decided: palyra run start --grant {id} with the rest as before"),
+            format!(
+                "once it is decided: palyra run start --grant {id} --tool {}, with the rest as before",
+                grant.tool
+            ),
         ),
         state => {
             let by = match grant.ended_by.as_str() {

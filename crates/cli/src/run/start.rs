@@ -4,22 +4,27 @@
 //! again, and says
 //! how; nothing is written before the run has succeeded or failed for good.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use palyra_client::context::decode_text;
 use palyra_client::{Client, new_ulid};
 use palyra_proto::run::v1::{Limits, RunInfo, StartRequest, WorkspaceScope};
+use palyra_state::labels::Selector;
 use tokio::time::Instant;
 
 use super::view::RunView;
 use super::{ANSWER_GRACE, WAIT, files, logs, wait_for_end};
+use crate::complete::one_of;
 use crate::failure::{Failure, Result};
-use crate::job::{Seen, follow, is_over, tell};
+use crate::job::{Seen, answer, follow, is_over, tell};
+use crate::node::labels::Labels;
 use crate::node::parse_label;
 use crate::output::time::{millis, parse_limit};
-use crate::output::{Out, Source, note, pretty};
+use crate::output::{Out, Source, note};
 use crate::session::Global;
 
 /// The largest parameters that are read; the cluster's own limit is smaller and says so itself.
@@ -42,13 +47,21 @@ pub(crate) struct Start {
     /// What a decision for a session covers
     #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "grant")]
     session: String,
-    /// low, medium, high or critical: how whoever approves is told of it; medium without it
-    #[arg(long, default_value = "", hide_default_value = true, conflicts_with = "grant")]
+    /// How whoever approves is told of it; medium without it
+    #[arg(
+        long,
+        value_name = "RISK",
+        default_value = "",
+        hide_default_value = true,
+        conflicts_with = "grant",
+        value_parser = one_of(&["low", "medium", "high", "critical"])
+    )]
     risk: String,
     /// Its parameters: JSON, @FILE, or - for standard input; without it `{}`
     #[arg(long, value_name = "JSON", allow_hyphen_values = true)]
     params: Option<String>,
-    /// An input file, or a folder of them, and the name below `in` of the run; several
+    /// An input file, or a folder of them, and the name below `in` of the run; several. A path that exists is taken as it
+    /// is, also with a = in it
     #[arg(long = "input", value_name = "PATH[=NAME]")]
     inputs: Vec<String>,
     /// Write the output files there when it has ended
@@ -63,8 +76,14 @@ pub(crate) struct Start {
     /// What it may use: memory, disk (512m, 2g), processes, cpu (percent of a core), files, network=true; several
     #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label)]
     limits: Vec<(String, String)>,
-    /// once, or idempotent: what may be tried again on another worker
-    #[arg(long, default_value = "", hide_default_value = true)]
+    /// What is idempotent may be tried again on another worker
+    #[arg(
+        long,
+        value_name = "EFFECT",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = one_of(&["once", "idempotent"])
+    )]
     effect: String,
     /// Attempts in all, of an idempotent one
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
@@ -72,12 +91,17 @@ pub(crate) struct Start {
     /// Longest time between two renewals of its lease; 30s without it
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     ttl: Option<Duration>,
-    /// Least evidence of its worker: self-reported, supervisor, hardware
-    #[arg(long, default_value = "", hide_default_value = true)]
+    /// Least evidence of its worker
+    #[arg(
+        long,
+        value_name = "EVIDENCE",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = one_of(&["self-reported", "supervisor", "hardware"])
+    )]
     evidence: String,
-    /// A label of the worker's node; several must all match
-    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
-    labels: Vec<(String, String)>,
+    #[command(flatten)]
+    labels: Labels,
     /// Wait for its end; this is the default
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
@@ -109,7 +133,7 @@ pub(crate) async fn run(global: &Global, client: &Client, ask: Start) -> Result 
         ttl_ms: ask.ttl.map_or(0, millis),
         timeout_ms: global.timeout.map_or(0, millis),
         min_evidence: ask.evidence.clone(),
-        labels: ask.labels.iter().cloned().collect(),
+        labels: labels(&ask.labels.selector())?,
     };
     let answer = tokio::select! {
         answer = client.start_run(request) => {
@@ -141,7 +165,13 @@ pub(crate) async fn run(global: &Global, client: &Client, ask: Start) -> Result 
     }
     let (ended, last) = tokio::select! {
         ended = end_of(client, accepted, source, until, ask.follow) => ended,
-        () = interrupt() => Err(Failure::Silent(INTERRUPTED)),
+        () = interrupt() => {
+            note(&format!(
+                "interrupted; the run goes on\n  to cancel it: palyra run cancel {run_id}\n  \
+                 to wait for it: palyra run wait {run_id}"
+            ));
+            return Err(Failure::Silent(INTERRUPTED));
+        }
     }
     .inspect_err(|_| note(&format!("look again: palyra run wait {run_id}")))?;
     let source = Source {
@@ -160,7 +190,14 @@ async fn grant(client: &Client, ask: &Start, until: Instant) -> Result<String> {
             super::grants::create(client, ask, &run_id).await?
         }
     };
-    super::grants::wait_active(client, grant, until).await
+    let left = super::grants::left_open(&grant);
+    tokio::select! {
+        given = super::grants::wait_active(client, grant, until) => given,
+        () = interrupt() => {
+            note(&left);
+            Err(Failure::Silent(INTERRUPTED))
+        }
+    }
 }
 
 impl Start {
@@ -201,7 +238,7 @@ async fn finish(out: Out, client: &Client, run: RunInfo, source: Source, ask: &S
     if out.format.is_table() {
         note(&view.summary());
         if let Some(result) = &view.result {
-            out.write(&pretty(result)?)?;
+            out.write(&answer(result)?)?;
         }
         for (label, value) in view.facts() {
             if matches!(label, "error" | "note") && !value.is_empty() {
@@ -227,6 +264,14 @@ async fn interrupt() {
     }
 }
 
+/// The labels that a worker's node must have: runs take no more than names with a value each.
+fn labels(selector: &Selector) -> Result<BTreeMap<String, String>> {
+    selector.as_labels().ok_or_else(|| {
+        let message = format!("a run cannot ask for a worker with {selector}");
+        Failure::usage(message, "name each label with its value: -l role=web,site=brno")
+    })
+}
+
 fn params(given: Option<&str>) -> Result<Vec<u8>> {
     // No JSON begins with `@` or is `-`: what is meant is never in doubt.
     let (bytes, origin) = match given {
@@ -244,8 +289,14 @@ fn params(given: Option<&str>) -> Result<Vec<u8>> {
             None => (text.as_bytes().to_vec(), "--params".to_owned()),
         },
     };
-    match serde_json::from_slice::<serde_json::Value>(&bytes) {
-        Ok(_) => Ok(bytes),
+    let checked = decode_text(&bytes)
+        .map_err(|error| error.to_string())
+        .and_then(|text| {
+            let parsed = serde_json::from_str::<serde_json::Value>(text);
+            parsed.map(|_| text).map_err(|error| error.to_string())
+        });
+    match checked {
+        Ok(text) => Ok(text.as_bytes().to_vec()),
         Err(error) => Err(Failure::usage(
             format!("{origin} holds no JSON: {error}"),
             "parameters are JSON; quote them for the shell: --params '{\"key\":\"value\"}'",

@@ -28,6 +28,7 @@ pub(super) use file::{Measured, that_admits};
 pub(crate) enum Verb {
     /// Shows the policy; `-o toml` prints what `set -f` reads
     #[command(
+        visible_aliases = ["get", "describe"],
         after_help = "Example:\n  palyra worker policy show -o toml > policy.toml\n  \
                             palyra worker policy show --template > policy.toml"
     )]

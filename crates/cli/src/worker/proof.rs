@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use p256::ecdsa::signature::Verifier as _;
 use p256::ecdsa::{Signature, VerifyingKey};
 use p256::pkcs8::DecodePublicKey as _;
-use palyra_client::context::write_private;
+use palyra_client::context::{read_text, write_private};
 use palyra_client::{Class, Client, fill_random, ids::is_ulid, wall_ms};
 use palyra_pki::attestation::{EgressBinding, STATEMENT_LABEL, public_key};
 use palyra_pki::{KeyPair, sha256};
@@ -257,10 +257,10 @@ struct BoundView {
 /// `palyra worker egress bind`.
 pub(crate) async fn bind(global: &Global, ask: Bind) -> Result {
     let worker = worker_id(global, &ask.worker).await?;
-    let text = std::fs::read_to_string(&ask.key).map_err(|error| Failure::file("read", &ask.key, &error))?;
+    let text = read_text(&ask.key).map_err(|error| Failure::file("read", &ask.key, &error))?;
     let wrong = |_| {
         let message = format!("{} is no P-256 private key in PEM", ask.key.display());
-        Failure::usage(message, "palyra worker egress keygen makes one")
+        Failure::usage(message, "make one: palyra worker egress keygen NAME --out FILE")
     };
     let pair = KeyPair::from_pem(&text).map_err(wrong)?;
     let now = wall_ms();

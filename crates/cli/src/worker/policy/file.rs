@@ -4,9 +4,11 @@
 //! written is
 //! read back to the same.
 
+use std::io::Read;
 use std::path::Path;
 
 use palyra_client::Class;
+use palyra_client::context::{decode_text, read_text};
 use palyra_proto::worker::v1::{FleetPolicy, TrustedCapability, TrustedKey};
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +44,7 @@ required_egress = \"\"
 # authorities = [\"ops\"]
 # min_evidence = \"supervisor\"
 
-# A proxy: `palyra worker egress keygen` prints this.
+# A proxy: `palyra worker egress keygen NAME --out FILE` prints this.
 # [[egress_proxies]]
 # name = \"proxy-1\"
 # public_key = \"...\"
@@ -263,9 +265,11 @@ pub(super) fn to_toml(file: &File) -> Result<String> {
 /// Reads a file; `-` is standard input.
 pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
     let text = if path == Path::new("-") {
-        std::io::read_to_string(std::io::stdin())
+        let mut bytes = Vec::new();
+        let read = std::io::stdin().read_to_end(&mut bytes);
+        read.and_then(|_| decode_text(&bytes).map(str::to_owned))
     } else {
-        std::fs::read_to_string(path)
+        read_text(path)
     };
     let text = text.map_err(|error| Failure::file("read", path, &error))?;
     let wrong = |error: String| {
