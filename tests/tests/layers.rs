@@ -15,6 +15,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-proto", &[]),
     ("palyra-state", &["palyra-fault"]),
     ("palyra-pki", &[]),
+    ("palyra-policy", &[]),
     ("palyra-platform", &["palyra-fault"]),
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
     ("palyra-quic", &["palyra-proto"]),
@@ -37,6 +38,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "palyra-replica",
             "palyra-platform",
             "palyra-pki",
+            "palyra-policy",
         ],
     ),
     (
@@ -101,6 +103,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     // The bench's are etcd's certificates, which are none of ours.
     ("rcgen", &["palyra-pki", "palyra-bench"]),
     ("etcd-client", &["palyra-bench"]),
+    ("cedar-policy", &["palyra-policy"]),
     ("opaque-ke", &["palyra-pki"]),
     ("axum", &["palyra-server"]),
     ("quinn", &["palyra-quic", "palyra-server", "palyra-client"]),

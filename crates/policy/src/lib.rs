@@ -1,0 +1,1 @@
+//! Cedar behind a small API without generics.
