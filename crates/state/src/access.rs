@@ -14,6 +14,7 @@ pub use tokens::{
     CreateToken, RevokeToken, Token, TokenKey, check_token, is_token_key, role_with, token, token_key, tokens,
 };
 
+pub use crate::commands::access::{Action, Command};
 use crate::identity::NewCertificate;
 use crate::read::Read;
 use crate::tables;
@@ -92,37 +93,6 @@ pub struct Operator {
     /// When it was removed; 0 when it was not.
     #[prost(uint64, tag = "6")]
     pub removed_at: u64,
-}
-
-/// What is asked about operators.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about operators.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Action {
-    /// See [`AddOperator`].
-    #[prost(message, tag = "1")]
-    AddOperator(AddOperator),
-    /// See [`RemoveOperator`].
-    #[prost(message, tag = "2")]
-    RemoveOperator(RemoveOperator),
-    /// See [`SetRole`].
-    #[prost(message, tag = "3")]
-    SetRole(SetRole),
-    /// See [`RecoverAdmin`].
-    #[prost(message, tag = "4")]
-    RecoverAdmin(RecoverAdmin),
-    /// See [`CreateToken`].
-    #[prost(message, tag = "5")]
-    CreateToken(CreateToken),
-    /// See [`RevokeToken`].
-    #[prost(message, tag = "6")]
-    RevokeToken(RevokeToken),
 }
 
 /// Lets an operator in, with its first certificate. A removed name may come back. Actor: admin. Reply:

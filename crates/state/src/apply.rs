@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::command::{Command, Envelope};
+use crate::command::Envelope;
 use crate::dedup::{self, Known};
 use crate::ids::Checksum;
 use crate::journal::Row;
@@ -15,9 +15,7 @@ use crate::read::{Read, Writes};
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{
-    access, admit, approvals, ca, cluster, dispatch, fleet, identity, journal, leases, nodes, pairing, tables,
-};
+use crate::{admit, cluster, dispatch, identity, journal, leases, tables};
 
 /// Bytes that an entry of the usual size brings into the running hash.
 const HASHED: usize = 4 * 1024;
@@ -81,8 +79,7 @@ fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Re
         Ok(first_use) => first_use,
         Err(reject) => return (Err(reject), false),
     };
-    let answer =
-        cluster::check_level(txn, &envelope.command).and_then(|()| apply_command(txn, &envelope.command));
+    let answer = cluster::check_level(txn, &envelope.command).and_then(|()| envelope.command.apply(txn));
     if answer.is_ok() && first_use {
         identity::note_use(txn);
     }
@@ -94,22 +91,6 @@ fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Re
     }
     dedup::remember(txn, meta, envelope, requester, &answer);
     (answer, false)
-}
-
-fn apply_command(txn: &mut Txn<'_>, command: &Command) -> Result<Reply, Reject> {
-    let unknown = || Reject::new(Code::FieldInvalid, [&"the command", &"it is empty"]);
-    match command {
-        Command::Cluster(command) => cluster::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Access(command) => access::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Identity(command) => identity::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Pairing(command) => pairing::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Nodes(command) => nodes::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Dispatch(command) => dispatch::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Ca(command) => ca::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Approvals(command) => approvals::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Fleet(command) => fleet::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-        Command::Leases(command) => leases::apply(txn, command.action.as_ref().ok_or_else(unknown)?),
-    }
 }
 
 /// The running hash: over the hash before (it is in `meta`), the entry's bytes, and all writes in key order.

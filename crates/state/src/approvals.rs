@@ -27,6 +27,7 @@ pub use queries::{
 pub(crate) use rules::apply;
 pub(crate) use store::{approval_due, grant_due, live_key, standing_key};
 
+pub use crate::commands::approvals::{Action, Command};
 use crate::ids::Id;
 
 /// What an approval is about.
@@ -402,37 +403,6 @@ pub struct Totals {
     /// Grants that are kept.
     #[prost(uint64, tag = "3")]
     pub grants: u64,
-}
-
-/// What is asked about approvals and grants.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about approvals and grants.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Action {
-    /// See [`CreateGrant`].
-    #[prost(message, tag = "1")]
-    CreateGrant(CreateGrant),
-    /// See [`RevokeGrant`].
-    #[prost(message, tag = "2")]
-    RevokeGrant(RevokeGrant),
-    /// See [`Decide`].
-    #[prost(message, tag = "3")]
-    Decide(Decide),
-    /// See [`Expire`].
-    #[prost(message, tag = "4")]
-    Expire(Expire),
-    /// See [`SetPolicy`].
-    #[prost(message, tag = "5")]
-    SetPolicy(SetPolicy),
-    /// See [`Withdraw`].
-    #[prost(message, tag = "6")]
-    Withdraw(Withdraw),
 }
 
 /// Asks for a grant: active at once when a decision of earlier covers it (and then never beyond that

@@ -19,6 +19,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+pub use crate::commands::ca::{Action, Command};
 use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::tables::{self, Table};
@@ -261,49 +262,6 @@ pub struct Crl {
     /// How many it leaves out because there are too many.
     #[prost(uint32, tag = "8")]
     pub left_out: u32,
-}
-
-/// What is asked about authorities.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about authorities.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Action {
-    /// See [`BeginRoot`].
-    #[prost(message, tag = "1")]
-    BeginRoot(BeginRoot),
-    /// See [`AdvanceRoot`].
-    #[prost(message, tag = "2")]
-    AdvanceRoot(AdvanceRoot),
-    /// See [`RevertRoot`].
-    #[prost(message, tag = "3")]
-    RevertRoot(RevertRoot),
-    /// See [`CertifyAuthority`].
-    #[prost(message, tag = "4")]
-    CertifyAuthority(CertifyAuthority),
-    /// See [`RotateAuthority`].
-    #[prost(message, tag = "5")]
-    RotateAuthority(RotateAuthority),
-    /// See [`AskRotation`].
-    #[prost(message, tag = "6")]
-    AskRotation(AskRotation),
-    /// See [`RetireAuthority`].
-    #[prost(message, tag = "7")]
-    RetireAuthority(RetireAuthority),
-    /// See [`Acknowledge`].
-    #[prost(message, tag = "8")]
-    Acknowledge(Acknowledge),
-    /// See [`ReplicaReady`].
-    #[prost(message, tag = "9")]
-    ReplicaReady(ReplicaReady),
-    /// See [`PublishCrl`].
-    #[prost(message, tag = "10")]
-    PublishCrl(PublishCrl),
 }
 
 /// Begins a rotation of the root: from here on both are trusted. Actor: admin. Reply: `Done`.

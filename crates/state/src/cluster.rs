@@ -10,6 +10,7 @@ pub(crate) use rules::apply;
 
 use bytes::Bytes;
 
+pub use crate::commands::cluster::{Action, Command};
 use crate::identity::NewCertificate;
 use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
@@ -175,47 +176,6 @@ pub struct JoinToken {
     /// When it was minted.
     #[prost(uint64, tag = "7")]
     pub created_at: u64,
-}
-
-/// What is asked of the cluster.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 20")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask of the cluster.
-#[derive(Clone, PartialEq, prost::Oneof)]
-#[expect(clippy::large_enum_variant, reason = "one is in memory at a time")]
-pub enum Action {
-    /// See [`Genesis`].
-    #[prost(message, tag = "1")]
-    Genesis(Genesis),
-    /// See [`MintJoinToken`].
-    #[prost(message, tag = "2")]
-    MintJoinToken(MintJoinToken),
-    /// See [`AllocateReplica`].
-    #[prost(message, tag = "3")]
-    AllocateReplica(AllocateReplica),
-    /// See [`AdmitReplica`].
-    #[prost(message, tag = "4")]
-    AdmitReplica(AdmitReplica),
-    /// See [`SetReplicaStatus`].
-    #[prost(message, tag = "5")]
-    SetReplicaStatus(SetReplicaStatus),
-    /// See [`UpdateReplicaAddresses`].
-    #[prost(message, tag = "6")]
-    UpdateReplicaAddresses(UpdateReplicaAddresses),
-    /// See [`RemoveReplica`].
-    #[prost(message, tag = "7")]
-    RemoveReplica(RemoveReplica),
-    /// See [`RaiseFeatureLevel`].
-    #[prost(message, tag = "8")]
-    RaiseFeatureLevel(RaiseFeatureLevel),
-    /// See [`AnnounceCertificate`].
-    #[prost(message, tag = "20")]
-    AnnounceCertificate(AnnounceCertificate),
 }
 
 /// Says which certificate a replica shows now. Actor: that replica. Reply: `Done`.

@@ -8,8 +8,10 @@ use std::fmt;
 use prost::Message as _;
 
 use crate::actor::{Actor, WireActor};
+pub use crate::commands::Command;
+use crate::commands::WireEnvelope;
 use crate::ids::Id;
-use crate::{access, approvals, ca, cluster, dispatch, fleet, identity, leases, limits, nodes, pairing};
+use crate::{access, approvals, ca, cluster, dispatch, fleet, leases, limits, nodes, pairing};
 
 /// A request: who asks for what, under which request id.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,52 +22,6 @@ pub struct Envelope {
     pub actor: Actor,
     /// What is asked.
     pub command: Command,
-}
-
-/// What is asked, by domain.
-#[derive(Clone, PartialEq, prost::Oneof)]
-#[expect(clippy::large_enum_variant, reason = "one is in memory at a time")]
-pub enum Command {
-    /// Of the cluster.
-    #[prost(message, tag = "10")]
-    Cluster(cluster::Command),
-    /// About operators.
-    #[prost(message, tag = "11")]
-    Access(access::Command),
-    /// About devices and certificates.
-    #[prost(message, tag = "12")]
-    Identity(identity::Command),
-    /// About pairing.
-    #[prost(message, tag = "13")]
-    Pairing(pairing::Command),
-    /// About nodes and sessions.
-    #[prost(message, tag = "14")]
-    Nodes(nodes::Command),
-    /// About dispatches.
-    #[prost(message, tag = "15")]
-    Dispatch(dispatch::Command),
-    /// About the cluster's authorities.
-    #[prost(message, tag = "16")]
-    Ca(ca::Command),
-    /// About approvals and grants.
-    #[prost(message, tag = "17")]
-    Approvals(approvals::Command),
-    /// About the worker fleet.
-    #[prost(message, tag = "18")]
-    Fleet(fleet::Command),
-    /// About runs and leases.
-    #[prost(message, tag = "19")]
-    Leases(leases::Command),
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct WireEnvelope {
-    #[prost(message, required, tag = "1")]
-    request_id: Id,
-    #[prost(message, required, tag = "2")]
-    actor: WireActor,
-    #[prost(oneof = "Command", tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19")]
-    command: Option<Command>,
 }
 
 impl Envelope {

@@ -1,14 +1,16 @@
-//! Every command, one row each: its name, the feature level that brought it, who may ask for it, and whether its answer
-//! is remembered.
+//! Every command, one row each: its tag in the log, its name, the feature level that brought it, whether its answer is
+//! remembered, and who may ask for it.
 //!
 //! What never lives here: what a command does, which its domain's `rules` say, and its fields, which stand with the
-//! domain. Invariants: names and levels never change, for the log holds the one and older replicas know the other; a
-//! command that is missing here does not compile.
+//! domain. Invariants: tags, names and levels never change, because the log and older replicas hold them.
 
 use crate::access::Role;
+use crate::actor::WireActor;
 use crate::admit::Need;
-use crate::command::Command;
-use crate::{access, approvals, ca, cluster, dispatch, fleet, identity, leases, nodes, pairing};
+use crate::ids::Id;
+use crate::reject::{Code, Reject};
+use crate::reply::Reply;
+use crate::txn::Txn;
 
 /// Whether a request that is sent again gets the answer of the first time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +19,7 @@ pub(crate) enum Remembered {
     Always,
     /// Doing it again does nothing, or there are too many of them.
     Never,
-    /// An operator's is, and a replica's, which does it again by itself, is not. Clusters below the level 4 remember both.
+    /// An operator's is, and a replica's, which does it again by itself, is not. Below level 4 both are.
     Asked,
 }
 
@@ -30,12 +32,54 @@ pub(crate) struct Row {
 }
 
 macro_rules! commands {
-    ($($variant:ident $domain:ident {
-        $($action:ident $command:tt $name:literal $level:literal $remembered:ident, $need:expr;)*
+    ($($domain_tag:tt $variant:ident $domain:ident {
+        $($tag:tt $action:ident $command:tt $name:literal $level:literal $remembered:ident, $need:expr;)*
     })*) => {
+        /// What is asked, by domain.
+        #[derive(Clone, PartialEq, prost::Oneof)]
+        #[allow(clippy::large_enum_variant, reason = "one is in memory at a time")]
+        pub enum Command {
+            $(
+                #[doc = concat!("See [`crate::", stringify!($domain), "`].")]
+                #[prost(message, tag = $domain_tag)]
+                $variant($domain::Command),
+            )*
+        }
+
+        #[derive(Clone, PartialEq, prost::Message)]
+        pub(crate) struct WireEnvelope {
+            #[prost(message, required, tag = "1")]
+            pub(crate) request_id: Id,
+            #[prost(message, required, tag = "2")]
+            pub(crate) actor: WireActor,
+            #[prost(oneof = "Command", tags($($domain_tag),*))]
+            pub(crate) command: Option<Command>,
+        }
+
+        $(pub(crate) mod $domain {
+            /// A command of this domain.
+            #[derive(Clone, PartialEq, prost::Message)]
+            pub struct Command {
+                /// The one thing that is asked.
+                #[prost(oneof = "Action", tags($($tag),*))]
+                pub action: Option<Action>,
+            }
+
+            /// One thing to ask of this domain.
+            #[derive(Clone, PartialEq, prost::Oneof)]
+            #[allow(clippy::large_enum_variant, reason = "one is in memory at a time")]
+            pub enum Action {
+                $(
+                    #[doc = concat!("`", $name, "`.")]
+                    #[prost(message, tag = $tag)]
+                    $action(crate::$domain::$action),
+                )*
+            }
+        })*
+
         $($(
-            impl From<$domain::$action> for Command {
-                fn from(command: $domain::$action) -> Command {
+            impl From<crate::$domain::$action> for Command {
+                fn from(command: crate::$domain::$action) -> Command {
                     Command::$variant($domain::Command { action: Some($domain::Action::$action(command)) })
                 }
             }
@@ -60,6 +104,14 @@ macro_rules! commands {
                 })
             }
 
+            /// Has the command's domain decide it.
+            pub(crate) fn apply(&self, txn: &mut Txn<'_>) -> Result<Reply, Reject> {
+                let empty = || Reject::new(Code::FieldInvalid, [&"the command", &"it is empty"]);
+                match self {
+                    $(Command::$variant(it) => crate::$domain::apply(txn, it.action.as_ref().ok_or_else(empty)?),)*
+                }
+            }
+
             /// Who may ask.
             pub(crate) fn need(&self) -> Need {
                 match self {
@@ -75,116 +127,116 @@ macro_rules! commands {
 }
 
 commands! {
-    Cluster cluster {
-        Genesis(_) "cluster.genesis" 3 Always, Need::System;
-        MintJoinToken(_) "cluster.mint_join_token" 3 Always, Need::Role(Role::Admin);
-        AllocateReplica(_) "cluster.allocate_replica" 3 Always, Need::Replica;
-        AdmitReplica(_) "cluster.admit_replica" 3 Always, Need::Replica;
-        SetReplicaStatus(_) "cluster.set_replica_status" 3 Always, Need::Replica;
-        UpdateReplicaAddresses(_) "cluster.update_replica_addresses" 3 Always, Need::ReplicaOr(Role::Admin);
-        RemoveReplica(_) "cluster.remove_replica" 3 Always, Need::Role(Role::Admin);
-        RaiseFeatureLevel(_) "cluster.raise_feature_level" 3 Always, Need::ReplicaOr(Role::Admin);
-        AnnounceCertificate(_) "cluster.announce_certificate" 3 Always, Need::Replica;
+    10 Cluster cluster {
+        1 Genesis(_) "cluster.genesis" 3 Always, Need::System;
+        2 MintJoinToken(_) "cluster.mint_join_token" 3 Always, Need::Role(Role::Admin);
+        3 AllocateReplica(_) "cluster.allocate_replica" 3 Always, Need::Replica;
+        4 AdmitReplica(_) "cluster.admit_replica" 3 Always, Need::Replica;
+        5 SetReplicaStatus(_) "cluster.set_replica_status" 3 Always, Need::Replica;
+        6 UpdateReplicaAddresses(_) "cluster.update_replica_addresses" 3 Always, Need::ReplicaOr(Role::Admin);
+        7 RemoveReplica(_) "cluster.remove_replica" 3 Always, Need::Role(Role::Admin);
+        8 RaiseFeatureLevel(_) "cluster.raise_feature_level" 3 Always, Need::ReplicaOr(Role::Admin);
+        20 AnnounceCertificate(_) "cluster.announce_certificate" 3 Always, Need::Replica;
     }
-    Access access {
-        AddOperator(_) "access.add_operator" 3 Always, Need::Role(Role::Admin);
-        RemoveOperator(_) "access.remove_operator" 3 Always, Need::Role(Role::Admin);
-        SetRole(_) "access.set_role" 3 Always, Need::Role(Role::Admin);
+    11 Access access {
+        1 AddOperator(_) "access.add_operator" 3 Always, Need::Role(Role::Admin);
+        2 RemoveOperator(_) "access.remove_operator" 3 Always, Need::Role(Role::Admin);
+        3 SetRole(_) "access.set_role" 3 Always, Need::Role(Role::Admin);
         // The replica vouches for who asked: root, or its own user.
-        RecoverAdmin(_) "access.recover_admin" 4 Always, Need::Replica;
-        CreateToken(_) "access.create_token" 4 Always, Need::Role(Role::Viewer);
-        RevokeToken(_) "access.revoke_token" 4 Always, Need::Role(Role::Viewer);
+        4 RecoverAdmin(_) "access.recover_admin" 4 Always, Need::Replica;
+        5 CreateToken(_) "access.create_token" 4 Always, Need::Role(Role::Viewer);
+        6 RevokeToken(_) "access.revoke_token" 4 Always, Need::Role(Role::Viewer);
     }
-    Identity identity {
-        RevokeDevice(_) "identity.revoke_device" 3 Always, Need::Role(Role::Operator);
-        RenewCertificate(command) "identity.renew_certificate" 3 Always, Need::Node(command.device_id);
-        RevokeOperatorCertificate(_) "identity.revoke_operator_certificate" 3 Always, Need::Role(Role::Admin);
-        RenewOperatorCertificate(command) "identity.renew_operator_certificate" 3 Always,
+    12 Identity identity {
+        1 RevokeDevice(_) "identity.revoke_device" 3 Always, Need::Role(Role::Operator);
+        2 RenewCertificate(command) "identity.renew_certificate" 3 Always, Need::Node(command.device_id);
+        3 RevokeOperatorCertificate(_) "identity.revoke_operator_certificate" 3 Always, Need::Role(Role::Admin);
+        4 RenewOperatorCertificate(command) "identity.renew_operator_certificate" 3 Always,
             Need::Certificate(command.name.clone());
-        RemoveDevice(_) "identity.remove_device" 3 Always, Need::Role(Role::Operator);
-        PurgeDevice(_) "identity.purge_device" 3 Always, Need::Role(Role::Admin);
-        ConfirmCertificate(_) "identity.confirm_certificate" 3 Always, Need::Role(Role::Viewer);
-        RotateDevice(_) "identity.rotate_device" 3 Always, Need::Role(Role::Operator);
-        RecoverDevice(_) "identity.recover_device" 3 Always, Need::Replica;
-        ClearClone(_) "identity.clear_clone" 3 Always, Need::Role(Role::Operator);
-        RenameDevice(_) "identity.rename_device" 4 Always, Need::Role(Role::Operator);
-        SetPolicy(_) "identity.set_policy" 3 Always, Need::Role(Role::Admin);
+        10 RemoveDevice(_) "identity.remove_device" 3 Always, Need::Role(Role::Operator);
+        11 PurgeDevice(_) "identity.purge_device" 3 Always, Need::Role(Role::Admin);
+        5 ConfirmCertificate(_) "identity.confirm_certificate" 3 Always, Need::Role(Role::Viewer);
+        6 RotateDevice(_) "identity.rotate_device" 3 Always, Need::Role(Role::Operator);
+        7 RecoverDevice(_) "identity.recover_device" 3 Always, Need::Replica;
+        8 ClearClone(_) "identity.clear_clone" 3 Always, Need::Role(Role::Operator);
+        12 RenameDevice(_) "identity.rename_device" 4 Always, Need::Role(Role::Operator);
+        9 SetPolicy(_) "identity.set_policy" 3 Always, Need::Role(Role::Admin);
     }
-    Pairing pairing {
-        MintCode(_) "pairing.mint_code" 3 Always, Need::Role(Role::Operator);
-        RevokeCode(_) "pairing.revoke_code" 3 Always, Need::Role(Role::Operator);
-        BeginAttempt(_) "pairing.begin_attempt" 3 Always, Need::Enrol;
-        FailAttempt(_) "pairing.fail_attempt" 3 Always, Need::Enrol;
-        Prove(_) "pairing.prove" 3 Always, Need::Enrol;
-        Approve(_) "pairing.approve" 3 Always, Need::Role(Role::Operator);
-        Reject(_) "pairing.reject" 3 Always, Need::Role(Role::Operator);
-        MarkCompleted(_) "pairing.mark_completed" 3 Always, Need::Replica;
-        Expire(_) "pairing.expire" 3 Never, Need::Replica;
+    13 Pairing pairing {
+        1 MintCode(_) "pairing.mint_code" 3 Always, Need::Role(Role::Operator);
+        2 RevokeCode(_) "pairing.revoke_code" 3 Always, Need::Role(Role::Operator);
+        3 BeginAttempt(_) "pairing.begin_attempt" 3 Always, Need::Enrol;
+        4 FailAttempt(_) "pairing.fail_attempt" 3 Always, Need::Enrol;
+        5 Prove(_) "pairing.prove" 3 Always, Need::Enrol;
+        6 Approve(_) "pairing.approve" 3 Always, Need::Role(Role::Operator);
+        7 Reject(_) "pairing.reject" 3 Always, Need::Role(Role::Operator);
+        8 MarkCompleted(_) "pairing.mark_completed" 3 Always, Need::Replica;
+        9 Expire(_) "pairing.expire" 3 Never, Need::Replica;
     }
-    Nodes nodes {
-        Register(command) "nodes.register" 3 Always, Need::Node(command.device_id);
-        Attach(command) "nodes.attach" 3 Always, Need::Node(command.device_id);
-        Detach(command) "nodes.detach" 3 Never, Need::NodeOrReplica(command.device_id);
-        DetachReplica(_) "nodes.detach_replica" 3 Never, Need::Replica;
-        DetachMany(_) "nodes.detach_many" 3 Asked, Need::Replica;
-        Lapse(_) "nodes.lapse" 3 Asked, Need::Replica;
+    14 Nodes nodes {
+        1 Register(command) "nodes.register" 3 Always, Need::Node(command.device_id);
+        2 Attach(command) "nodes.attach" 3 Always, Need::Node(command.device_id);
+        3 Detach(command) "nodes.detach" 3 Never, Need::NodeOrReplica(command.device_id);
+        4 DetachReplica(_) "nodes.detach_replica" 3 Never, Need::Replica;
+        5 DetachMany(_) "nodes.detach_many" 3 Asked, Need::Replica;
+        6 Lapse(_) "nodes.lapse" 3 Asked, Need::Replica;
     }
-    Dispatch dispatch {
-        Submit(_) "dispatch.submit" 3 Always, Need::Role(Role::Operator);
-        Complete(_) "dispatch.complete" 3 Always, Need::AnyNode;
-        AwaitMediation(_) "dispatch.await_mediation" 3 Always, Need::AnyNode;
-        ResumeFromMediation(_) "dispatch.resume_from_mediation" 3 Always, Need::AnyNode;
-        Cancel(_) "dispatch.cancel" 3 Always, Need::Role(Role::Operator);
-        Expire(_) "dispatch.expire" 3 Never, Need::Replica;
-        Wake(_) "dispatch.wake" 3 Asked, Need::Replica;
+    15 Dispatch dispatch {
+        1 Submit(_) "dispatch.submit" 3 Always, Need::Role(Role::Operator);
+        2 Complete(_) "dispatch.complete" 3 Always, Need::AnyNode;
+        3 AwaitMediation(_) "dispatch.await_mediation" 3 Always, Need::AnyNode;
+        4 ResumeFromMediation(_) "dispatch.resume_from_mediation" 3 Always, Need::AnyNode;
+        5 Cancel(_) "dispatch.cancel" 3 Always, Need::Role(Role::Operator);
+        6 Expire(_) "dispatch.expire" 3 Never, Need::Replica;
+        7 Wake(_) "dispatch.wake" 3 Asked, Need::Replica;
     }
-    Ca ca {
-        BeginRoot(_) "ca.begin_root" 3 Always, Need::Role(Role::Admin);
-        AdvanceRoot(_) "ca.advance_root" 3 Always, Need::Role(Role::Admin);
-        RevertRoot(_) "ca.revert_root" 3 Always, Need::Role(Role::Admin);
-        CertifyAuthority(_) "ca.certify_authority" 3 Always, Need::Replica;
-        RotateAuthority(_) "ca.rotate_authority" 3 Always, Need::Replica;
-        AskRotation(_) "ca.ask_rotation" 3 Always, Need::Role(Role::Admin);
-        RetireAuthority(_) "ca.retire_authority" 3 Always, Need::Replica;
-        Acknowledge(_) "ca.acknowledge" 3 Always, Need::Replica;
-        ReplicaReady(_) "ca.replica_ready" 3 Always, Need::Replica;
-        PublishCrl(_) "ca.publish_crl" 3 Always, Need::Replica;
+    16 Ca ca {
+        1 BeginRoot(_) "ca.begin_root" 3 Always, Need::Role(Role::Admin);
+        2 AdvanceRoot(_) "ca.advance_root" 3 Always, Need::Role(Role::Admin);
+        3 RevertRoot(_) "ca.revert_root" 3 Always, Need::Role(Role::Admin);
+        4 CertifyAuthority(_) "ca.certify_authority" 3 Always, Need::Replica;
+        5 RotateAuthority(_) "ca.rotate_authority" 3 Always, Need::Replica;
+        6 AskRotation(_) "ca.ask_rotation" 3 Always, Need::Role(Role::Admin);
+        7 RetireAuthority(_) "ca.retire_authority" 3 Always, Need::Replica;
+        8 Acknowledge(_) "ca.acknowledge" 3 Always, Need::Replica;
+        9 ReplicaReady(_) "ca.replica_ready" 3 Always, Need::Replica;
+        10 PublishCrl(_) "ca.publish_crl" 3 Always, Need::Replica;
     }
-    Approvals approvals {
-        CreateGrant(_) "approvals.create_grant" 3 Always, Need::Role(Role::Operator);
-        RevokeGrant(_) "approvals.revoke_grant" 3 Always, Need::Role(Role::Operator);
-        Decide(_) "approvals.decide" 3 Always, Need::Role(Role::Operator);
-        Expire(_) "approvals.expire" 3 Never, Need::Replica;
-        SetPolicy(_) "approvals.set_policy" 3 Always, Need::Role(Role::Admin);
-        Withdraw(_) "approvals.withdraw" 3 Always, Need::Role(Role::Operator);
+    17 Approvals approvals {
+        1 CreateGrant(_) "approvals.create_grant" 3 Always, Need::Role(Role::Operator);
+        2 RevokeGrant(_) "approvals.revoke_grant" 3 Always, Need::Role(Role::Operator);
+        3 Decide(_) "approvals.decide" 3 Always, Need::Role(Role::Operator);
+        4 Expire(_) "approvals.expire" 3 Never, Need::Replica;
+        5 SetPolicy(_) "approvals.set_policy" 3 Always, Need::Role(Role::Admin);
+        6 Withdraw(_) "approvals.withdraw" 3 Always, Need::Role(Role::Operator);
     }
-    Fleet fleet {
-        SetPolicy(_) "fleet.set_policy" 3 Always, Need::Role(Role::Admin);
-        OpenChallenge(command) "fleet.open_challenge" 3 Always, Need::Node(command.worker_id);
-        Attest(command) "fleet.attest" 3 Always, Need::Node(command.worker_id);
-        Quarantine(_) "fleet.quarantine" 3 Always, Need::Role(Role::Operator);
-        Reverify(_) "fleet.reverify" 3 Always, Need::Role(Role::Operator);
-        Release(_) "fleet.release" 3 Always, Need::Role(Role::Operator);
-        Drain(_) "fleet.drain" 3 Always, Need::Role(Role::Operator);
-        Cleanup(_) "fleet.cleanup" 3 Always, Need::Role(Role::Operator);
-        Violate(command) "fleet.violate" 3 Always, Need::Node(command.worker_id);
-        Lapse(_) "fleet.lapse" 3 Never, Need::Replica;
-        Recheck(_) "fleet.recheck" 3 Never, Need::Replica;
-        Reap(_) "fleet.reap" 3 Asked, Need::ReplicaOr(Role::Operator);
+    18 Fleet fleet {
+        1 SetPolicy(_) "fleet.set_policy" 3 Always, Need::Role(Role::Admin);
+        2 OpenChallenge(command) "fleet.open_challenge" 3 Always, Need::Node(command.worker_id);
+        3 Attest(command) "fleet.attest" 3 Always, Need::Node(command.worker_id);
+        4 Quarantine(_) "fleet.quarantine" 3 Always, Need::Role(Role::Operator);
+        5 Reverify(_) "fleet.reverify" 3 Always, Need::Role(Role::Operator);
+        6 Release(_) "fleet.release" 3 Always, Need::Role(Role::Operator);
+        7 Drain(_) "fleet.drain" 3 Always, Need::Role(Role::Operator);
+        8 Cleanup(_) "fleet.cleanup" 3 Always, Need::Role(Role::Operator);
+        9 Violate(command) "fleet.violate" 3 Always, Need::Node(command.worker_id);
+        10 Lapse(_) "fleet.lapse" 3 Never, Need::Replica;
+        11 Recheck(_) "fleet.recheck" 3 Never, Need::Replica;
+        12 Reap(_) "fleet.reap" 3 Asked, Need::ReplicaOr(Role::Operator);
     }
-    Leases leases {
-        StartRun(_) "leases.start_run" 3 Always, Need::Role(Role::Operator);
+    19 Leases leases {
+        1 StartRun(_) "leases.start_run" 3 Always, Need::Role(Role::Operator);
         // An operator's files go in, a worker's come out.
-        PutArtifact(command) "leases.put_artifact" 3 Always,
+        2 PutArtifact(command) "leases.put_artifact" 3 Always,
             if command.lease_id.is_none() { Need::Role(Role::Operator) } else { Need::AnyNode };
-        CancelRun(_) "leases.cancel_run" 3 Always, Need::Role(Role::Operator);
-        Accept(_) "leases.accept" 3 Always, Need::AnyNode;
+        3 CancelRun(_) "leases.cancel_run" 3 Always, Need::Role(Role::Operator);
+        4 Accept(_) "leases.accept" 3 Always, Need::AnyNode;
         // One that is done again moves a deadline that its worker does not count on.
-        Renew(_) "leases.renew" 3 Never, Need::Replica;
-        Finish(_) "leases.finish" 3 Always, Need::AnyNode;
-        Cleaned(_) "leases.cleaned" 3 Always, Need::AnyNode;
-        RevokeLease(_) "leases.revoke_lease" 3 Always, Need::Role(Role::Operator);
-        Expire(_) "leases.expire" 3 Never, Need::Replica;
-        Reconcile(command) "leases.reconcile" 3 Always, Need::Node(command.worker_id);
+        5 Renew(_) "leases.renew" 3 Never, Need::Replica;
+        6 Finish(_) "leases.finish" 3 Always, Need::AnyNode;
+        7 Cleaned(_) "leases.cleaned" 3 Always, Need::AnyNode;
+        8 RevokeLease(_) "leases.revoke_lease" 3 Always, Need::Role(Role::Operator);
+        9 Expire(_) "leases.expire" 3 Never, Need::Replica;
+        10 Reconcile(command) "leases.reconcile" 3 Always, Need::Node(command.worker_id);
     }
 }

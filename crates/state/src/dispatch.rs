@@ -23,6 +23,7 @@ pub use store::{
 pub(crate) use store::{forget_finished, waiting_key};
 pub use story::{ANY_FAILURE, Attempt, CancelAsked, Late, Mediation, Priority, Retry, SESSION_LOST};
 
+pub use crate::commands::dispatch::{Action, Command};
 use crate::ids::Id;
 use crate::read::Read;
 use crate::tables;
@@ -225,40 +226,6 @@ pub struct Totals {
     /// None of them ended earlier: where forgetting looks for the oldest.
     #[prost(uint64, tag = "5")]
     pub finished_oldest: u64,
-}
-
-/// What is asked about dispatches.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about dispatches.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Action {
-    /// See [`Submit`].
-    #[prost(message, tag = "1")]
-    Submit(Submit),
-    /// See [`Complete`].
-    #[prost(message, tag = "2")]
-    Complete(Complete),
-    /// See [`AwaitMediation`].
-    #[prost(message, tag = "3")]
-    AwaitMediation(AwaitMediation),
-    /// See [`ResumeFromMediation`].
-    #[prost(message, tag = "4")]
-    ResumeFromMediation(ResumeFromMediation),
-    /// See [`Cancel`].
-    #[prost(message, tag = "5")]
-    Cancel(Cancel),
-    /// See [`Expire`].
-    #[prost(message, tag = "6")]
-    Expire(Expire),
-    /// See [`Wake`].
-    #[prost(message, tag = "7")]
-    Wake(Wake),
 }
 
 /// Asks a node to do something; bound to its live session, or queued. Actor: operator. Reply: `Submitted`.

@@ -26,6 +26,7 @@ pub(crate) use store::{due_at, ready_place, slots_of};
 
 use bytes::Bytes;
 
+pub use crate::commands::fleet::{Action, Command};
 use crate::ids::{Digest, Id};
 
 pub use lifecycle::Lifecycle;
@@ -294,56 +295,6 @@ pub struct Totals {
     /// Workers whose statement counts: those that `Policy::max_workers` bounds.
     #[prost(uint64, tag = "4")]
     pub admitted: u64,
-}
-
-/// What is asked about the fleet.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about the fleet.
-#[derive(Clone, PartialEq, prost::Oneof)]
-#[expect(clippy::large_enum_variant, reason = "one is in memory at a time")]
-pub enum Action {
-    /// See [`SetPolicy`].
-    #[prost(message, tag = "1")]
-    SetPolicy(SetPolicy),
-    /// See [`OpenChallenge`].
-    #[prost(message, tag = "2")]
-    OpenChallenge(OpenChallenge),
-    /// See [`Attest`].
-    #[prost(message, tag = "3")]
-    Attest(Attest),
-    /// See [`Quarantine`].
-    #[prost(message, tag = "4")]
-    Quarantine(Quarantine),
-    /// See [`Reverify`].
-    #[prost(message, tag = "5")]
-    Reverify(Reverify),
-    /// See [`Release`].
-    #[prost(message, tag = "6")]
-    Release(Release),
-    /// See [`Drain`].
-    #[prost(message, tag = "7")]
-    Drain(Drain),
-    /// See [`Cleanup`].
-    #[prost(message, tag = "8")]
-    Cleanup(Cleanup),
-    /// See [`Violate`].
-    #[prost(message, tag = "9")]
-    Violate(Violate),
-    /// See [`Lapse`].
-    #[prost(message, tag = "10")]
-    Lapse(Lapse),
-    /// See [`Recheck`].
-    #[prost(message, tag = "11")]
-    Recheck(Recheck),
-    /// See [`Reap`].
-    #[prost(message, tag = "12")]
-    Reap(Reap),
 }
 
 /// Replaces the policy. Workers are checked against it by `Recheck`; until then nothing new is given to them.

@@ -18,6 +18,7 @@ pub(crate) use rules::{apply, claim_key, is_valid, longest_in_use, record, renam
 
 use bytes::Bytes;
 
+pub use crate::commands::identity::{Action, Command};
 use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::tables;
@@ -257,55 +258,6 @@ pub struct KeyOwner {
     /// The device.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-}
-
-/// What is asked about identities.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about identities.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Action {
-    /// See [`RevokeDevice`].
-    #[prost(message, tag = "1")]
-    RevokeDevice(RevokeDevice),
-    /// See [`RenewCertificate`].
-    #[prost(message, tag = "2")]
-    RenewCertificate(RenewCertificate),
-    /// See [`RevokeOperatorCertificate`].
-    #[prost(message, tag = "3")]
-    RevokeOperatorCertificate(RevokeOperatorCertificate),
-    /// See [`RenewOperatorCertificate`].
-    #[prost(message, tag = "4")]
-    RenewOperatorCertificate(RenewOperatorCertificate),
-    /// See [`ConfirmCertificate`].
-    #[prost(message, tag = "5")]
-    ConfirmCertificate(ConfirmCertificate),
-    /// See [`RotateDevice`].
-    #[prost(message, tag = "6")]
-    RotateDevice(RotateDevice),
-    /// See [`RecoverDevice`].
-    #[prost(message, tag = "7")]
-    RecoverDevice(RecoverDevice),
-    /// See [`ClearClone`].
-    #[prost(message, tag = "8")]
-    ClearClone(ClearClone),
-    /// See [`SetPolicy`].
-    #[prost(message, tag = "9")]
-    SetPolicy(SetPolicy),
-    /// See [`RemoveDevice`].
-    #[prost(message, tag = "10")]
-    RemoveDevice(RemoveDevice),
-    /// See [`PurgeDevice`].
-    #[prost(message, tag = "11")]
-    PurgeDevice(PurgeDevice),
-    /// See [`RenameDevice`].
-    #[prost(message, tag = "12")]
-    RenameDevice(RenameDevice),
 }
 
 /// Revokes a device: certificates, session, open dispatches and a pending pairing end in this entry.

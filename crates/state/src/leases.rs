@@ -36,6 +36,7 @@ pub(crate) use worker::vouch;
 
 use std::collections::BTreeMap;
 
+pub use crate::commands::leases::{Action, Command};
 use crate::dispatch::{Effect, Failure};
 use crate::fleet::Evidence;
 use crate::ids::{Digest, Id};
@@ -247,49 +248,6 @@ pub struct Totals {
     /// No ended run that is kept ended before this: where the search for what may be forgotten begins.
     #[prost(uint64, tag = "9")]
     pub ended_oldest: u64,
-}
-
-/// What is asked about runs and leases.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about runs and leases.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Action {
-    /// See [`StartRun`].
-    #[prost(message, tag = "1")]
-    StartRun(StartRun),
-    /// See [`PutArtifact`].
-    #[prost(message, tag = "2")]
-    PutArtifact(PutArtifact),
-    /// See [`CancelRun`].
-    #[prost(message, tag = "3")]
-    CancelRun(CancelRun),
-    /// See [`Accept`].
-    #[prost(message, tag = "4")]
-    Accept(Accept),
-    /// See [`Renew`].
-    #[prost(message, tag = "5")]
-    Renew(Renew),
-    /// See [`Finish`].
-    #[prost(message, tag = "6")]
-    Finish(Finish),
-    /// See [`Cleaned`].
-    #[prost(message, tag = "7")]
-    Cleaned(Cleaned),
-    /// See [`RevokeLease`].
-    #[prost(message, tag = "8")]
-    RevokeLease(RevokeLease),
-    /// See [`Expire`].
-    #[prost(message, tag = "9")]
-    Expire(Expire),
-    /// See [`Reconcile`].
-    #[prost(message, tag = "10")]
-    Reconcile(Reconcile),
 }
 
 /// Starts the run of a grant: at once when its input files are there and a worker is free, else it waits.

@@ -21,6 +21,7 @@ pub mod dispatch;
 pub mod fleet;
 pub mod identity;
 mod ids;
+mod index;
 pub mod invariants;
 pub mod journal;
 pub mod labels;

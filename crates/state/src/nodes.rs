@@ -17,6 +17,7 @@ pub use status::{
 
 use std::collections::BTreeMap;
 
+pub use crate::commands::nodes::{Action, Command};
 use crate::ids::Id;
 use crate::read::Read;
 use crate::tables;
@@ -173,37 +174,6 @@ impl Node {
             .iter()
             .find(|capability| capability.name == name)
     }
-}
-
-/// What is asked about nodes.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about nodes.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Action {
-    /// See [`Register`].
-    #[prost(message, tag = "1")]
-    Register(Register),
-    /// See [`Attach`].
-    #[prost(message, tag = "2")]
-    Attach(Attach),
-    /// See [`Detach`].
-    #[prost(message, tag = "3")]
-    Detach(Detach),
-    /// See [`DetachReplica`].
-    #[prost(message, tag = "4")]
-    DetachReplica(DetachReplica),
-    /// See [`DetachMany`].
-    #[prost(message, tag = "5")]
-    DetachMany(DetachMany),
-    /// See [`Lapse`].
-    #[prost(message, tag = "6")]
-    Lapse(Lapse),
 }
 
 /// Says what a node is and can do; the same again changes nothing. Actor: that node. Reply: `Registered`.

@@ -21,6 +21,7 @@ pub(crate) use rules::apply;
 
 use bytes::Bytes;
 
+pub use crate::commands::pairing::{Action, Command};
 use crate::identity::NewCertificate;
 use crate::ids::{Digest, Fingerprint, Id};
 use crate::read::Read;
@@ -250,46 +251,6 @@ pub struct Totals {
     /// Attempts that were counted and not given back, oldest first; at most `limits::FAILURES`.
     #[prost(message, repeated, tag = "5")]
     pub failures: Vec<Attempt>,
-}
-
-/// What is asked about pairing.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Command {
-    /// The one thing that is asked.
-    #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
-    pub action: Option<Action>,
-}
-
-/// One thing to ask about pairing.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Action {
-    /// See [`MintCode`].
-    #[prost(message, tag = "1")]
-    MintCode(MintCode),
-    /// See [`RevokeCode`].
-    #[prost(message, tag = "2")]
-    RevokeCode(RevokeCode),
-    /// See [`BeginAttempt`].
-    #[prost(message, tag = "3")]
-    BeginAttempt(BeginAttempt),
-    /// See [`FailAttempt`].
-    #[prost(message, tag = "4")]
-    FailAttempt(FailAttempt),
-    /// See [`Prove`].
-    #[prost(message, tag = "5")]
-    Prove(Prove),
-    /// See [`Approve`].
-    #[prost(message, tag = "6")]
-    Approve(Approve),
-    /// See [`Reject`].
-    #[prost(message, tag = "7")]
-    Reject(Reject),
-    /// See [`MarkCompleted`].
-    #[prost(message, tag = "8")]
-    MarkCompleted(MarkCompleted),
-    /// See [`Expire`].
-    #[prost(message, tag = "9")]
-    Expire(Expire),
 }
 
 /// Opens a code. Actor: operator. Reply: `CodeMinted`.

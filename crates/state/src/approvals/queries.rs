@@ -1,13 +1,11 @@
 //! Reading approvals and grants, and what the clock and the operators of now make of them.
 
-use std::ops::ControlFlow;
-
 use super::{Approval, ApprovalState, Grant, GrantState, Policy, Totals};
 use crate::access::{self, OperatorStatus, Role};
 use crate::ids::Id;
 use crate::limits;
 use crate::read::Read;
-use crate::tables::{self, Present, Table};
+use crate::tables;
 
 /// The approval with this id.
 #[must_use]
@@ -135,45 +133,21 @@ pub(super) fn may_decide(r: &dyn Read, approval: &Approval) -> bool {
 /// `limit`: for the sweeper.
 #[must_use]
 pub fn due_approvals(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
-    ids_until(r, &tables::APPROVALS_DUE, now, limit)
+    tables::APPROVALS_DUE.due(r, now, limit)
 }
 
 /// Grants that wait or are active and whose time has passed at `now`, earliest first, at most `limit`: for
 /// the sweeper.
 #[must_use]
 pub fn due_grants(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
-    ids_until(r, &tables::GRANTS_DUE, now, limit)
+    tables::GRANTS_DUE.due(r, now, limit)
 }
 
 /// When the sweeper has to look next.
 #[must_use]
 pub fn next_due(r: &dyn Read) -> Option<u64> {
-    let first = |table: &Table<Present>| {
-        let mut first = None;
-        table.visit(r, (), None, &mut |key, _| {
-            first = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-            ControlFlow::Break(())
-        });
-        first
-    };
-    [first(&tables::APPROVALS_DUE), first(&tables::GRANTS_DUE)]
-        .into_iter()
-        .flatten()
+    [tables::APPROVALS_DUE, tables::GRANTS_DUE]
+        .iter()
+        .filter_map(|index| index.next_due(r))
         .min()
-}
-
-/// The ids in an index by time whose time has come at `now`, earliest first.
-pub(super) fn ids_until(r: &dyn Read, table: &Table<Present>, now: u64, limit: usize) -> Vec<Id> {
-    let mut found = Vec::new();
-    table.visit(r, (), None, &mut |key, _| {
-        let time = key
-            .first_chunk()
-            .map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
-        if time > now || found.len() >= limit {
-            return ControlFlow::Break(());
-        }
-        found.extend(Id::from_slice(&key[8..]));
-        ControlFlow::Continue(())
-    });
-    found
 }

@@ -18,27 +18,19 @@ use crate::txn::Txn;
 pub(super) fn put_approval(txn: &mut Txn<'_>, before: Option<&Approval>, after: &Approval) {
     txn.put(&tables::APPROVALS, after.id, after);
     let by_state = |it: &Approval| (it.state as u32, it.id);
-    move_row(
-        txn,
+    txn.reindex(
         &tables::APPROVALS_BY_STATE,
         before.map(by_state),
         Some(by_state(after)),
     );
-    move_row(
-        txn,
+    txn.reindex(
         &tables::APPROVALS_DUE,
         before.and_then(approval_due),
         approval_due(after),
     );
     let ended = |it: &Approval| (it.over_at != 0).then_some((it.over_at, it.id));
-    move_row(
-        txn,
-        &tables::APPROVALS_ENDED,
-        before.and_then(ended),
-        ended(after),
-    );
-    move_row(
-        txn,
+    txn.reindex(&tables::APPROVALS_ENDED, before.and_then(ended), ended(after));
+    txn.reindex(
         &tables::APPROVALS_STANDING,
         before.and_then(standing_key),
         standing_key(after),
@@ -55,26 +47,19 @@ pub(super) fn put_approval(txn: &mut Txn<'_>, before: Option<&Approval>, after: 
 pub(super) fn put_grant(txn: &mut Txn<'_>, before: Option<&Grant>, after: &Grant) {
     txn.put(&tables::GRANTS, after.id, after);
     let by_state = |it: &Grant| (it.state as u32, it.id);
-    move_row(
-        txn,
+    txn.reindex(
         &tables::GRANTS_BY_STATE,
         before.map(by_state),
         Some(by_state(after)),
     );
-    move_row(
-        txn,
-        &tables::GRANTS_DUE,
-        before.and_then(grant_due),
-        grant_due(after),
-    );
-    move_row(
-        txn,
+    txn.reindex(&tables::GRANTS_DUE, before.and_then(grant_due), grant_due(after));
+    txn.reindex(
         &tables::GRANTS_LIVE_OF,
         before.and_then(live_key),
         live_key(after),
     );
     let ended = |it: &Grant| (it.ended_at != 0).then_some((it.ended_at, it.id));
-    move_row(txn, &tables::GRANTS_ENDED, before.and_then(ended), ended(after));
+    txn.reindex(&tables::GRANTS_ENDED, before.and_then(ended), ended(after));
     if before.is_none() {
         txn.put(
             &tables::GRANTS_OF_RUNS,
@@ -129,23 +114,6 @@ pub(crate) fn live_key(it: &Grant) -> Option<impl Key + PartialEq + use<'_>> {
 /// Whether a grant is written as one that may start its run, or may become one.
 pub(super) fn is_live(it: &Grant) -> bool {
     matches!(it.state(), GrantState::Pending | GrantState::Active)
-}
-
-fn move_row<K: Key + PartialEq>(
-    txn: &mut Txn<'_>,
-    table: &Table<Present>,
-    before: Option<K>,
-    after: Option<K>,
-) {
-    if before == after {
-        return;
-    }
-    if let Some(before) = before {
-        txn.delete(table, before);
-    }
-    if let Some(after) = after {
-        txn.mark(table, after);
-    }
 }
 
 fn change_totals(txn: &mut Txn<'_>, change: impl FnOnce(&mut Totals)) {
@@ -229,7 +197,7 @@ pub(super) fn forget(txn: &mut Txn<'_>) {
 
 /// The first few whose time has passed.
 fn ended(txn: &Txn<'_>, table: &Table<Present>) -> Vec<Id> {
-    super::queries::ids_until(txn, table, txn.now, limits::APPROVALS_FORGET)
+    table.due(txn, txn.now, limits::APPROVALS_FORGET)
 }
 
 fn forget_approval(txn: &mut Txn<'_>, old: &Approval) {

@@ -10,7 +10,7 @@ use super::{Dispatch, QueueLength, State, Totals, dispatch, totals};
 use crate::ids::Id;
 use crate::limits;
 use crate::read::Read;
-use crate::tables::{self, Blob, Key, Present, Table, Text};
+use crate::tables::{self, Blob, Key, Text};
 use crate::txn::Txn;
 
 /// How many ended dispatches are read at a time to forget them.
@@ -70,7 +70,7 @@ pub fn ahead_of(r: &dyn Read, found: &Dispatch, limit: usize) -> Option<usize> {
 /// Dispatches whose wait for the next attempt is over at `now`, at most `limit`: for the sweeper.
 #[must_use]
 pub fn due_again(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
-    ids_until(r, &tables::DELAYED, now, limit)
+    tables::DELAYED.due(r, now, limit)
 }
 
 /// Dispatches by id, from the one after `after` on, at most `limit`.
@@ -103,39 +103,15 @@ pub fn open_of_device(r: &dyn Read, device_id: Id, after: Option<Id>, limit: usi
 /// Open dispatches whose deadline has passed at `now`, earliest first, at most `limit`: for the sweeper.
 #[must_use]
 pub fn due(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
-    ids_until(r, &tables::DEADLINES, now, limit)
-}
-
-/// The ids in an index by time whose time has come at `now`, earliest first.
-fn ids_until(r: &dyn Read, table: &Table<Present>, now: u64, limit: usize) -> Vec<Id> {
-    let mut found = Vec::new();
-    table.visit(r, (), None, &mut |key, _| {
-        let time = key
-            .first_chunk()
-            .map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
-        if time > now || found.len() >= limit {
-            return ControlFlow::Break(());
-        }
-        found.extend(Id::from_slice(&key[8..]));
-        ControlFlow::Continue(())
-    });
-    found
+    tables::DEADLINES.due(r, now, limit)
 }
 
 /// The earliest deadline of an open dispatch, or end of a wait for the next attempt: when the sweeper has to look next.
 #[must_use]
 pub fn next_deadline(r: &dyn Read) -> Option<u64> {
-    let first = |table: &Table<Present>| {
-        let mut first = None;
-        table.visit(r, (), None, &mut |key, _| {
-            first = key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-            ControlFlow::Break(())
-        });
-        first
-    };
-    [first(&tables::DEADLINES), first(&tables::DELAYED)]
-        .into_iter()
-        .flatten()
+    [tables::DEADLINES, tables::DELAYED]
+        .iter()
+        .filter_map(|index| index.next_due(r))
         .min()
 }
 
@@ -185,14 +161,10 @@ pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
 /// Writes a changed dispatch over what it was. An ended one leaves the queue.
 pub(super) fn update(txn: &mut Txn<'_>, before: &Dispatch, changed: &Dispatch) {
     txn.put(&tables::DISPATCHES, changed.id, changed);
-    if before.state != changed.state {
-        txn.delete(&tables::DISPATCHES_BY_STATE, (before.state as u32, changed.id));
-        txn.mark(&tables::DISPATCHES_BY_STATE, (changed.state as u32, changed.id));
-    }
-    if before.deadline_at != changed.deadline_at {
-        txn.delete(&tables::DEADLINES, (before.deadline_at, changed.id));
-        txn.mark(&tables::DEADLINES, (changed.deadline_at, changed.id));
-    }
+    let by_state = |it: &Dispatch| Some((it.state as u32, it.id));
+    txn.reindex(&tables::DISPATCHES_BY_STATE, by_state(before), by_state(changed));
+    let deadline = |it: &Dispatch| Some((it.deadline_at, it.id));
+    txn.reindex(&tables::DEADLINES, deadline(before), deadline(changed));
     if place(before) != place(changed) {
         leave(txn, before);
         enter(txn, changed);

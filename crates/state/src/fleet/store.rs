@@ -4,8 +4,6 @@
 //! worker, so that no index, no counter and no lifecycle can lag behind it; a statement that is void, and one
 //! whose end has passed when the record is written, is in no index.
 
-use std::ops::ControlFlow;
-
 use super::lifecycle::{self, Lifecycle};
 use super::{Evidence, Policy, Totals, Worker};
 use crate::ids::Id;
@@ -100,47 +98,21 @@ pub(super) fn count(r: &dyn Read) -> u64 {
 /// sweeper's `Lapse`.
 #[must_use]
 pub fn due(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
-    let mut found = Vec::new();
-    tables::WORKERS_DUE.visit(r, (), None, &mut |key, _| {
-        if found.len() >= limit || time_of(key) > now {
-            return ControlFlow::Break(());
-        }
-        found.extend(Id::from_slice(&key[8..]));
-        ControlFlow::Continue(())
-    });
-    found
+    tables::WORKERS_DUE.due(r, now, limit)
 }
 
 /// When the first of them is due: when the sweeper has to look next.
 #[must_use]
 pub fn next_due(r: &dyn Read) -> Option<u64> {
-    let mut first = None;
-    tables::WORKERS_DUE.visit(r, (), None, &mut |key, _| {
-        first = Some(time_of(key));
-        ControlFlow::Break(())
-    });
-    first
-}
-
-fn time_of(key: &[u8]) -> u64 {
-    key.first_chunk()
-        .map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes))
+    tables::WORKERS_DUE.next_due(r)
 }
 
 /// Workers whose statement counts and was not held against the present policy yet, at most `limit`: for the
 /// reconciler's `Recheck`.
 #[must_use]
 pub fn unchecked(r: &dyn Read, limit: usize) -> Vec<Id> {
-    let present = policy_version(r);
-    let mut found = Vec::new();
-    tables::WORKERS_CHECKED.visit(r, (), None, &mut |key, _| {
-        if found.len() >= limit || time_of(key) >= present {
-            return ControlFlow::Break(());
-        }
-        found.extend(Id::from_slice(&key[8..]));
-        ControlFlow::Continue(())
-    });
-    found
+    let older = policy_version(r).checked_sub(1);
+    older.map_or_else(Vec::new, |version| tables::WORKERS_CHECKED.due(r, version, limit))
 }
 
 /// Workers that may be given this tool, in the order in which they are asked: most evidence, least load,

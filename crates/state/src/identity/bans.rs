@@ -4,8 +4,6 @@
 //! device, holds its id and its keys until it is purged, and is never pushed out by others: when the table is full no
 //! more devices can be removed; certificates of a removed device stay recorded, as revoked, until they have expired.
 
-use std::ops::ControlFlow;
-
 use super::rules::{rename, revoke, use_of};
 use super::{
     CertificateKind, Device, DeviceStatus, KeyOwner, PurgeDevice, RemoveDevice, certificates_of, device,
@@ -15,9 +13,8 @@ use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Reply, Revoked};
-use crate::tables;
 use crate::txn::Txn;
-use crate::{check, fleet, limits, nodes};
+use crate::{check, fleet, limits, nodes, tables};
 
 /// A device that was removed.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -167,19 +164,7 @@ fn insert(txn: &mut Txn<'_>, known: &Device, reason: &str) {
 
 /// Forgets the expired certificates of a few removed devices: more than one entry adds, so that they do not pile up.
 fn forget_expired(txn: &mut Txn<'_>) {
-    let now = txn.now;
-    let mut due = Vec::new();
-    tables::BANS_DUE.visit(txn, (), None, &mut |key, _| {
-        let at = key
-            .first_chunk()
-            .map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
-        if at > now || due.len() >= limits::BANS_SWEPT {
-            return ControlFlow::Break(());
-        }
-        due.extend(Id::from_slice(&key[8..]).map(|id| (at, id)));
-        ControlFlow::Continue(())
-    });
-    for (at, id) in due {
+    for (at, id) in tables::BANS_DUE.due_keys(txn, txn.now, limits::BANS_SWEPT) {
         txn.delete(&tables::BANS_DUE, (at, id));
         forget_certificates(txn, id);
     }

@@ -422,7 +422,7 @@ mod tests {
                 let path = entry.unwrap().path();
                 if path.is_dir() {
                     collect(&path, found);
-                } else if !path.ends_with("command.rs") && !path.ends_with("dedup.rs") {
+                } else if !path.ends_with("commands.rs") {
                     #[allow(clippy::disallowed_methods)]
                     let text = std::fs::read_to_string(&path).unwrap();
                     let text = text.split("#[cfg(test)]").next().unwrap_or_default();
@@ -435,20 +435,23 @@ mod tests {
             }
         }
         fn is_action(piece: &str) -> bool {
-            const DOMAINS: [&str; 12] = [
-                "access", "approval", "ca", "cluster", "dispatch", "grant", "identity", "lease", "node",
-                "pairing", "recovery", "run",
-            ];
+            // Each domain that has a command or a row is looked for, so that a new one cannot be missed.
+            let names = crate::Command::ALL
+                .iter()
+                .copied()
+                .chain(AUDIENCES.iter().map(|known| known.action));
+            let mut domains = names.filter_map(|name| name.split('.').next());
             let word = |text: &str| {
                 text.chars()
                     .all(|symbol| symbol.is_ascii_lowercase() || symbol == '_')
             };
-            piece
-                .split_once('.')
-                .is_some_and(|(domain, rest)| DOMAINS.contains(&domain) && !rest.is_empty() && word(rest))
+            piece.split_once('.').is_some_and(|(domain, rest)| {
+                domains.any(|known| known == domain) && !rest.is_empty() && word(rest)
+            })
         }
         let mut found = Vec::new();
         collect(&std::path::Path::new(".").join("src"), &mut found);
+        found.retain(|piece| !crate::Command::ALL.contains(&piece.as_str()));
         found.sort();
         found.dedup();
         found

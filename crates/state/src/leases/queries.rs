@@ -3,12 +3,11 @@
 use std::ops::ControlFlow;
 
 use super::{Artifact, Lease, LeaseState, Run, RunState, Totals, select};
-use crate::fleet;
 use crate::ids::{Digest, Id};
-use crate::limits;
 use crate::read::Read;
 use crate::reply::MustEnd;
-use crate::tables::{self, Present, Table, Text};
+use crate::tables::{self, Text};
+use crate::{fleet, limits};
 use bytes::Bytes;
 
 /// The run with this id.
@@ -150,37 +149,18 @@ pub fn runs_of_worker(r: &dyn Read, worker_id: Id, limit: usize) -> Vec<Run> {
 #[must_use]
 pub fn due(r: &dyn Read, now: u64) -> super::Expire {
     super::Expire {
-        leases: due_in(r, &tables::LEASES_DUE, now),
-        runs: due_in(r, &tables::RUNS_DUE, now),
+        leases: tables::LEASES_DUE.due(r, now, limits::EXPIRE_BATCH),
+        runs: tables::RUNS_DUE.due(r, now, limits::EXPIRE_BATCH),
     }
-}
-
-fn due_in(r: &dyn Read, table: &Table<Present>, now: u64) -> Vec<Id> {
-    let mut found = Vec::new();
-    table.visit(r, (), None, &mut |key, _| {
-        if found.len() >= limits::EXPIRE_BATCH || time_of(key) > now {
-            return ControlFlow::Break(());
-        }
-        found.extend(Id::from_slice(&key[8..]));
-        ControlFlow::Continue(())
-    });
-    found
 }
 
 /// The next deadline of a lease or a run.
 #[must_use]
 pub fn next_due(r: &dyn Read) -> Option<u64> {
-    let first = |table: &Table<Present>| {
-        let keys = table.suffixes(r, (), 1);
-        keys.first().map(|key| time_of(key))
-    };
-    let nexts = [first(&tables::LEASES_DUE), first(&tables::RUNS_DUE)];
-    nexts.into_iter().flatten().min()
-}
-
-fn time_of(key: &[u8]) -> u64 {
-    key.first_chunk()
-        .map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes))
+    [tables::LEASES_DUE, tables::RUNS_DUE]
+        .iter()
+        .filter_map(|index| index.next_due(r))
+        .min()
 }
 
 /// Leases that a worker is to be offered in the session with this epoch, by slot: granted in it, and not

@@ -4,8 +4,6 @@
 //! time. Invariants: [`turn`] alone changes a status, so that no index and no counter can lag behind it; a
 //! condition's `since` moves only when its truth does.
 
-use std::ops::ControlFlow;
-
 use super::{Node, node, totals};
 use crate::ids::Id;
 use crate::read::Read;
@@ -140,31 +138,13 @@ pub fn session_count(r: &dyn Read, replica_id: u64) -> u64 {
 /// Nodes whose status time has changed by `now`, longest due first, at most `limit`: for the sweeper.
 #[must_use]
 pub fn due(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
-    let mut found = Vec::new();
-    tables::NODES_DUE.visit(r, (), None, &mut |key, _| {
-        if found.len() >= limit || time_of(key) > now {
-            return ControlFlow::Break(());
-        }
-        found.extend(Id::from_slice(&key[8..]));
-        ControlFlow::Continue(())
-    });
-    found
+    tables::NODES_DUE.due(r, now, limit)
 }
 
 /// When the first of them is due: when the sweeper has to look next.
 #[must_use]
 pub fn next_due(r: &dyn Read) -> Option<u64> {
-    let mut first = None;
-    tables::NODES_DUE.visit(r, (), None, &mut |key, _| {
-        first = Some(time_of(key));
-        ControlFlow::Break(())
-    });
-    first
-}
-
-fn time_of(key: &[u8]) -> u64 {
-    key.first_chunk()
-        .map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes))
+    tables::NODES_DUE.next_due(r)
 }
 
 /// How many sessions one replica holds.
@@ -215,18 +195,15 @@ pub(crate) fn forget(txn: &mut Txn<'_>, id: Id) {
 /// is 0. Whoever calls it writes the record.
 pub(super) fn turn(txn: &mut Txn<'_>, node: &mut Node, to: NodeStatus, reason: &str, due_at: u64) {
     let (id, from) = (node.device_id, node.status());
-    if node.due_at != due_at {
-        if node.due_at != 0 {
-            txn.delete(&tables::NODES_DUE, (node.due_at, id));
-        }
-        if due_at != 0 {
-            txn.mark(&tables::NODES_DUE, (due_at, id));
-        }
-        node.due_at = due_at;
-    }
+    let due = |at: u64| (at != 0).then_some((at, id));
+    txn.reindex(&tables::NODES_DUE, due(node.due_at), due(due_at));
+    node.due_at = due_at;
+    txn.reindex(
+        &tables::NODES_BY_STATUS,
+        Some((from as u32, id)),
+        Some((to as u32, id)),
+    );
     if from != to {
-        txn.delete(&tables::NODES_BY_STATUS, (from as u32, id));
-        txn.mark(&tables::NODES_BY_STATUS, (to as u32, id));
         count(txn, from, to);
         node.set_status(to);
         node.status_since = txn.now;

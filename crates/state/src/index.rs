@@ -1,0 +1,66 @@
+//! What domains do alike with their indexes: find what is due, and move a row when its record changes.
+
+use std::ops::ControlFlow;
+
+use crate::ids::Id;
+use crate::read::Read;
+use crate::tables::{Key, Present, Table};
+use crate::txn::Txn;
+
+/// Queries of an index whose keys are (time, id).
+impl Table<Present> {
+    /// The ids whose time has come at `now`, earliest first, at most `limit`.
+    pub(crate) fn due(&self, r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
+        self.due_keys(r, now, limit)
+            .into_iter()
+            .map(|(_, id)| id)
+            .collect()
+    }
+
+    /// [`Table::due`], with the time of each.
+    pub(crate) fn due_keys(&self, r: &dyn Read, now: u64, limit: usize) -> Vec<(u64, Id)> {
+        let mut found = Vec::new();
+        self.visit(r, (), None, &mut |key, _| match time_of(key) {
+            Some(time) if time <= now && found.len() < limit => {
+                found.extend(Id::from_slice(&key[8..]).map(|id| (time, id)));
+                ControlFlow::Continue(())
+            }
+            _ => ControlFlow::Break(()),
+        });
+        found
+    }
+
+    /// The earliest time: when a sweeper has to look next.
+    pub(crate) fn next_due(&self, r: &dyn Read) -> Option<u64> {
+        let mut first = None;
+        self.visit(r, (), None, &mut |key, _| {
+            first = time_of(key);
+            ControlFlow::Break(())
+        });
+        first
+    }
+}
+
+fn time_of(key: &[u8]) -> Option<u64> {
+    key.first_chunk().map(|bytes| u64::from_be_bytes(*bytes))
+}
+
+impl Txn<'_> {
+    /// Moves a record's row in an index; `None` stands for no row. A key that stays is not written.
+    pub(crate) fn reindex<K: Key + PartialEq>(
+        &mut self,
+        table: &Table<Present>,
+        before: Option<K>,
+        after: Option<K>,
+    ) {
+        if before == after {
+            return;
+        }
+        if let Some(before) = before {
+            self.delete(table, before);
+        }
+        if let Some(after) = after {
+            self.mark(table, after);
+        }
+    }
+}
