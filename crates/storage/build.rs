@@ -32,20 +32,28 @@ fn main() -> Result<(), Box<dyn error::Error>> {
     let sources = sources()?;
     let made_from = made_from(&sources)?;
     let label = folder.join("made-from");
-    if library.exists() && fs::read_to_string(&label).is_ok_and(|found| found == made_from) {
+    // Both profiles share the folder, and a release's library serves the other one too.
+    let level = if env::var("PROFILE")? == "release" { 3 } else { 1 };
+    let level_label = folder.join("opt-level");
+    let found_level = fs::read_to_string(&level_label)
+        .ok()
+        .and_then(|text| text.parse().ok());
+    let is_current = fs::read_to_string(&label).is_ok_and(|found| found == made_from);
+    if library.exists() && is_current && found_level.unwrap_or(1) >= level {
         return Ok(());
     }
     // A library that somebody else put there, such as the system's own, is theirs.
     if library.exists() && !label.exists() || folder.join("librocksdb.so").exists() {
         return Ok(());
     }
-    let compiled = compile(&sources)?;
+    let compiled = compile(&sources, level)?;
     fs::create_dir_all(&folder)?;
     // Another build may link from this folder: it sees the old library or the new one, never half of one.
     let new = folder.join(format!("new-{}", process::id()));
     fs::copy(compiled, &new)?;
     fs::rename(&new, &library)?;
     fs::write(&label, made_from)?;
+    fs::write(&level_label, level.to_string())?;
     Ok(())
 }
 
@@ -100,7 +108,7 @@ fn made_from(sources: &Path) -> Result<String, env::VarError> {
     Ok(format!("{version} {} {features}\n", env::var("TARGET")?))
 }
 
-fn compile(sources: &Path) -> Result<PathBuf, Box<dyn error::Error>> {
+fn compile(sources: &Path, level: u32) -> Result<PathBuf, Box<dyn error::Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     let lz4 = PathBuf::from(env::var("DEP_LZ4_INCLUDE")?);
     let list = fs::read_to_string(sources.join("rocksdb_lib_sources.txt"))?;
@@ -115,7 +123,7 @@ fn compile(sources: &Path) -> Result<PathBuf, Box<dyn error::Error>> {
     build
         .cpp(true)
         .std("c++20")
-        .opt_level(2)
+        .opt_level(level)
         .debug(false)
         .warnings(false)
         .cargo_metadata(false);
