@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palyra_client::{Client, MAX_WAIT_MS};
-use palyra_proto::dispatch::v1::{CancelRequest, DispatchInfo, GetRequest, ListRequest};
+use palyra_proto::dispatch::v1::{CancelRequest, DispatchInfo, GetRequest, ListRequest, WaitRequest};
 use palyra_proto::node::v1::ListDevicesRequest;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -248,12 +248,21 @@ pub(crate) async fn wait_for_end(
         }
         let wait_ms = u32::try_from(left.min(MAX_WAIT_MS.into())).unwrap_or(MAX_WAIT_MS);
         // A cluster that cannot answer must not hold us longer than we were asked to wait.
-        let asked = client.wait_dispatch_change(&dispatch.id, &dispatch.state, wait_ms);
+        let asked = client.wait_dispatch_with(WaitRequest {
+            id: dispatch.id.clone(),
+            wait_ms,
+            known_state: dispatch.state.clone(),
+            min_index: source.index,
+            omit_payload: !dispatch.payload.is_empty(),
+        });
         let Ok(answer) = tokio::time::timeout_at(until + ANSWER_GRACE, asked).await else {
             break;
         };
         let answer = answer?;
-        let changed = answer.dispatch.unwrap_or_else(|| dispatch.clone());
+        let mut changed = answer.dispatch.unwrap_or_else(|| dispatch.clone());
+        if changed.payload.is_empty() {
+            changed.payload = dispatch.payload;
+        }
         source = answer.read.into();
         if changed.state != dispatch.state {
             told(&changed);

@@ -478,14 +478,24 @@ impl Client {
         known: &str,
         wait_ms: u32,
     ) -> Result<WaitResponse, Error> {
-        let wait = Duration::from_millis(wait_ms.min(MAX_WAIT_MS).into());
+        let request = WaitRequest {
+            id: id.to_owned(),
+            wait_ms,
+            known_state: known.to_owned(),
+            ..WaitRequest::default()
+        };
+        self.wait_dispatch_with(request).await
+    }
+
+    /// [`Client::wait_dispatch_change`] with all fields of the request.
+    pub async fn wait_dispatch_with(&self, request: WaitRequest) -> Result<WaitResponse, Error> {
+        let wait = Duration::from_millis(request.wait_ms.min(MAX_WAIT_MS).into());
         let until = Instant::now() + wait;
         self.pool()
             .call(Repeat::Read, self.limits(wait), |channel| {
                 let request = WaitRequest {
-                    id: id.to_owned(),
                     wait_ms: remaining_ms(until),
-                    known_state: known.to_owned(),
+                    ..request.clone()
                 };
                 async move { dispatch(channel).wait(request).await }
             })

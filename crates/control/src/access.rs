@@ -1,47 +1,18 @@
 //! Operators: who am I, who else is there, add, remove, and an admin when none can get in.
 
 use palyra_pki::{PeerIdentity, Role as CertificateRole, TrustBundle};
-use palyra_state::access::{self, AddOperator, Operator, RecoverAdmin, RemoveOperator, Role};
-use palyra_state::identity::{self, Certificate, CertificateKind};
+use palyra_proto::access::v1 as wire;
+use palyra_state::access::{self, AddOperator, Operator, RecoverAdmin, RemoveOperator};
+use palyra_state::identity::{self, CertificateKind};
 use palyra_state::{Fingerprint, cluster};
 
-use crate::caller::Caller;
-use crate::caller::millis;
-use crate::control::{Control, ReadInfo, ReadOptions, Receipt, WriteInfo};
-use crate::error::Error;
-use crate::limits::{ENFORCE_WAIT, OPERATOR_TTL_MAX_MS};
+use crate::base::caller::Caller;
+use crate::base::convert;
+use crate::base::convert::millis;
+use crate::base::error::Error;
+use crate::base::limits::{ENFORCE_WAIT, OPERATOR_TTL_MAX_MS};
+use crate::control::{Control, Receipt};
 use crate::pairing::requests::chain_of;
-
-/// Who the caller is.
-#[derive(Debug, Clone, PartialEq)]
-pub struct WhoAmI {
-    /// The operator's record.
-    pub operator: Operator,
-    /// End of the certificate that was shown.
-    pub certificate_not_after_ms: u64,
-    /// How fresh it is.
-    pub read: ReadInfo,
-}
-
-/// An operator with its certificates.
-#[derive(Debug, Clone, PartialEq)]
-pub struct OperatorView {
-    /// The record.
-    pub record: Operator,
-    /// Its certificates, oldest first.
-    pub certificates: Vec<Certificate>,
-}
-
-/// A new operator's credential, without the key, which never travelled.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Added {
-    /// Certificate and issuer, DER, leaf first, without the root.
-    pub chain: Vec<Vec<u8>>,
-    /// What to trust, DER.
-    pub roots: Vec<Vec<u8>>,
-    /// The entry.
-    pub write: WriteInfo,
-}
 
 /// What the credential of a recovered admin is made of, besides its key.
 #[derive(Debug, Clone)]
@@ -58,17 +29,22 @@ impl Control {
     /// Who the caller is, by this replica's word. Works without a quorum.
     ///
     /// # Errors
-    /// What admission refuses.
-    pub fn who_am_i(&self, peer: &PeerIdentity) -> Result<WhoAmI, Error> {
-        self.admit_operator_local(peer)?;
+    /// [`Error::Refused`] when the operator is not on record.
+    #[expect(clippy::unused_async, reason = "the table of calls awaits each one")]
+    pub async fn who_am_i(
+        &self,
+        peer: &PeerIdentity,
+        _request: wire::WhoAmIRequest,
+    ) -> Result<wire::WhoAmIResponse, Error> {
         let view = self.replica().view();
         let operator = access::operator(&view, peer.id.id())
             .ok_or_else(|| Error::not_found("operator", peer.id.id()))?;
         let read = self.read_info(view.index());
-        Ok(WhoAmI {
-            operator,
+        Ok(wire::WhoAmIResponse {
+            operator: Some(operator_info(operator)),
+            cluster_id: self.cluster_id().to_string(),
             certificate_not_after_ms: peer.not_after_ms,
-            read,
+            read: Some(read),
         })
     }
 
@@ -76,13 +52,19 @@ impl Control {
     ///
     /// # Errors
     /// What a read can say.
-    pub async fn list_operators(&self, read: ReadOptions) -> Result<(Vec<OperatorView>, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let operators = access::operators(&view).into_iter().map(|record| OperatorView {
-            certificates: identity::certificates_of(&view, CertificateKind::Operator, &record.name),
-            record,
-        });
-        Ok((operators.collect(), info))
+    pub async fn list_operators(
+        &self,
+        _caller: &Caller,
+        request: wire::ListOperatorsRequest,
+    ) -> Result<wire::ListOperatorsResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let operators = access::operators(&view)
+            .into_iter()
+            .map(|record| with_certificates(&view, record));
+        Ok(wire::ListOperatorsResponse {
+            operators: operators.collect(),
+            read: Some(info),
+        })
     }
 
     /// Lets an operator in: signs its certificate and commits both in one entry. The caller is an admin.
@@ -92,21 +74,14 @@ impl Control {
     pub async fn add_operator(
         &self,
         caller: &Caller,
-        request_id: &str,
-        name: &str,
-        role: &str,
-        csr: &[u8],
-        ttl_ms: u64,
-    ) -> Result<Added, Error> {
-        let request_id = self.request_id(request_id)?;
-        let role = Role::parse(role).ok_or_else(|| {
-            let cause = format!("{:?} is no role", role.chars().take(32).collect::<String>());
-            Error::invalid("role", cause, "use admin, operator or viewer")
-        })?;
-        let ttl_ms = if ttl_ms == 0 {
+        request: wire::AddOperatorRequest,
+    ) -> Result<wire::AddOperatorResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let role = crate::tokens::parse_role(&request.role)?;
+        let ttl_ms = if request.ttl_ms == 0 {
             millis(self.timings().operator_validity)
         } else {
-            ttl_ms
+            request.ttl_ms
         };
         if ttl_ms > OPERATOR_TTL_MAX_MS {
             return Err(Error::invalid(
@@ -115,20 +90,20 @@ impl Control {
                 "ask for at most a year",
             ));
         }
-        let certificate = self.sign(csr, CertificateRole::Operator, name, ttl_ms)?;
+        let certificate = self.sign(&request.csr, CertificateRole::Operator, &request.name, ttl_ms)?;
         let signed = (certificate.fingerprint(), certificate.spki);
         let command = AddOperator {
-            name: name.to_owned(),
+            name: request.name.clone(),
             role: role as i32,
             certificate,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
-        let chain = self.first_chain(written.receipt, name, signed).await?;
+        let chain = self.first_chain(written.receipt, &request.name, signed).await?;
         let trust = self.trust_bundle()?;
-        Ok(Added {
-            chain,
-            roots: trust.roots().iter().map(|root| root.to_vec()).collect(),
-            write: written.info,
+        Ok(wire::AddOperatorResponse {
+            chain: convert::chain(chain),
+            roots: trust.roots().iter().map(|root| root.to_vec().into()).collect(),
+            write: Some(written.info),
         })
     }
 
@@ -198,14 +173,13 @@ impl Control {
     pub async fn remove_operator(
         &self,
         caller: &Caller,
-        request_id: &str,
-        name: &str,
-        reason: &str,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::RemoveOperatorRequest,
+    ) -> Result<wire::RemoveOperatorResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let name = request.name.as_str();
         let command = RemoveOperator {
             name: name.to_owned(),
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         // An operator that removes itself holds the connection on which it waits for this answer.
@@ -219,6 +193,34 @@ impl Control {
                 );
             }
         }
-        Ok(written.info)
+        Ok(wire::RemoveOperatorResponse {
+            write: Some(written.info),
+        })
+    }
+}
+
+fn with_certificates(view: &dyn palyra_state::Read, record: Operator) -> wire::OperatorInfo {
+    let certificates = identity::certificates_of(view, CertificateKind::Operator, &record.name);
+    let certificates = certificates.iter().map(|certificate| wire::OperatorCertificate {
+        fingerprint: certificate.fingerprint.to_string(),
+        status: convert::certificate_status(certificate).to_owned(),
+        issued_at_ms: certificate.issued_at,
+        not_after_ms: certificate.not_after,
+        used_at_ms: certificate.used_at,
+    });
+    wire::OperatorInfo {
+        certificates: certificates.collect(),
+        ..operator_info(record)
+    }
+}
+
+fn operator_info(operator: Operator) -> wire::OperatorInfo {
+    wire::OperatorInfo {
+        role: operator.role().as_str().to_owned(),
+        status: operator.status().as_str().to_owned(),
+        name: operator.name,
+        created_at_ms: operator.created_at,
+        created_by: operator.created_by,
+        certificates: Vec::new(),
     }
 }

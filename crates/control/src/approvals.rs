@@ -5,78 +5,26 @@
 //! because its certificate is issued in that entry; a wait is answered from the state and never from memory;
 //! what the clock has ended is shown as ended, also before that is written down.
 
+pub(crate) mod info;
+
 use std::time::Duration;
 
+use palyra_proto::approval::v1 as wire;
+use palyra_proto::common::v1::{PageInfo, WriteInfo};
+use palyra_proto::pairing::v1::{ApproveRequest, RejectRequest};
 use palyra_state::approvals::{
-    self as records, Approval, ApprovalState, CreateGrant, Decide, Grant, GrantState, Policy, RevokeGrant,
-    Risk, Scope, SetPolicy, Subject, Withdraw,
+    self as records, ApprovalState, CreateGrant, Decide, GrantState, Policy, RevokeGrant, Risk, Scope,
+    SetPolicy, Subject, Withdraw,
 };
 use palyra_state::{Code, Id, Read, Reject, Reply};
 
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo, bounded_wait};
-use crate::dispatch::{Page, next_page, page_size, page_start};
-use crate::error::Error;
-use crate::limits::DISPATCH_WAIT_MAX;
-use crate::selector;
-
-/// An approval as it stands now.
-#[derive(Debug, Clone, PartialEq)]
-pub struct ApprovalView {
-    /// The record.
-    pub record: Approval,
-    /// Where it stands by this replica's clock.
-    pub status: ApprovalState,
-}
-
-/// A grant as it stands now.
-#[derive(Debug, Clone, PartialEq)]
-pub struct GrantView {
-    /// The record.
-    pub record: Grant,
-    /// Where it stands by this replica's clock, and by what its approval is worth now.
-    pub status: GrantState,
-}
-
-/// What an operator asks permission for.
-#[derive(Debug, Clone, Default)]
-pub struct AskGrant {
-    /// A ULID, the same for each try; empty for a fresh one.
-    pub request_id: String,
-    /// The grant's id, a ULID; empty for a fresh one.
-    pub grant_id: String,
-    /// The run's id, a ULID; empty for a fresh one.
-    pub run_id: String,
-    /// The tool.
-    pub tool: String,
-    /// A session of the operator; may be empty.
-    pub session: String,
-    /// How long the run may be started; 0: an hour.
-    pub ttl_ms: u64,
-    /// For the person who decides.
-    pub summary: String,
-    /// `low`, `medium`, `high` or `critical`; empty for `medium`.
-    pub risk: String,
-}
-
-/// What an operator decides.
-#[derive(Debug, Clone, Default)]
-pub struct Verdict {
-    /// A ULID, the same for each try; empty for a fresh one.
-    pub request_id: String,
-    /// The approval, by id or a prefix that names one.
-    pub id: String,
-    /// `allow` or `deny`.
-    pub decision: String,
-    /// `once`, `session` or `timeboxed`; empty for `once`.
-    pub scope: String,
-    /// How long it is good, when it covers more; 0: an hour.
-    pub ttl_ms: u64,
-    /// Why; may be empty.
-    pub reason: String,
-    /// Of a pairing: what was read off the machine's screen; empty: not compared.
-    pub sas: String,
-}
+use crate::approvals::info::{approval_info, grant_info, policy_info};
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::limits::DISPATCH_WAIT_MAX;
+use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::selector;
+use crate::control::{Control, bounded_wait};
 
 impl Control {
     /// Asks for a grant. The caller has been admitted as operator.
@@ -86,12 +34,12 @@ impl Control {
     pub async fn create_grant(
         &self,
         caller: &Caller,
-        ask: AskGrant,
-    ) -> Result<(GrantView, WriteInfo), Error> {
-        let request_id = self.request_id(&ask.request_id)?;
-        let grant_id = self.id_or_fresh("grant_id", &ask.grant_id)?;
-        let run_id = self.id_or_fresh("run_id", &ask.run_id)?;
-        let risk = match ask.risk.as_str() {
+        request: wire::CreateGrantRequest,
+    ) -> Result<wire::CreateGrantResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let grant_id = self.id_or_fresh("grant_id", &request.grant_id)?;
+        let run_id = self.id_or_fresh("run_id", &request.run_id)?;
+        let risk = match request.risk.as_str() {
             "" => Risk::Medium,
             text => Risk::parse(text)
                 .ok_or_else(|| bad_word("risk", text, "use low, medium, high or critical"))?,
@@ -99,10 +47,10 @@ impl Control {
         let command = CreateGrant {
             grant_id,
             run_id,
-            tool: ask.tool,
-            session: ask.session,
-            ttl_ms: ask.ttl_ms,
-            summary: ask.summary,
+            tool: request.tool,
+            session: request.session,
+            ttl_ms: request.ttl_ms,
+            summary: request.summary,
             risk: risk as i32,
             approval_id: self.fresh_id(),
         };
@@ -117,7 +65,10 @@ impl Control {
             duplicate,
             ..written.info
         };
-        Ok((grant_view(&view, created.grant_id, self.now_ms(&view))?, info))
+        Ok(wire::CreateGrantResponse {
+            grant: Some(grant_of(&view, created.grant_id, self.now_ms(&view))?),
+            write: Some(info),
+        })
     }
 
     fn id_or_fresh(&self, field: &'static str, text: &str) -> Result<Id, Error> {
@@ -136,14 +87,14 @@ impl Control {
     pub async fn decide_approval(
         &self,
         caller: &Caller,
-        verdict: Verdict,
-    ) -> Result<(ApprovalView, WriteInfo), Error> {
-        let allow = match verdict.decision.as_str() {
+        request: wire::DecideRequest,
+    ) -> Result<wire::DecideResponse, Error> {
+        let allow = match request.decision.as_str() {
             "allow" => true,
             "deny" => false,
             text => return Err(bad_word("decision", text, "use allow or deny")),
         };
-        let scope = match verdict.scope.as_str() {
+        let scope = match request.scope.as_str() {
             "" => Scope::Once,
             text => {
                 Scope::parse(text).ok_or_else(|| bad_word("scope", text, "use once, session or timeboxed"))?
@@ -152,15 +103,13 @@ impl Control {
         self.barrier().await?;
         let found = {
             let view = self.replica().view();
-            let id = selector::approval(&view, &verdict.id)?;
+            let id = selector::approval(&view, &request.id)?;
             records::approval(&view, id).ok_or_else(|| Reject::new(Code::NoSuchApproval, [&id]))?
         };
         if found.subject() == Subject::Pairing {
-            return self
-                .decide_pairing(caller, &verdict, found.id, allow, scope)
-                .await;
+            return self.decide_pairing(caller, request, found.id, allow, scope).await;
         }
-        if !verdict.sas.is_empty() {
+        if !request.sas.is_empty() {
             let next = "check digits belong to pairing requests; leave them out";
             return Err(Error::invalid("sas", "the approval is of a grant", next));
         }
@@ -172,21 +121,25 @@ impl Control {
             approval_id: found.id,
             allow,
             scope: scope as i32,
-            ttl_ms: verdict.ttl_ms,
-            reason: verdict.reason,
+            ttl_ms: request.ttl_ms,
+            reason: request.reason,
         };
-        let request_id = self.request_id(&verdict.request_id)?;
-        self.write_approval(caller, request_id, found.id, command).await
+        let request_id = self.request_id(&request.request_id)?;
+        let (approval, write) = self.write_approval(caller, request_id, found.id, command).await?;
+        Ok(wire::DecideResponse {
+            approval: Some(approval),
+            write: Some(write),
+        })
     }
 
     async fn decide_pairing(
         &self,
         caller: &Caller,
-        verdict: &Verdict,
+        request: wire::DecideRequest,
         id: Id,
         allow: bool,
         scope: Scope,
-    ) -> Result<(ApprovalView, WriteInfo), Error> {
+    ) -> Result<wire::DecideResponse, Error> {
         if scope != Scope::Once {
             let next = "leave the scope out: each machine is decided for itself";
             return Err(Error::invalid(
@@ -195,15 +148,33 @@ impl Control {
                 next,
             ));
         }
-        let (request_id, name) = (&verdict.request_id, id.to_string());
-        let (_, info) = if allow {
-            self.approve(caller, request_id, &name, &verdict.sas, &verdict.reason)
-                .await?
+        let wire::DecideRequest {
+            request_id,
+            sas,
+            reason,
+            ..
+        } = request;
+        let write = if allow {
+            let approve = ApproveRequest {
+                request_id,
+                id: id.to_string(),
+                sas,
+                reason,
+            };
+            self.approve(caller, approve).await?.write
         } else {
-            self.reject(caller, request_id, &name, &verdict.reason).await?
+            let reject = RejectRequest {
+                request_id,
+                id: id.to_string(),
+                reason,
+            };
+            self.reject(caller, reject).await?.write
         };
         let view = self.replica().view();
-        Ok((approval_view(&view, id, self.now_ms(&view))?, info))
+        Ok(wire::DecideResponse {
+            approval: Some(approval_of(&view, id, self.now_ms(&view))?),
+            write,
+        })
     }
 
     /// Proposes what is done to an approval, and answers what it is then.
@@ -213,11 +184,11 @@ impl Control {
         request_id: Id,
         id: Id,
         command: impl Into<palyra_state::Command>,
-    ) -> Result<(ApprovalView, WriteInfo), Error> {
+    ) -> Result<(wire::ApprovalInfo, WriteInfo), Error> {
         let written = self.propose(request_id, caller.actor(), command).await?;
         self.applied(written.receipt).await?;
         let view = self.replica().view();
-        Ok((approval_view(&view, id, self.now_ms(&view))?, written.info))
+        Ok((approval_of(&view, id, self.now_ms(&view))?, written.info))
     }
 
     /// Takes back an approval of a grant that waits, or a decision that stands, with what rests on it and was
@@ -228,19 +199,22 @@ impl Control {
     pub async fn withdraw_approval(
         &self,
         caller: &Caller,
-        request_id: &str,
-        id: &str,
-        reason: &str,
-    ) -> Result<(ApprovalView, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::WithdrawRequest,
+    ) -> Result<wire::WithdrawResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
-        let approval_id = selector::approval(&self.replica().view(), id)?;
+        let approval_id = selector::approval(&self.replica().view(), &request.id)?;
         let command = Withdraw {
             approval_id,
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
-        self.write_approval(caller, request_id, approval_id, command)
-            .await
+        let (approval, write) = self
+            .write_approval(caller, request_id, approval_id, command)
+            .await?;
+        Ok(wire::WithdrawResponse {
+            approval: Some(approval),
+            write: Some(write),
+        })
     }
 
     /// Takes a grant back, and with `cancel_run` the run that it started, too.
@@ -250,23 +224,23 @@ impl Control {
     pub async fn revoke_grant(
         &self,
         caller: &Caller,
-        request_id: &str,
-        id: &str,
-        reason: &str,
-        cancel_run: bool,
-    ) -> Result<(GrantView, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::RevokeGrantRequest,
+    ) -> Result<wire::RevokeGrantResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
-        let grant_id = selector::grant(&self.replica().view(), id)?;
+        let grant_id = selector::grant(&self.replica().view(), &request.id)?;
         let command = RevokeGrant {
             grant_id,
-            reason: reason.to_owned(),
-            cancel_run,
+            reason: request.reason,
+            cancel_run: request.cancel_run,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         self.applied(written.receipt).await?;
         let view = self.replica().view();
-        Ok((grant_view(&view, grant_id, self.now_ms(&view))?, written.info))
+        Ok(wire::RevokeGrantResponse {
+            grant: Some(grant_of(&view, grant_id, self.now_ms(&view))?),
+            write: Some(written.info),
+        })
     }
 
     /// Approvals by id, oldest first; without a state those that wait, with `all` all of them; without a
@@ -276,27 +250,24 @@ impl Control {
     /// [`Error::Invalid`] for a bad state, subject or page, and what a read can say.
     pub async fn list_approvals(
         &self,
-        read: ReadOptions,
-        state: &str,
-        subject: &str,
-        after: &str,
-        limit: u32,
-    ) -> Result<Page<ApprovalView>, Error> {
-        let wanted = match state {
+        _caller: &Caller,
+        request: wire::ListApprovalsRequest,
+    ) -> Result<wire::ListApprovalsResponse, Error> {
+        let wanted = match request.state.as_str() {
             "" => Some(ApprovalState::Pending),
             "all" => None,
             text => Some(ApprovalState::parse(text).ok_or_else(|| bad_state(text, &approval_states()))?),
         };
-        let subject = match subject {
+        let subject = match request.subject.as_str() {
             "" => None,
             text => {
                 Some(Subject::parse(text).ok_or_else(|| bad_word("subject", text, "use pairing or grant"))?)
             }
         };
-        let (view, info) = self.read(read).await?;
+        let (view, info) = self.read(request.read).await?;
         let now = self.now_ms(&view);
-        let limit = page_size(limit);
-        let mut after = page_start(after)?;
+        let limit = page_size(request.page.as_ref());
+        let mut after = page_start(request.page.as_ref())?;
         let mut items = Vec::new();
         while items.len() <= limit {
             let page = match wanted {
@@ -306,17 +277,17 @@ impl Control {
             };
             let Some(last) = page.last() else { break };
             after = Some(last.id);
-            let seen = page.into_iter().map(|record| seen_approval(record, now));
+            let seen = page.into_iter().map(|record| approval_info(record, now));
             items.extend(seen.filter(|seen| {
-                wanted.is_none_or(|wanted| seen.status == wanted)
-                    && subject.is_none_or(|subject| seen.record.subject() == subject)
+                wanted.is_none_or(|wanted| seen.state == wanted.as_str())
+                    && subject.is_none_or(|subject| seen.subject == subject.as_str())
             }));
         }
-        let next = next_page(&mut items, limit, |seen| seen.record.id.to_string());
-        Ok(Page {
-            items,
-            next,
-            read: info,
+        let next = next_page(&mut items, limit, |seen| seen.id.clone());
+        Ok(wire::ListApprovalsResponse {
+            approvals: items,
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -324,10 +295,17 @@ impl Control {
     ///
     /// # Errors
     /// [`Error::Rejected`] when there is none, and what a read can say.
-    pub async fn get_approval(&self, read: ReadOptions, id: &str) -> Result<(ApprovalView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::approval(&view, id)?;
-        Ok((approval_view(&view, id, self.now_ms(&view))?, info))
+    pub async fn get_approval(
+        &self,
+        _caller: &Caller,
+        request: wire::GetApprovalRequest,
+    ) -> Result<wire::GetApprovalResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::approval(&view, &request.id)?;
+        Ok(wire::GetApprovalResponse {
+            approval: Some(approval_of(&view, id, self.now_ms(&view))?),
+            read: Some(info),
+        })
     }
 
     /// Waits until an approval is decided or over, or `wait_ms` (at most 300,000) are over; answers it as it
@@ -335,15 +313,19 @@ impl Control {
     ///
     /// # Errors [`Error::Rejected`] when there is none; [`Error::Busy`]; [`Error::Stale`] as soon as this
     /// replica is cut off, for it would not hear of the decision.
-    pub async fn wait_approval(&self, id: &str, wait_ms: u64) -> Result<(ApprovalView, ReadInfo), Error> {
+    pub async fn wait_approval(
+        &self,
+        _caller: &Caller,
+        request: wire::WaitApprovalRequest,
+    ) -> Result<wire::GetApprovalResponse, Error> {
         self.barrier().await?;
-        let id = selector::approval(&self.replica().view(), id)?;
+        let id = selector::approval(&self.replica().view(), &request.id)?;
         let waits = |view: &dyn Read| {
             let found = records::approval(view, id);
             let now = self.now_ms(view);
             found.is_some_and(|found| records::approval_status(&found, now) == ApprovalState::Pending)
         };
-        let wait = bounded_wait(wait_ms, Duration::ZERO, DISPATCH_WAIT_MAX);
+        let wait = bounded_wait(request.wait_ms.into(), Duration::ZERO, DISPATCH_WAIT_MAX);
         let seen = self.waiters().until(id, wait, || {
             let view = self.replica().view();
             let over = !waits(&view);
@@ -354,7 +336,10 @@ impl Control {
             self.check_fresh()?;
         }
         let info = self.read_info(view.index());
-        Ok((approval_view(&view, id, self.now_ms(&view))?, info))
+        Ok(wire::GetApprovalResponse {
+            approval: Some(approval_of(&view, id, self.now_ms(&view))?),
+            read: Some(info),
+        })
     }
 
     /// Grants by id, oldest first; without a state all of them.
@@ -363,19 +348,17 @@ impl Control {
     /// [`Error::Invalid`] for a bad state or page, and what a read can say.
     pub async fn list_grants(
         &self,
-        read: ReadOptions,
-        state: &str,
-        after: &str,
-        limit: u32,
-    ) -> Result<Page<GrantView>, Error> {
-        let wanted = match state {
+        _caller: &Caller,
+        request: wire::ListGrantsRequest,
+    ) -> Result<wire::ListGrantsResponse, Error> {
+        let wanted = match request.state.as_str() {
             "" | "all" => None,
             text => Some(GrantState::parse(text).ok_or_else(|| bad_state(text, &grant_states()))?),
         };
-        let (view, info) = self.read(read).await?;
+        let (view, info) = self.read(request.read).await?;
         let now = self.now_ms(&view);
-        let limit = page_size(limit);
-        let mut after = page_start(after)?;
+        let limit = page_size(request.page.as_ref());
+        let mut after = page_start(request.page.as_ref())?;
         let mut items = Vec::new();
         while items.len() <= limit {
             let page = match wanted {
@@ -387,14 +370,14 @@ impl Control {
             };
             let Some(last) = page.last() else { break };
             after = Some(last.id);
-            let seen = page.into_iter().map(|record| seen_grant(&view, record, now));
-            items.extend(seen.filter(|seen| wanted.is_none_or(|wanted| seen.status == wanted)));
+            let seen = page.into_iter().map(|record| grant_info(&view, record, now));
+            items.extend(seen.filter(|seen| wanted.is_none_or(|wanted| seen.state == wanted.as_str())));
         }
-        let next = next_page(&mut items, limit, |seen| seen.record.id.to_string());
-        Ok(Page {
-            items,
-            next,
-            read: info,
+        let next = next_page(&mut items, limit, |seen| seen.id.clone());
+        Ok(wire::ListGrantsResponse {
+            grants: items,
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -402,19 +385,33 @@ impl Control {
     ///
     /// # Errors
     /// [`Error::Rejected`] when there is none, and what a read can say.
-    pub async fn get_grant(&self, read: ReadOptions, id: &str) -> Result<(GrantView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::grant(&view, id)?;
-        Ok((grant_view(&view, id, self.now_ms(&view))?, info))
+    pub async fn get_grant(
+        &self,
+        _caller: &Caller,
+        request: wire::GetGrantRequest,
+    ) -> Result<wire::GetGrantResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::grant(&view, &request.id)?;
+        Ok(wire::GetGrantResponse {
+            grant: Some(grant_of(&view, id, self.now_ms(&view))?),
+            read: Some(info),
+        })
     }
 
     /// What approvals are held to.
     ///
     /// # Errors
     /// What a read can say.
-    pub async fn approval_policy(&self, read: ReadOptions) -> Result<(Policy, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        Ok((records::policy(&view), info))
+    pub async fn approval_policy(
+        &self,
+        _caller: &Caller,
+        request: wire::GetApprovalPolicyRequest,
+    ) -> Result<wire::GetApprovalPolicyResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        Ok(wire::GetApprovalPolicyResponse {
+            policy: Some(policy_info(records::policy(&view))),
+            read: Some(info),
+        })
     }
 
     /// Sets what approvals are held to. The caller is an admin.
@@ -424,40 +421,36 @@ impl Control {
     pub async fn set_approval_policy(
         &self,
         caller: &Caller,
-        request_id: &str,
-        policy: Policy,
-    ) -> Result<(Policy, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::SetApprovalPolicyRequest,
+    ) -> Result<wire::SetApprovalPolicyResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let asked = request.policy.unwrap_or_default();
+        let policy = Policy {
+            four_eyes: asked.four_eyes,
+            timeout: asked.timeout_ms,
+            max_timebox: asked.max_timebox_ms,
+            set_at: 0,
+            set_by: String::new(),
+        };
         let written = self
             .propose(request_id, caller.actor(), SetPolicy { policy })
             .await?;
         self.applied(written.receipt).await?;
-        Ok((records::policy(&self.replica().view()), written.info))
+        Ok(wire::SetApprovalPolicyResponse {
+            policy: Some(policy_info(records::policy(&self.replica().view()))),
+            write: Some(written.info),
+        })
     }
 }
 
-fn seen_approval(record: Approval, now: u64) -> ApprovalView {
-    ApprovalView {
-        status: records::approval_status(&record, now),
-        record,
-    }
-}
-
-fn seen_grant(view: &dyn Read, record: Grant, now: u64) -> GrantView {
-    GrantView {
-        status: records::grant_status(view, &record, now),
-        record,
-    }
-}
-
-fn approval_view(view: &dyn Read, id: Id, now: u64) -> Result<ApprovalView, Error> {
+fn approval_of(view: &dyn Read, id: Id, now: u64) -> Result<wire::ApprovalInfo, Error> {
     let found = records::approval(view, id).ok_or_else(|| Reject::new(Code::NoSuchApproval, [&id]))?;
-    Ok(seen_approval(found, now))
+    Ok(approval_info(found, now))
 }
 
-fn grant_view(view: &dyn Read, id: Id, now: u64) -> Result<GrantView, Error> {
+fn grant_of(view: &dyn Read, id: Id, now: u64) -> Result<wire::GrantInfo, Error> {
     let found = records::grant(view, id).ok_or_else(|| Reject::new(Code::NoSuchGrant, [&id]))?;
-    Ok(seen_grant(view, found, now))
+    Ok(grant_info(view, found, now))
 }
 
 fn approval_states() -> Vec<&'static str> {

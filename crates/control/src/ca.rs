@@ -7,127 +7,64 @@
 mod acks;
 mod keep;
 mod lists;
-mod vault;
-
-pub use acks::TrustAnswer;
-pub(crate) use vault::Authorities;
-pub use vault::{Installed, MemoryVault, Vault};
 
 use palyra_pki::ca::describe;
 use palyra_pki::{Purpose, Root, TrustDomain, layout};
 use palyra_platform as platform;
+use palyra_proto::ca::v1 as wire;
 use palyra_state::access::{self, OperatorStatus};
 use palyra_state::ca::{self, AdvanceRoot, AskRotation, BeginRoot, Ca, Phase, RevertRoot};
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::pairing::{self, Method};
-use palyra_state::{Code, Fingerprint, Id, Read, Reject, Reply, cluster, limits, nodes};
+use palyra_state::{Code, Fingerprint, Read, Reject, Reply, cluster, limits, nodes};
 
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo};
-use crate::error::Error;
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::control::Control;
 
 /// How long before its end a root is warned of: a year.
 const ROOT_WARNING_MS: u64 = 365 * limits::DAY;
-
-/// A root as operators see it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct RootView {
-    /// The record.
-    pub record: ca::Root,
-    /// `signs`, `trusted` or `retired`.
-    pub status: &'static str,
-    /// Its end.
-    pub not_after_ms: u64,
-}
-
-/// An authority as operators see it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct AuthorityView {
-    /// The record.
-    pub record: ca::Authority,
-    /// Name of its replica.
-    pub replica: String,
-    /// SHA-256 of its certificate under the root that signs, or the only one.
-    pub fingerprint: Fingerprint,
-    /// Its end.
-    pub not_after_ms: u64,
-    /// Certificates that it issued and that are neither expired nor revoked.
-    pub live: u64,
-    /// Its list of revoked certificates.
-    pub crl: Option<ca::Crl>,
-}
-
-/// What a replica has taken over.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicaTrust {
-    /// Its id.
-    pub id: u64,
-    /// Its name.
-    pub name: String,
-    /// The step that it has taken.
-    pub step: u64,
-}
-
-/// A node that does not hold the bundle of now.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeMissing {
-    /// The device.
-    pub device_id: Id,
-    /// Its name.
-    pub name: String,
-    /// Whether it has a session.
-    pub online: bool,
-    /// The generation that it holds; 0 when that is not known.
-    pub generation: u64,
-}
-
-/// How the authorities are.
-#[derive(Debug, Clone, PartialEq)]
-pub struct CaStatus {
-    /// The rotation of the root, and the counters.
-    pub ca: Ca,
-    /// All roots that are kept.
-    pub roots: Vec<RootView>,
-    /// All authorities.
-    pub authorities: Vec<AuthorityView>,
-    /// The lists of the roots.
-    pub root_crls: Vec<ca::Crl>,
-    /// What the members have taken over.
-    pub replicas: Vec<ReplicaTrust>,
-    /// Operators that are let in.
-    pub operators: u64,
-    /// Those that have not acknowledged this generation.
-    pub operators_missing: Vec<String>,
-    /// Nodes that have not acknowledged this generation, at most as many as were asked for.
-    pub nodes_missing: Vec<NodeMissing>,
-    /// What needs somebody's attention.
-    pub warnings: Vec<String>,
-    /// How fresh it is.
-    pub read: ReadInfo,
-}
+/// Nodes that a status names when nothing is asked for, and at most.
+const NAMES: usize = 10;
+const NAMES_MAX: u32 = 10_000;
 
 impl Control {
     /// How the authorities are; names at most `names` nodes that have not acknowledged the bundle.
     ///
     /// # Errors
     /// What a read can say.
-    pub async fn ca_status(&self, read: ReadOptions, names: usize) -> Result<CaStatus, Error> {
-        let (view, info) = self.read(read).await?;
+    pub async fn ca_status(
+        &self,
+        _caller: &Caller,
+        request: wire::StatusRequest,
+    ) -> Result<wire::StatusResponse, Error> {
+        let names = match request.names {
+            0 => NAMES,
+            asked => asked.min(NAMES_MAX) as usize,
+        };
+        let (view, info) = self.read(request.read).await?;
         let state = ca::ca(&view);
         let now = self.now_ms(&view);
-        let roots: Vec<RootView> = ca::roots(&view)
+        let roots: Vec<wire::RootInfo> = ca::roots(&view)
             .into_iter()
-            .map(|record| root_view(record, &state))
+            .map(|record| root_info(record, &state))
             .collect();
-        let authorities: Vec<AuthorityView> = ca::authorities(&view)
-            .into_iter()
-            .map(|record| authority_view(&view, record, now))
+        let records = ca::authorities(&view);
+        let authorities: Vec<wire::AuthorityInfo> = records
+            .iter()
+            .map(|record| authority_info(&view, record, now))
             .collect();
         let members = cluster::replicas(&view).into_iter().filter(|one| one.is_member());
-        let replicas = members.map(|one| ReplicaTrust {
-            step: ca::replica_step(&view, one.id),
-            id: one.id,
-            name: one.name,
+        let replicas = members.map(|one| {
+            let step = ca::replica_step(&view, one.id);
+            // A rotation's last step waits until the root that signs now has signed each authority.
+            let mut own = records.iter().filter(|record| record.replica_id == one.id);
+            wire::ReplicaTrust {
+                ready: step >= state.step && own.all(|record| record.under(state.issuing).is_some()),
+                replica_id: one.id,
+                name: one.name,
+                step,
+            }
         });
         let active: Vec<String> = access::operators(&view)
             .into_iter()
@@ -136,23 +73,25 @@ impl Control {
             .collect();
         let behind =
             |name: &&String| ca::operator_ack(&view, name).is_none_or(|ack| ack.number < state.generation);
-        let mut status = CaStatus {
-            root_crls: roots
-                .iter()
-                .filter_map(|root| ca::crl(&view, 0, root.record.number))
-                .collect(),
-            replicas: replicas.collect(),
+        let operators_missing: Vec<String> = active.iter().filter(behind).cloned().collect();
+        Ok(wire::StatusResponse {
+            generation: state.generation,
+            step: state.step,
+            phase: state.phase().as_str().to_owned(),
+            phase_since_ms: state.phase_since,
+            nodes: state.devices,
+            nodes_acknowledged: state.devices_acked,
             operators: active.len() as u64,
-            operators_missing: active.iter().filter(behind).cloned().collect(),
+            operators_acknowledged: (active.len() - operators_missing.len()) as u64,
+            operators_missing,
+            replicas: replicas.collect(),
             nodes_missing: nodes_missing(&view, &state, names, false),
-            warnings: Vec::new(),
-            read: info,
+            warnings: warnings(&view, &state, &roots, records.iter().zip(&authorities), now),
             roots,
             authorities,
-            ca: state,
-        };
-        status.warnings = warnings(&view, &status, now);
-        Ok(status)
+            begun_by: state.begun_by,
+            read: Some(info),
+        })
     }
 
     /// The published lists of revoked certificates, as this replica has them.
@@ -168,20 +107,21 @@ impl Control {
     pub async fn rotate_authorities(
         &self,
         caller: &Caller,
-        request_id: &str,
-        replica_id: u64,
-        reason: &str,
-    ) -> Result<(u32, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::RotateAuthorityRequest,
+    ) -> Result<wire::RotateAuthorityResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         let ask = AskRotation {
-            replica_id,
-            reason: reason.to_owned(),
+            replica_id: request.replica_id,
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), ask).await?;
         let Reply::Counted(counted) = written.reply else {
             return Err(self.odd_reply("ca.ask_rotation"));
         };
-        Ok((counted.count, written.info))
+        Ok(wire::RotateAuthorityResponse {
+            asked: counted.count,
+            write: Some(written.info),
+        })
     }
 
     /// Begins a rotation of the root: to one that is made here, or to one that is brought along (certificate DER and
@@ -192,25 +132,29 @@ impl Control {
     pub async fn begin_root(
         &self,
         caller: &Caller,
-        request_id: &str,
-        imported: Option<(Vec<u8>, Vec<u8>)>,
-        reason: &str,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::BeginRootRequest,
+    ) -> Result<wire::BeginRootResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
         let number = ca::ca(&self.replica().view()).next_root;
         let cluster_id = self.cluster_id().to_string();
         let now = platform::wall_ms();
-        let root = match imported {
-            Some((der, key)) => import(der, &key, self.trust_domain(), now)?,
-            None => Root::create_next(
+        let root = if request.certificate.is_empty() {
+            Root::create_next(
                 &cluster_id,
                 number,
                 self.trust_domain(),
                 now,
                 &mut platform::fill_random,
             )
-            .map_err(|error| internal("a new root", &error))?,
+            .map_err(|error| internal("a new root", &error))?
+        } else {
+            import(
+                request.certificate.to_vec(),
+                &request.key,
+                self.trust_domain(),
+                now,
+            )?
         };
         let context = layout::root_context(&cluster_id);
         let sealed = self.keys().kek.seal(
@@ -222,10 +166,12 @@ impl Control {
         let begin = BeginRoot {
             der: root.der().to_vec().into(),
             key_sealed: sealed.map_err(|error| internal("a new root", &error))?.into(),
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), begin).await?;
-        Ok(written.info)
+        Ok(wire::BeginRootResponse {
+            write: Some(written.info),
+        })
     }
 
     /// Goes on to the next phase of the rotation.
@@ -236,19 +182,16 @@ impl Control {
     pub async fn advance_root(
         &self,
         caller: &Caller,
-        request_id: &str,
-        from: &str,
-        force: bool,
-        reason: &str,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::AdvanceRootRequest,
+    ) -> Result<wire::AdvanceRootResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
-        let from = self.phase_named(from)?;
+        let from = self.phase_named(&request.from)?;
         {
             // The rest of the gate stands in the state machine: this part is about who is connected right now.
             let view = self.replica().view();
             let state = ca::ca(&view);
-            if state.phase() == from && from == Phase::Distribute && !force {
+            if state.phase() == from && from == Phase::Distribute && !request.force {
                 let online = nodes_missing(&view, &state, usize::MAX, true).len();
                 if online > 0 {
                     let args: [&dyn std::fmt::Display; 3] = [&online, &0, &state.generation];
@@ -258,11 +201,13 @@ impl Control {
         }
         let advance = AdvanceRoot {
             from: from as i32,
-            force,
-            reason: reason.to_owned(),
+            force: request.force,
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), advance).await?;
-        Ok(written.info)
+        Ok(wire::AdvanceRootResponse {
+            write: Some(written.info),
+        })
     }
 
     /// Goes back one phase of the rotation.
@@ -272,18 +217,18 @@ impl Control {
     pub async fn revert_root(
         &self,
         caller: &Caller,
-        request_id: &str,
-        from: &str,
-        reason: &str,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::RevertRootRequest,
+    ) -> Result<wire::RevertRootResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
         let revert = RevertRoot {
-            from: self.phase_named(from)? as i32,
-            reason: reason.to_owned(),
+            from: self.phase_named(&request.from)? as i32,
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), revert).await?;
-        Ok(written.info)
+        Ok(wire::RevertRootResponse {
+            write: Some(written.info),
+        })
     }
 
     /// The phase of this name; the present one when it is empty.
@@ -320,7 +265,7 @@ fn import(der: Vec<u8>, key: &[u8], domain: &TrustDomain, now: u64) -> Result<Ro
     Ok(root)
 }
 
-fn root_view(record: ca::Root, state: &Ca) -> RootView {
+fn root_info(record: ca::Root, state: &Ca) -> wire::RootInfo {
     let status = if record.number == state.issuing {
         "signs"
     } else if state.trusted().contains(&record.number) {
@@ -328,34 +273,52 @@ fn root_view(record: ca::Root, state: &Ca) -> RootView {
     } else {
         "retired"
     };
-    RootView {
-        status,
+    wire::RootInfo {
+        number: record.number,
+        fingerprint: record.fingerprint().to_string(),
+        status: status.to_owned(),
         not_after_ms: describe(&record.der).map_or(0, |described| described.not_after_ms),
-        record,
+        added_at_ms: record.added_at,
+        added_by: record.added_by,
+        retired_at_ms: record.retired_at,
+        key_held: !record.key_sealed.is_empty(),
+        certificate: record.der,
     }
 }
 
-fn authority_view(view: &dyn Read, record: ca::Authority, now: u64) -> AuthorityView {
-    let own = certificates_of(view, &record);
+fn authority_info(view: &dyn Read, record: &ca::Authority, now: u64) -> wire::AuthorityInfo {
+    let own = certificates_of(view, record);
     let first = own.first();
     let issued = ca::count_issued(view, record.replica_id, record.number, now);
     let revoked = ca::count_revoked(view, record.replica_id, record.number, now);
-    AuthorityView {
+    let crl = ca::crl(view, record.replica_id, record.number).unwrap_or_default();
+    wire::AuthorityInfo {
+        replica_id: record.replica_id,
         replica: cluster::replica(view, record.replica_id)
             .map(|replica| replica.name)
             .unwrap_or_default(),
-        fingerprint: first.map(|der| Fingerprint::of(der)).unwrap_or_default(),
+        number: record.number,
+        status: record.status().as_str().to_owned(),
+        fingerprint: first
+            .map(|der| Fingerprint::of(der))
+            .unwrap_or_default()
+            .to_string(),
+        roots: record.certificates.iter().map(|one| one.root).collect(),
         not_after_ms: first
             .and_then(|der| describe(der).ok())
             .map_or(0, |described| described.not_after_ms),
-        live: issued.saturating_sub(revoked),
-        crl: ca::crl(view, record.replica_id, record.number),
-        record,
+        since_ms: record.since,
+        live_certificates: issued.saturating_sub(revoked),
+        last_not_after_ms: record.last_not_after,
+        rotation_asked: record.rotation_asked_at != 0,
+        crl_number: crl.crl_number,
+        crl_entries: crl.entries,
+        crl_next_update_ms: crl.next_update,
     }
 }
 
 /// Trusted devices that do not hold the bundle of now, at most `limit`.
-fn nodes_missing(view: &dyn Read, state: &Ca, limit: usize, only_online: bool) -> Vec<NodeMissing> {
+fn nodes_missing(view: &dyn Read, state: &Ca, limit: usize, only_online: bool) -> Vec<wire::MissingNode> {
     let mut missing = Vec::new();
     if state.devices == state.devices_acked {
         return missing;
@@ -372,8 +335,8 @@ fn nodes_missing(view: &dyn Read, state: &Ca, limit: usize, only_online: bool) -
             }
             let online = nodes::node(view, device.id).is_some_and(|node| node.session.is_some());
             if missing.len() < limit && (online || !only_online) {
-                missing.push(NodeMissing {
-                    device_id: device.id,
+                missing.push(wire::MissingNode {
+                    device_id: device.id.to_string(),
                     name: device.name,
                     online,
                     generation,
@@ -384,25 +347,30 @@ fn nodes_missing(view: &dyn Read, state: &Ca, limit: usize, only_online: bool) -
     missing
 }
 
-fn warnings(view: &dyn Read, status: &CaStatus, now: u64) -> Vec<String> {
+fn warnings<'a>(
+    view: &dyn Read,
+    state: &Ca,
+    roots: &[wire::RootInfo],
+    authorities: impl Iterator<Item = (&'a ca::Authority, &'a wire::AuthorityInfo)>,
+    now: u64,
+) -> Vec<String> {
     let mut warnings = Vec::new();
-    let state = &status.ca;
-    for root in status.roots.iter().filter(|root| root.status == "signs") {
+    for root in roots.iter().filter(|root| root.status == "signs") {
         if root.not_after_ms < now + ROOT_WARNING_MS {
             let next = "begin a rotation: palyra ca rotate root begin";
             warnings.push(format!("the root ends within a year; {next}"));
         }
     }
-    for one in &status.authorities {
-        let begun = one.record.created_at;
+    for (record, one) in authorities {
+        let begun = record.created_at;
         let late = begun + one.not_after_ms.saturating_sub(begun) / 4 * 3;
-        if one.record.status() == ca::AuthorityStatus::Active && late < now {
+        if record.status() == ca::AuthorityStatus::Active && late < now {
             warnings.push(format!(
                 "the authority of {} should have been renewed by now; is the replica up? see its log",
                 one.replica
             ));
         }
-        if let Some(crl) = &one.crl {
+        if let Some(crl) = ca::crl(view, record.replica_id, record.number) {
             if crl.next_update < now {
                 warnings.push(format!(
                     "the list of revoked certificates of {} is out of date",

@@ -10,27 +10,29 @@ use std::time::Duration;
 use bytes::Bytes;
 use palyra_pki::{IssuedCert, Recovery, Role as CertificateRole, TrustBundle, sha256};
 use palyra_platform as platform;
-use palyra_state::access;
+use palyra_proto::access::v1 as operators;
+use palyra_proto::common::v1::WriteInfo;
+use palyra_proto::node::v1 as wire;
 use palyra_state::cluster::{self, AnnounceCertificate};
 use palyra_state::identity::{
-    self, Certificate, CertificateKind, CertificatePolicy, ClearClone, ConfirmCertificate, RecoverDevice,
-    RenewCertificate, RenewOperatorCertificate, RevokeOperatorCertificate, RotateDevice, SetPolicy,
+    self, Certificate, CertificateKind, ClearClone, ConfirmCertificate, RecoverDevice, RenewCertificate,
+    RenewOperatorCertificate, RevokeOperatorCertificate, RotateDevice, SetPolicy,
 };
 use palyra_state::reply::RenewalOutcome;
-use palyra_state::{Code, Fingerprint, Id, Read, Reject, Reply};
+use palyra_state::{Code, Fingerprint, Id, Read, Reject, Reply, access};
 
-use crate::access::Added;
-use crate::caller::{Caller, EnrolSource};
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo, Written};
-use crate::devices::DeviceView;
-use crate::error::{Error, Refusal};
-use crate::limits::{DISPATCH_WAIT_MAX, OPERATOR_TTL_MAX_MS};
-use crate::outbox::Waiting;
+use crate::base::caller::{Caller, EnrolSource};
+use crate::base::convert;
+use crate::base::error::{Error, Refusal};
+use crate::base::limits::{DISPATCH_WAIT_MAX, OPERATOR_TTL_MAX_MS};
+use crate::base::selector::parse_exact_id;
+use crate::components::exchange::{self, Stage, exactly_32};
+use crate::components::outbox::Waiting;
+use crate::components::registry::Entry;
+use crate::control::{Control, Written};
+use crate::devices::info::device_of;
 use crate::pairing::enrol::csr_key;
-use crate::pairing::exchange::{self, Stage, exactly_32};
 use crate::pairing::requests::chain_of;
-use crate::registry::Entry;
-use crate::selector::parse_exact_id;
 
 /// What a node asks when it renews.
 #[derive(Debug, Clone, Default)]
@@ -88,17 +90,6 @@ pub struct RecoverRequest {
     pub server_nonce: Bytes,
     /// Over all of it.
     pub signature: Bytes,
-}
-
-/// How far a rotation has come.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Rotated {
-    /// The device.
-    pub device: DeviceView,
-    /// An earlier request is open; this one changed nothing.
-    pub already: bool,
-    /// The entry.
-    pub write: WriteInfo,
 }
 
 impl Control {
@@ -243,39 +234,27 @@ impl Control {
     pub async fn rotate_device(
         &self,
         caller: &Caller,
-        request_id: &str,
-        device: &str,
-        (reason, deadline_ms): (&str, u64),
-        wait_ms: u64,
-    ) -> Result<Rotated, Error> {
-        let request_id = self.request_id(request_id)?;
-        let device_id = self.resolve_node(device).await?;
+        request: wire::RotateDeviceRequest,
+    ) -> Result<wire::RotateDeviceResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let device_id = self.resolve_node(&request.device_id).await?;
         let command = RotateDevice {
             device_id,
-            reason: reason.to_owned(),
-            deadline_ms,
+            reason: request.reason,
+            deadline_ms: request.deadline_ms,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::RotationRequested(requested) = written.reply else {
             return Err(self.odd_reply("identity.rotate_device"));
         };
         self.applied(written.receipt).await?;
-        let wait = Duration::from_millis(wait_ms).min(DISPATCH_WAIT_MAX);
+        let wait = Duration::from_millis(request.wait_ms.into()).min(DISPATCH_WAIT_MAX);
         // Whether it was in use in time, the answer shows.
         let _ = platform::timeout(wait, self.rotation_used(device_id, requested.index)).await;
-        let (device, _) = self
-            .get_device(
-                ReadOptions {
-                    local: true,
-                    min_index: 0,
-                },
-                &device_id.to_string(),
-            )
-            .await?;
-        Ok(Rotated {
-            device,
+        Ok(wire::RotateDeviceResponse {
+            device: Some(device_of(&self.replica().view(), device_id)?),
             already: requested.already,
-            write: written.info,
+            write: Some(written.info),
         })
     }
 
@@ -317,16 +296,17 @@ impl Control {
     pub async fn clear_clone(
         &self,
         caller: &Caller,
-        request_id: &str,
-        device: &str,
-        reason: &str,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::ClearCloneRequest,
+    ) -> Result<wire::ClearCloneResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         let command = ClearClone {
-            device_id: self.resolve_device(device).await?,
-            reason: reason.to_owned(),
+            device_id: self.resolve_device(&request.device_id).await?,
+            reason: request.reason,
         };
-        Ok(self.propose(request_id, caller.actor(), command).await?.info)
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::ClearCloneResponse {
+            write: Some(written.info),
+        })
     }
 
     /// What the whole cluster holds certificates to.
@@ -335,10 +315,19 @@ impl Control {
     /// What a read can say.
     pub async fn certificate_policy(
         &self,
-        read: ReadOptions,
-    ) -> Result<(CertificatePolicy, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        Ok((identity::policy(&view), info))
+        _caller: &Caller,
+        request: wire::GetCertificatePolicyRequest,
+    ) -> Result<wire::GetCertificatePolicyResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let policy = identity::policy(&view);
+        Ok(wire::GetCertificatePolicyResponse {
+            policy: Some(wire::CertificatePolicy {
+                recovery_ms: policy.recovery_ms,
+                set_at_ms: policy.set_at,
+                set_by: policy.set_by,
+            }),
+            read: Some(info),
+        })
     }
 
     /// Sets how long after the end of its certificate a device may recover by itself.
@@ -348,12 +337,16 @@ impl Control {
     pub async fn set_certificate_policy(
         &self,
         caller: &Caller,
-        request_id: &str,
-        recovery_ms: u64,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
-        let command = SetPolicy { recovery_ms };
-        Ok(self.propose(request_id, caller.actor(), command).await?.info)
+        request: wire::SetCertificatePolicyRequest,
+    ) -> Result<wire::SetCertificatePolicyResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let command = SetPolicy {
+            recovery_ms: request.recovery_ms,
+        };
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::SetCertificatePolicyResponse {
+            write: Some(written.info),
+        })
     }
 
     /// Signs and records the caller's own next certificate, as an operator; the present one works until the next is
@@ -364,10 +357,8 @@ impl Control {
     pub async fn renew_operator(
         &self,
         caller: &Caller,
-        request_id: &str,
-        csr: &[u8],
-        ttl_ms: u64,
-    ) -> Result<Added, Error> {
+        request: operators::RenewCertificateRequest,
+    ) -> Result<operators::RenewCertificateResponse, Error> {
         let Caller::Operator {
             name, fingerprint, ..
         } = caller
@@ -377,10 +368,10 @@ impl Control {
                 caller.actor()
             )));
         };
-        let request_id = self.request_id(request_id)?;
+        let request_id = self.request_id(&request.request_id)?;
         let present = identity::certificate_by_fingerprint(&self.replica().view(), *fingerprint);
         let life = present.map_or(0, |found| found.not_after.saturating_sub(found.issued_at));
-        let ttl_ms = if ttl_ms == 0 { life } else { ttl_ms };
+        let ttl_ms = if request.ttl_ms == 0 { life } else { request.ttl_ms };
         if ttl_ms == 0 || ttl_ms > OPERATOR_TTL_MAX_MS {
             return Err(Error::invalid(
                 "ttl_ms",
@@ -388,7 +379,7 @@ impl Control {
                 "ask for at most a year",
             ));
         }
-        let certificate = self.sign(csr, CertificateRole::Operator, name, ttl_ms)?;
+        let certificate = self.sign(&request.csr, CertificateRole::Operator, name, ttl_ms)?;
         let (spki, signed) = (certificate.spki, certificate.fingerprint());
         let command = RenewOperatorCertificate {
             name: name.clone(),
@@ -408,10 +399,10 @@ impl Control {
             Error::invalid("request_id", "it renewed another key's certificate before", next)
         })?;
         let trust = self.trust_bundle()?;
-        Ok(Added {
-            chain: chain_of(&view, recorded.fingerprint)?,
-            roots: trust.roots().iter().map(|root| root.to_vec()).collect(),
-            write: written.info,
+        Ok(operators::RenewCertificateResponse {
+            chain: convert::chain(chain_of(&view, recorded.fingerprint)?),
+            roots: trust.roots().iter().map(|root| root.to_vec().into()).collect(),
+            write: Some(written.info),
         })
     }
 
@@ -419,12 +410,18 @@ impl Control {
     ///
     /// # Errors
     /// What the state machine refuses.
-    pub async fn confirm_certificate(&self, caller: &Caller, request_id: &str) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+    pub async fn confirm_certificate(
+        &self,
+        caller: &Caller,
+        request: operators::ConfirmCertificateRequest,
+    ) -> Result<operators::ConfirmCertificateResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         let written = self
             .propose(request_id, caller.actor(), ConfirmCertificate {})
             .await?;
-        Ok(written.info)
+        Ok(operators::ConfirmCertificateResponse {
+            write: Some(written.info),
+        })
     }
 
     /// Revokes one certificate of an operator, by its fingerprint or the beginning of it.
@@ -435,17 +432,18 @@ impl Control {
     pub async fn revoke_operator_certificate(
         &self,
         caller: &Caller,
-        request_id: &str,
-        fingerprint: &str,
-        reason: &str,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: operators::RevokeCertificateRequest,
+    ) -> Result<operators::RevokeCertificateResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
         let command = RevokeOperatorCertificate {
-            fingerprint: operator_certificate(&self.replica().view(), fingerprint)?,
-            reason: reason.to_owned(),
+            fingerprint: operator_certificate(&self.replica().view(), &request.fingerprint)?,
+            reason: request.reason,
         };
-        Ok(self.propose(request_id, caller.actor(), command).await?.info)
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(operators::RevokeCertificateResponse {
+            write: Some(written.info),
+        })
     }
 
     /// Records which certificate this replica shows, unless the state has it already. Whether nothing is left to do:

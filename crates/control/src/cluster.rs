@@ -6,103 +6,29 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
+use palyra_proto::cluster::v1 as wire;
 use palyra_state::cluster::{self, Replica as Record, ReplicaStatus};
-use palyra_state::identity;
-use palyra_state::{Code, Command, Read, Reject, access, dispatch, nodes, pairing};
+use palyra_state::{Read, access, dispatch, identity, nodes, pairing};
 
-use crate::caller::millis;
-use crate::control::{Control, ReadInfo};
-use crate::error::Error;
-use crate::peers::{Answer, AskStatus, Call, HandOver, OwnStatus};
-use crate::workers::renewals::RenewalCounts;
+use crate::base::caller::Caller;
+use crate::base::convert::millis;
+use crate::base::error::Error;
+use crate::components::peer_messages::{Answer, AskStatus, Call, HandOver, OwnStatus};
+use crate::control::Control;
 
 /// How long a status waits for another replica's word.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// How the cluster is.
-#[derive(Debug, Clone, PartialEq)]
-pub struct ClusterStatus {
-    /// The replica that leads, if any.
-    pub leader_id: Option<u64>,
-    /// Raft term, as the answering replica has it.
-    pub term: u64,
-    /// What every replica understands.
-    pub feature_level: u32,
-    /// Replicas with a vote.
-    pub voters: u32,
-    /// How many more voters may be lost now: those that take part, beyond a majority.
-    pub failures_tolerated: u32,
-    /// All replicas that are not removed.
-    pub replicas: Vec<ReplicaView>,
-    /// Counters of the fleet.
-    pub fleet: FleetCounts,
-    /// What an operator should see to, with the code of the page that explains it.
-    pub warnings: Vec<String>,
-    /// How fresh it is.
-    pub read: ReadInfo,
+/// Whether a replica counts for a majority: it answers, and is in touch with one. A replica that follows nobody also
+/// answers.
+pub(crate) fn takes_part(replica: &wire::ReplicaStatus) -> bool {
+    replica.reachable && replica.contact_age_ms <= replica.max_staleness_ms
 }
 
-/// Counters of the fleet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FleetCounts {
-    /// Registered nodes.
-    pub nodes: u64,
-    /// Those that are online.
-    pub online: u64,
-    /// Those whose session ended, and that may come back any moment.
-    pub suspect: u64,
-    /// Those that were offline for longer than they may be.
-    pub gone: u64,
-    /// Pairing requests that wait for an operator.
-    pub pending_approvals: u64,
-    /// Dispatches that have not ended.
-    pub open_dispatches: u64,
-}
-
-/// One replica.
-#[derive(Debug, Clone, PartialEq)]
-pub struct ReplicaView {
-    /// The record.
-    pub record: Record,
-    /// Whether it answered in time.
-    pub reachable: bool,
-    /// `leader`, `follower`, `learner`, `candidate`; `unreachable` when it did not answer.
-    pub role: String,
-    /// Last entry of its log.
-    pub last_log_index: u64,
-    /// Last entry that it applied.
-    pub applied_index: u64,
-    /// Last entry in its newest snapshot.
-    pub snapshot_index: u64,
-    /// Since it last had contact with a quorum.
-    pub contact_age_ms: u64,
-    /// Version of its binary.
-    pub version: String,
-    /// Hash of its state at `applied_index`, hexadecimal.
-    pub state_hash: String,
-    /// Difference of its wall clock from the answering replica's.
-    pub clock_skew_ms: u64,
-    /// Sessions of nodes that it holds.
-    pub sessions: u64,
-    /// The `max_staleness` by which it serves.
-    pub max_staleness_ms: u64,
-    /// It is about to stop and takes no sessions.
-    pub draining: bool,
-    /// Nodes that wait there to be attached.
-    pub attaches_waiting: u64,
-    /// What came of renewals of leases there.
-    pub renewals: RenewalCounts,
-    /// End of its certificate.
-    pub certificate_not_after_ms: u64,
-}
-
-impl ReplicaView {
-    /// Whether it counts for a majority: it answers, and is in touch with one. A replica that follows nobody also
-    /// answers.
-    pub(crate) fn takes_part(&self) -> bool {
-        self.reachable && self.contact_age_ms <= self.max_staleness_ms
-    }
+pub(crate) fn is_voter(replica: &&wire::ReplicaStatus) -> bool {
+    replica.status == ReplicaStatus::Voter.as_str()
 }
 
 impl Control {
@@ -110,41 +36,47 @@ impl Control {
     ///
     /// # Errors
     /// [`Error::Unavailable`] before the cluster is born.
-    pub async fn cluster_status(&self) -> Result<ClusterStatus, Error> {
+    pub async fn cluster_status(
+        &self,
+        _peer: &PeerIdentity,
+        _request: wire::StatusRequest,
+    ) -> Result<wire::StatusResponse, Error> {
         let view = self.replica().view();
         let feature_level = cluster::cluster(&view)
             .ok_or(Error::Unavailable { leader_hint: None })?
             .feature_level;
-        let members = cluster::replicas(&view)
-            .into_iter()
-            .filter(|r| r.status() != ReplicaStatus::Removed);
-        let replicas = join_all(members.map(|record| self.replica_view(record))).await;
+        let replicas = self.replica_statuses(cluster::replicas(&view)).await;
         let status = self.replica().status();
-        let voters: Vec<&ReplicaView> = replicas
-            .iter()
-            .filter(|replica| replica.record.status() == ReplicaStatus::Voter)
-            .collect();
-        let present = voters.iter().filter(|replica| replica.takes_part()).count();
+        let voters: Vec<&wire::ReplicaStatus> = replicas.iter().filter(is_voter).collect();
+        let present = voters.iter().filter(|replica| takes_part(replica)).count();
         let majority = voters.len() / 2 + 1;
-        Ok(ClusterStatus {
-            leader_id: status.leader,
+        Ok(wire::StatusResponse {
+            cluster_id: self.cluster_id().to_string(),
+            trust_domain: self.trust_domain().to_string(),
+            leader_id: status.leader.unwrap_or(0),
             term: status.term,
             feature_level,
             voters: count(voters.len()),
             failures_tolerated: count(present.saturating_sub(majority)),
-            fleet: fleet(&view),
+            fleet: Some(fleet(&view)),
             warnings: self
                 .staleness_warning(&view)
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
                 .into_iter()
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .collect(),
-            read: self.read_info(view.index()),
+            read: Some(self.read_info(view.index())),
             replicas,
         })
     }
 
-    async fn replica_view(&self, record: Record) -> ReplicaView {
+    /// Asks each replica that is not removed how it is.
+    pub(crate) async fn replica_statuses(&self, mut records: Vec<Record>) -> Vec<wire::ReplicaStatus> {
+        records.retain(|record| record.status() != ReplicaStatus::Removed);
+        join_all(records.into_iter().map(|record| self.replica_status(record))).await
+    }
+
+    async fn replica_status(&self, record: Record) -> wire::ReplicaStatus {
         let answer = if record.id == self.replica_id() {
             Some(self.own_status())
         } else {
@@ -161,7 +93,7 @@ impl Control {
             ..OwnStatus::default()
         });
         let certificate = identity::certificate_by_fingerprint(&self.replica().view(), record.certificate);
-        ReplicaView {
+        wire::ReplicaStatus {
             reachable,
             role: status.role,
             last_log_index: status.last_log_index,
@@ -175,16 +107,21 @@ impl Control {
             max_staleness_ms: status.max_staleness_ms,
             draining: status.draining,
             attaches_waiting: status.attaches_waiting,
-            renewals: RenewalCounts {
-                entries: status.renewal_entries,
-                renewed: status.leases_renewed,
-                refused: status.renewals_refused,
-            },
+            renewal_entries: status.renewal_entries,
+            leases_renewed: status.leases_renewed,
+            renewals_refused: status.renewals_refused,
             certificate_not_after_ms: match record.certificate_not_after {
                 0 => certificate.map_or(0, |certificate| certificate.not_after),
                 said => said,
             },
-            record,
+            id: record.id,
+            status: record.status().as_str().to_owned(),
+            name: record.name,
+            peer_addr: record.addresses.peer,
+            node_addr: record.addresses.node,
+            enrol_addr: record.addresses.enrol,
+            metrics_addr: record.addresses.metrics,
+            quic_addr: record.addresses.quic,
         }
     }
 
@@ -215,13 +152,18 @@ impl Control {
     ///
     /// # Errors
     /// [`Error::Unavailable`] when nobody took over in time.
-    pub async fn transfer_leader(&self, to: u64) -> Result<u64, Error> {
-        self.hand_over(to).await?;
+    pub async fn transfer_leader(
+        &self,
+        _caller: &Caller,
+        request: wire::TransferLeaderRequest,
+    ) -> Result<wire::TransferLeaderResponse, Error> {
+        self.hand_over(request.to).await?;
         // The old leader is gone; who came instead is known once it has committed something.
         self.barrier().await?;
-        self.replica()
-            .leader()
-            .ok_or(Error::Unavailable { leader_hint: None })
+        let leader = self.replica().leader();
+        Ok(wire::TransferLeaderResponse {
+            leader_id: leader.ok_or(Error::Unavailable { leader_hint: None })?,
+        })
     }
 
     /// Hands over, or has the leader do it.
@@ -254,10 +196,14 @@ impl Control {
 
     /// Asks for a snapshot of this replica's state now, and does not wait for it. Answers the index that it
     /// will hold at least.
-    pub async fn trigger_snapshot(&self) -> u64 {
+    pub async fn trigger_snapshot(
+        &self,
+        _caller: &Caller,
+        _request: wire::TriggerSnapshotRequest,
+    ) -> Result<wire::TriggerSnapshotResponse, Error> {
         let index = self.replica().view().index();
         self.replica().trigger_snapshot().await;
-        index
+        Ok(wire::TriggerSnapshotResponse { index })
     }
 }
 
@@ -269,24 +215,6 @@ fn admin_warning(view: &dyn Read, now: u64) -> Option<String> {
     Some(format!("E0204: no admin can get in; {next}"))
 }
 
-/// [`cluster::check_level`], and names the replicas that have to be updated first.
-pub(crate) fn check_level(state: &dyn Read, command: &Command) -> Result<(), Reject> {
-    cluster::check_level(state, command).map_err(|_| {
-        let needed = command.feature_level();
-        let has = cluster::cluster(state).map_or(0, |born| born.feature_level);
-        let behind: Vec<String> = cluster::replicas(state)
-            .into_iter()
-            .filter(|replica| replica.is_member() && replica.understands() < needed)
-            .map(|replica| replica.name)
-            .collect();
-        let has = match behind.as_slice() {
-            [] => format!("{has}, for a moment yet"),
-            names => format!("{has}, which is all that {} can do", names.join(", ")),
-        };
-        Reject::new(Code::FeatureMissing, [&command.name(), &needed, &has])
-    })
-}
-
 fn no_hand_over(problem: String) -> Error {
     Error::invalid(
         "to",
@@ -295,9 +223,9 @@ fn no_hand_over(problem: String) -> Error {
     )
 }
 
-fn fleet(view: &dyn Read) -> FleetCounts {
+fn fleet(view: &dyn Read) -> wire::FleetCounts {
     let totals = nodes::totals(view);
-    FleetCounts {
+    wire::FleetCounts {
         nodes: totals.nodes,
         online: totals.online,
         suspect: totals.suspect,
@@ -317,26 +245,14 @@ mod tests {
 
     #[test]
     fn who_answers_and_follows_nobody_does_not_count() {
-        let replica = |reachable, contact_age_ms| ReplicaView {
-            record: Record::default(),
+        let replica = |reachable, contact_age_ms| wire::ReplicaStatus {
             reachable,
-            role: "follower".to_owned(),
-            last_log_index: 9,
-            applied_index: 9,
-            snapshot_index: 0,
             contact_age_ms,
-            version: String::new(),
-            state_hash: String::new(),
-            clock_skew_ms: 0,
-            sessions: 0,
             max_staleness_ms: 5_000,
-            draining: false,
-            attaches_waiting: 0,
-            renewals: RenewalCounts::default(),
-            certificate_not_after_ms: 0,
+            ..wire::ReplicaStatus::default()
         };
-        assert!(replica(true, 120).takes_part());
-        assert!(!replica(true, u64::MAX).takes_part() && !replica(true, 5_001).takes_part());
-        assert!(!replica(false, 0).takes_part());
+        assert!(takes_part(&replica(true, 120)));
+        assert!(!takes_part(&replica(true, u64::MAX)) && !takes_part(&replica(true, 5_001)));
+        assert!(!takes_part(&replica(false, 0)));
     }
 }

@@ -11,29 +11,29 @@ use std::time::Duration;
 
 use palyra_pki::{Authority, Kek, TrustBundle, TrustDomain};
 use palyra_platform as platform;
+use palyra_proto::common::v1::{Consistency, ReadInfo, ReadOptions, WriteInfo};
 use palyra_replica::{ProposeError, Replica, View};
-use palyra_state::{Actor, Command, Envelope, Id, Read, Reply, ca};
+use palyra_state::{Actor, Code, Command, Envelope, Id, Read, Reject, Reply, ca, cluster};
 use tokio::sync::{Semaphore, watch};
 
-use crate::admission::Admission;
-use crate::ca::{Authorities, MemoryVault, Vault};
-use crate::caller::millis;
-use crate::cluster::check_level;
-use crate::connections::Connections;
-use crate::drain::COMMITS;
-use crate::endpoints::Told;
-use crate::ends::Ends;
-use crate::error::Error;
-use crate::limits::{Limits, Timings};
-use crate::liveness::Liveness;
-use crate::outputs::Outputs;
-use crate::pairing::exchange::Exchanges;
-use crate::readers::Readers;
-use crate::registry::Registry;
-use crate::removal::Leaving;
-use crate::revocation::Marks;
-use crate::waiters::Waiters;
-use crate::workers::Workers;
+use crate::base::convert::millis;
+use crate::base::error::Error;
+use crate::base::limits::{COMMITS, Limits, Timings};
+use crate::components::admission::Admission;
+use crate::components::connections::Connections;
+use crate::components::endpoints::Told;
+use crate::components::ends::Ends;
+use crate::components::exchange::Exchanges;
+use crate::components::leaving::Leaving;
+use crate::components::liveness::Liveness;
+use crate::components::marks::Marks;
+use crate::components::outputs::Outputs;
+use crate::components::polled::Polled;
+use crate::components::readers::Readers;
+use crate::components::registry::Registry;
+use crate::components::vault::{Authorities, Vault};
+use crate::components::waiters::Waiters;
+use crate::components::workers::Workers;
 
 /// What a control plane is made with.
 #[derive(Debug, Clone)]
@@ -89,7 +89,7 @@ struct Inner {
     outputs: Outputs,
     workers: Workers,
     exchanges: Exchanges,
-    polled: crate::poll::Polled,
+    polled: Polled,
     authorities: Authorities,
     minting: Semaphore,
     admission: Admission,
@@ -109,37 +109,6 @@ impl fmt::Debug for Control {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Control(replica {})", self.inner.config.replica_id)
     }
-}
-
-/// How fresh a read must be.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ReadOptions {
-    /// What this replica has will do; otherwise the read is confirmed with the leader.
-    pub local: bool,
-    /// Wait until this log index is applied.
-    pub min_index: u64,
-}
-
-/// What comes back with every read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReadInfo {
-    /// The log index that the answer reflects.
-    pub index: u64,
-    /// The replica that answers.
-    pub served_by: u64,
-    /// Milliseconds since it last had contact with a quorum.
-    pub age_ms: u64,
-}
-
-/// What comes back with every accepted mutation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WriteInfo {
-    /// The log index of the entry.
-    pub index: u64,
-    /// The replica that answers.
-    pub served_by: u64,
-    /// The request id was known: this is the answer of the first time.
-    pub duplicate: bool,
 }
 
 /// A committed and accepted proposal.
@@ -168,18 +137,10 @@ impl Receipt {
 }
 
 impl Control {
-    /// Starts the control plane: the follower of the feed, the watch over sessions, and the reconcilers that
-    /// work while this replica leads. Must be called inside the runtime.
-    #[must_use]
-    pub fn start(config: ControlConfig, replica: Replica, keys: Keys) -> Control {
-        Control::start_with(config, replica, keys, Arc::new(MemoryVault::default()))
-    }
-
-    /// [`Control::start`], with somebody who keeps keys and shows certificates.
-    #[must_use]
-    pub fn start_with(config: ControlConfig, replica: Replica, keys: Keys, vault: Arc<dyn Vault>) -> Control {
+    /// The components, with no loop running yet.
+    pub(crate) fn new(config: ControlConfig, replica: Replica, keys: Keys, vault: Arc<dyn Vault>) -> Control {
         let (limits, timings) = (config.limits, config.timings);
-        let control = Control {
+        Control {
             inner: Arc::new(Inner {
                 config,
                 replica,
@@ -192,7 +153,7 @@ impl Control {
                 outputs: Outputs::default(),
                 workers: Workers::new(),
                 exchanges: Exchanges::new(limits.exchanges, limits.exchanges_per_source),
-                polled: crate::poll::Polled::default(),
+                polled: Polled::default(),
                 authorities: Authorities::new(vault),
                 minting: Semaphore::new(limits.minting),
                 admission: Admission::new(&limits, timings.attach_wait),
@@ -206,30 +167,7 @@ impl Control {
                 level: AtomicU32::new(0),
                 stopping: watch::Sender::new(false),
             }),
-        };
-        let view = control.replica().view();
-        control.look_up_staleness(&view);
-        let start = view.index();
-        drop(view);
-        control.serve_peers();
-        control.enforced().send_replace(start);
-        control.readers().begin(start);
-        control.marks().note(start);
-        run_vital("the follower of the feed", control.clone().follow(start));
-        run_vital("the watch over sessions", control.clone().watch_sessions());
-        run_vital(
-            "the word to the state of ended sessions",
-            control.clone().tell_ends(),
-        );
-        run_vital("the digests to the leader", control.clone().tell_digests());
-        run_vital("the search for orphans", control.clone().sweep_orphans());
-        run_vital("the renewals of leases", control.clone().renew_leases());
-        run_vital("the care for workers", control.clone().care_for_workers());
-        run_vital("the sweeper of leases", control.clone().sweep_leases());
-        run_vital("the sweeper of deadlines", control.clone().sweep());
-        run_vital("the reconciler of members", control.clone().reconcile());
-        run_vital("the care for authorities", control.clone().keep_authorities());
-        control
+        }
     }
 
     /// From now on no session begins.
@@ -336,7 +274,7 @@ impl Control {
         &self.inner.exchanges
     }
 
-    pub(crate) fn polled(&self) -> &crate::poll::Polled {
+    pub(crate) fn polled(&self) -> &Polled {
         &self.inner.polled
     }
 
@@ -426,7 +364,7 @@ impl Control {
         if text.is_empty() {
             Ok(self.fresh_id())
         } else {
-            crate::selector::parse_id("request_id", text)
+            crate::base::selector::parse_id("request_id", text)
         }
     }
 
@@ -492,7 +430,7 @@ impl Control {
     }
 
     /// Waits until this replica has applied `index`.
-    async fn arrived(&self, index: u64) -> Result<(), Error> {
+    pub(crate) async fn arrived(&self, index: u64) -> Result<(), Error> {
         let limit = self.timings().call_timeout;
         if self.replica().wait_applied(index, limit).await {
             return Ok(());
@@ -505,8 +443,9 @@ impl Control {
     /// # Errors
     /// [`Error::Unavailable`] when a linearizable read finds no leader; [`Error::Stale`] when `min_index`
     /// does not arrive in time.
-    pub async fn read(&self, options: ReadOptions) -> Result<(View, ReadInfo), Error> {
-        if !options.local {
+    pub async fn read(&self, options: Option<ReadOptions>) -> Result<(View, ReadInfo), Error> {
+        let options = options.unwrap_or_default();
+        if options.consistency() != Consistency::Local {
             self.barrier().await?;
         }
         if options.min_index > 0 {
@@ -562,12 +501,6 @@ impl Control {
     }
 }
 
-/// Runs a task without which this replica would not do what it promises: one that follows no feed or sweeps no
-/// deadline looks alive and is not.
-fn run_vital(what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-    platform::spawn(platform::vital(what, task)).detach();
-}
-
 /// A wait that a caller asked for, within bounds; 0 asks for `default`.
 pub(crate) fn bounded_wait(asked_ms: u64, default: Duration, most: Duration) -> Duration {
     let asked = if asked_ms == 0 {
@@ -576,4 +509,22 @@ pub(crate) fn bounded_wait(asked_ms: u64, default: Duration, most: Duration) -> 
         Duration::from_millis(asked_ms)
     };
     asked.min(most)
+}
+
+/// [`cluster::check_level`], and names the replicas that have to be updated first.
+fn check_level(state: &dyn Read, command: &Command) -> Result<(), Reject> {
+    cluster::check_level(state, command).map_err(|_| {
+        let needed = command.feature_level();
+        let has = cluster::cluster(state).map_or(0, |born| born.feature_level);
+        let behind: Vec<String> = cluster::replicas(state)
+            .into_iter()
+            .filter(|replica| replica.is_member() && replica.understands() < needed)
+            .map(|replica| replica.name)
+            .collect();
+        let has = match behind.as_slice() {
+            [] => format!("{has}, for a moment yet"),
+            names => format!("{has}, which is all that {} can do", names.join(", ")),
+        };
+        Reject::new(Code::FeatureMissing, [&command.name(), &needed, &has])
+    })
 }

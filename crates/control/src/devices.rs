@@ -3,44 +3,20 @@
 //! What never lives here: how far a revocation is (`revocation`). Invariants: an answer to a revocation names every
 //! replica that may serve nodes, as having enforced it or as pending; what is removed stays refused.
 
-use palyra_state::identity::{
-    self, Ban, Certificate, CertificateKind, Device, DeviceStatus, PurgeDevice, RemoveDevice, RenameDevice,
-    RevokeDevice,
-};
-use palyra_state::{Code, Id, Read, Reject, Reply};
+pub(crate) mod info;
 
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo, bounded_wait};
-use crate::dispatch::{Page, next_page, page_size, page_start};
-use crate::error::Error;
-use crate::limits::{ENFORCE_WAIT, ENFORCE_WAIT_MAX};
-use crate::selector;
+use palyra_proto::common::v1::PageInfo;
+use palyra_proto::node::v1 as wire;
+use palyra_state::identity::{self, DeviceStatus, PurgeDevice, RemoveDevice, RenameDevice, RevokeDevice};
+use palyra_state::{Id, Read, Reply};
 
-/// A device with its certificates.
-#[derive(Debug, Clone, PartialEq)]
-pub struct DeviceView {
-    /// The record.
-    pub record: Device,
-    /// Its certificates, oldest first.
-    pub certificates: Vec<Certificate>,
-    /// What is left when it was removed; the record is made of it then.
-    pub ban: Option<Ban>,
-}
-
-/// What a revocation came to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Revocation {
-    /// The device.
-    pub device_id: Id,
-    /// Log index of the entry that revoked the device, now or earlier.
-    pub index: u64,
-    /// Replicas that closed its connections, or that can serve no node any more.
-    pub enforced: Vec<u64>,
-    /// Replicas that are not known to have done so.
-    pub pending: Vec<u64>,
-    /// The entry.
-    pub write: WriteInfo,
-}
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::limits::{ENFORCE_WAIT, ENFORCE_WAIT_MAX};
+use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::selector;
+use crate::control::{Control, bounded_wait};
+use crate::devices::info::{device_info, device_of, removed_info};
 
 impl Control {
     /// Devices by id; `status` may be empty for all.
@@ -49,27 +25,25 @@ impl Control {
     /// [`Error::Invalid`] for a bad status or page, and what a read can say.
     pub async fn list_devices(
         &self,
-        read: ReadOptions,
-        status: &str,
-        after: &str,
-        limit: u32,
-    ) -> Result<Page<DeviceView>, Error> {
-        let (view, info) = self.read(read).await?;
-        let wanted = Wanted::parse(status)?;
-        let limit = page_size(limit);
-        let mut after = page_start(after)?;
-        let mut items: Vec<DeviceView> = Vec::new();
+        _caller: &Caller,
+        request: wire::ListDevicesRequest,
+    ) -> Result<wire::ListDevicesResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let wanted = Wanted::parse(&request.status)?;
+        let limit = page_size(request.page.as_ref());
+        let mut after = page_start(request.page.as_ref())?;
+        let mut items: Vec<wire::DeviceInfo> = Vec::new();
         while items.len() <= limit {
             let page = wanted.page(&view, after, limit);
             let Some(last) = page.last() else { break };
-            after = Some(last.record.id);
+            after = Id::parse(&last.id);
             items.extend(page.into_iter().filter(|device| wanted.is(device)));
         }
-        let next = next_page(&mut items, limit, |device| device.record.id.to_string());
-        Ok(Page {
-            items,
-            next,
-            read: info,
+        let next = next_page(&mut items, limit, |device| device.id.clone());
+        Ok(wire::ListDevicesResponse {
+            devices: items,
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -79,17 +53,15 @@ impl Control {
     /// [`Error::Rejected`] when there is none, and what a read can say.
     pub async fn get_device(
         &self,
-        read: ReadOptions,
-        selector: &str,
-    ) -> Result<(DeviceView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::device(&view, selector)?;
-        let found = match (identity::device(&view, id), identity::ban(&view, id)) {
-            (Some(device), _) => with_certificates(&view, device),
-            (None, Some(ban)) => removed(&view, ban),
-            (None, None) => return Err(Reject::new(Code::NoSuchDevice, [&id]).into()),
-        };
-        Ok((found, info))
+        _caller: &Caller,
+        request: wire::GetDeviceRequest,
+    ) -> Result<wire::GetDeviceResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::device(&view, &request.device_id)?;
+        Ok(wire::GetDeviceResponse {
+            device: Some(device_of(&view, id)?),
+            read: Some(info),
+        })
     }
 
     /// Revokes a device, and waits (10 s unless asked otherwise, 120 s at most) until no replica can serve
@@ -101,18 +73,15 @@ impl Control {
     pub async fn revoke_device(
         &self,
         caller: &Caller,
-        request_id: &str,
-        device: &str,
-        reason: &str,
-        wait_ms: u64,
-    ) -> Result<Revocation, Error> {
-        let request_id = self.request_id(request_id)?;
-        let device_id = self.resolve_device(device).await?;
+        request: wire::RevokeDeviceRequest,
+    ) -> Result<wire::RevokeDeviceResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let device_id = self.resolve_device(&request.device_id).await?;
         let command = RevokeDevice {
             device_id,
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
-        self.answer_revocation(caller, request_id, device_id, command, wait_ms)
+        self.answer_revocation(caller, request_id, device_id, command, request.wait_ms)
             .await
     }
 
@@ -124,19 +93,25 @@ impl Control {
     pub async fn remove_device(
         &self,
         caller: &Caller,
-        request_id: &str,
-        device: &str,
-        remove: Remove<'_>,
-    ) -> Result<Revocation, Error> {
-        let request_id = self.request_id(request_id)?;
-        let device_id = self.resolve_device(device).await?;
+        request: wire::RemoveDeviceRequest,
+    ) -> Result<wire::RemoveDeviceResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let device_id = self.resolve_device(&request.device_id).await?;
         let command = RemoveDevice {
             device_id,
-            reason: remove.reason.to_owned(),
-            revoke: remove.revoke,
+            reason: request.reason,
+            revoke: request.revoke,
         };
-        self.answer_revocation(caller, request_id, device_id, command, remove.wait_ms)
-            .await
+        let revoked = self
+            .answer_revocation(caller, request_id, device_id, command, request.wait_ms)
+            .await?;
+        Ok(wire::RemoveDeviceResponse {
+            enforced: revoked.enforced,
+            pending: revoked.pending,
+            write: revoked.write,
+            index: revoked.index,
+            device_id: revoked.device_id,
+        })
     }
 
     async fn answer_revocation(
@@ -145,22 +120,22 @@ impl Control {
         request_id: Id,
         device_id: Id,
         command: impl Into<palyra_state::Command>,
-        wait_ms: u64,
-    ) -> Result<Revocation, Error> {
+        wait_ms: u32,
+    ) -> Result<wire::RevokeDeviceResponse, Error> {
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::Revoked(revoked) = written.reply else {
             return Err(self.odd_reply("a revocation"));
         };
-        let wait = bounded_wait(wait_ms, ENFORCE_WAIT, ENFORCE_WAIT_MAX);
+        let wait = bounded_wait(wait_ms.into(), ENFORCE_WAIT, ENFORCE_WAIT_MAX);
         let (enforced, pending) = self
             .enforce_everywhere(revoked.index, &device_id.to_string(), wait)
             .await;
-        Ok(Revocation {
-            device_id,
+        Ok(wire::RevokeDeviceResponse {
+            device_id: device_id.to_string(),
             index: revoked.index,
             enforced,
             pending,
-            write: written.info,
+            write: Some(written.info),
         })
     }
 
@@ -171,24 +146,20 @@ impl Control {
     pub async fn rename_device(
         &self,
         caller: &Caller,
-        request_id: &str,
-        device: &str,
-        name: &str,
-    ) -> Result<(DeviceView, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
-        let device_id = self.resolve_device(device).await?;
+        request: wire::RenameDeviceRequest,
+    ) -> Result<wire::RenameDeviceResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let device_id = self.resolve_device(&request.device_id).await?;
         let command = RenameDevice {
             device_id,
-            name: name.to_owned(),
+            name: request.name,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         self.applied(written.receipt).await?;
-        let here = ReadOptions {
-            local: true,
-            min_index: 0,
-        };
-        let (device, _) = self.get_device(here, &device_id.to_string()).await?;
-        Ok((device, written.info))
+        Ok(wire::RenameDeviceResponse {
+            device: Some(device_of(&self.replica().view(), device_id)?),
+            write: Some(written.info),
+        })
     }
 
     /// Forgets what a removed device is refused by. The caller is an admin.
@@ -198,32 +169,21 @@ impl Control {
     pub async fn purge_device(
         &self,
         caller: &Caller,
-        request_id: &str,
-        device: &str,
-        reason: &str,
-        force: bool,
-    ) -> Result<(Id, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
-        let device_id = self.resolve_device(device).await?;
+        request: wire::PurgeDeviceRequest,
+    ) -> Result<wire::PurgeDeviceResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let device_id = self.resolve_device(&request.device_id).await?;
         let command = PurgeDevice {
             device_id,
-            reason: reason.to_owned(),
-            force,
+            reason: request.reason,
+            force: request.force,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
-        Ok((device_id, written.info))
+        Ok(wire::PurgeDeviceResponse {
+            device_id: device_id.to_string(),
+            write: Some(written.info),
+        })
     }
-}
-
-/// How a device is removed.
-#[derive(Debug, Clone, Copy)]
-pub struct Remove<'a> {
-    /// Why; may be empty.
-    pub reason: &'a str,
-    /// Revoke it as well.
-    pub revoke: bool,
-    /// How long to wait for enforcement, in milliseconds; 0: ten seconds.
-    pub wait_ms: u64,
 }
 
 /// Which devices a list shows.
@@ -254,53 +214,26 @@ impl Wanted {
     }
 
     /// Devices from the one after `after` on, by id, at most `limit`.
-    fn page(self, view: &dyn Read, after: Option<Id>, limit: usize) -> Vec<DeviceView> {
+    fn page(self, view: &dyn Read, after: Option<Id>, limit: usize) -> Vec<wire::DeviceInfo> {
         let mut page = Vec::new();
         if self != Wanted::Removed {
             let devices = identity::devices(view, after, limit).into_iter();
-            page.extend(devices.map(|device| with_certificates(view, device)));
+            page.extend(devices.map(|device| device_info(view, device)));
         }
         if matches!(self, Wanted::Removed | Wanted::All) {
             let bans = identity::bans(view, after, limit).into_iter();
-            page.extend(bans.map(|ban| removed(view, ban)));
+            page.extend(bans.map(|ban| removed_info(view, ban)));
         }
-        page.sort_by_key(|device| device.record.id);
+        page.sort_by(|one, other| one.id.cmp(&other.id));
         page.truncate(limit);
         page
     }
 
-    fn is(self, device: &DeviceView) -> bool {
+    fn is(self, device: &wire::DeviceInfo) -> bool {
         match self {
             Wanted::Known | Wanted::Removed | Wanted::All => true,
-            Wanted::Trusted => device.record.status() == DeviceStatus::Trusted,
-            Wanted::Revoked => device.record.status() == DeviceStatus::Revoked,
+            Wanted::Trusted => device.status == DeviceStatus::Trusted.as_str(),
+            Wanted::Revoked => device.status == DeviceStatus::Revoked.as_str(),
         }
-    }
-}
-
-/// A removed device as far as it is known.
-fn removed(view: &dyn Read, ban: Ban) -> DeviceView {
-    let record = Device {
-        id: ban.id,
-        status: DeviceStatus::Revoked as i32,
-        name: ban.name.clone(),
-        revoked_at: ban.revoked_at,
-        revoked_by: ban.revoked_by.clone(),
-        reason: ban.reason.clone(),
-        revoked_index: ban.revoked_index,
-        ..Device::default()
-    };
-    DeviceView {
-        ban: Some(ban),
-        ..with_certificates(view, record)
-    }
-}
-
-fn with_certificates(view: &dyn Read, record: Device) -> DeviceView {
-    let certificates = identity::certificates_of(view, CertificateKind::Node, &record.id.to_string());
-    DeviceView {
-        record,
-        certificates,
-        ban: None,
     }
 }

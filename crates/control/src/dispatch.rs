@@ -4,9 +4,15 @@
 //! Invariants: accepted means committed; a wait is answered from the state and never from memory; payloads
 //! and results are JSON before they reach the log.
 
+pub(crate) mod info;
+mod logs;
+
 use std::time::Duration;
 
 use bytes::Bytes;
+use palyra_proto::common::v1::{PageInfo, WriteInfo};
+use palyra_proto::dispatch::v1 as wire;
+use palyra_replica::View;
 use palyra_state::dispatch::{
     self as records, AwaitMediation, Cancel, Complete, Dispatch, Failure, Outcome, Priority,
     ResumeFromMediation, State, Submit,
@@ -14,50 +20,16 @@ use palyra_state::dispatch::{
 use palyra_state::reply::Submitted;
 use palyra_state::{Code, Id, Read, Reject, Reply, limits};
 
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo, bounded_wait};
-use crate::error::Error;
-use crate::limits::DISPATCH_WAIT_MAX;
-use crate::selector;
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::limits::DISPATCH_WAIT_MAX;
+use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::selector;
+use crate::control::{Control, bounded_wait};
+use crate::dispatch::info::{dispatch_info, record_of, whole_dispatch};
 
 /// What a dispatch may take beside the time of its program, where that decides about its deadline, in milliseconds.
 const ON_ITS_WAY: u64 = 5_000;
-
-/// What an operator wants done.
-#[derive(Debug, Clone)]
-pub struct Invoke {
-    /// A ULID, the same for each try; empty for a fresh one.
-    pub request_id: String,
-    /// A device id, or a prefix or name that names one.
-    pub device: String,
-    /// The capability.
-    pub capability: String,
-    /// Its input, JSON.
-    pub payload: Bytes,
-    /// Deadline, counted from acceptance; 0: 30 s, or what the capability's own timeout takes.
-    pub timeout_ms: u64,
-    /// `low`, `normal` or `high`; empty for `normal`.
-    pub priority: String,
-    /// Most attempts, fewer than the capability declares; 0: as declared.
-    pub max_attempts: u32,
-}
-
-/// A dispatch with what lies beside it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct DispatchView {
-    /// The record.
-    pub record: Dispatch,
-    /// Its input; empty in lists.
-    pub payload: Bytes,
-    /// Its result; empty in lists and while there is none.
-    pub result: Bytes,
-    /// What its program wrote last; empty in lists and until it has ended.
-    pub log_tail: Bytes,
-    /// The name of its device.
-    pub device_name: String,
-    /// What it waits for, in words; empty when it does not wait.
-    pub waits_for: String,
-}
 
 /// What a node reports at the end of a dispatch.
 #[derive(Debug, Clone)]
@@ -82,73 +54,63 @@ pub struct Completion {
     pub attempt: u32,
 }
 
-/// Which dispatches to list.
-#[derive(Debug, Clone, Default)]
-pub struct DispatchFilter {
-    /// Of this device, by id, prefix or name; empty: all.
-    pub device: String,
-    /// In this state; empty: all.
-    pub state: String,
-    /// From the one after this id on.
-    pub after: String,
-    /// How many; 0: 500.
-    pub limit: u32,
-}
-
-/// One page of a list.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Page<T> {
-    /// What was found.
-    pub items: Vec<T>,
-    /// Where the next page begins; empty when nothing follows.
-    pub next: String,
-    /// How fresh it is.
-    pub read: ReadInfo,
-}
-
 impl Control {
     /// Submits a dispatch. The caller has been admitted as operator.
     ///
     /// # Errors
     /// [`Error::Invalid`] for what is no JSON or no device, and what the state machine refuses.
-    pub async fn invoke(&self, caller: &Caller, invoke: Invoke) -> Result<(DispatchView, WriteInfo), Error> {
-        let request_id = self.request_id(&invoke.request_id)?;
-        check_size(invoke.payload.len())?;
-        crate::json::check("payload", &invoke.payload)?;
-        let priority = Priority::parse(&invoke.priority).ok_or_else(|| bad_priority(&invoke.priority))?;
-        let device_id = self.resolve_node(&invoke.device).await?;
-        let timeout_ms = match invoke.timeout_ms {
-            0 => own_timeout(&self.replica().view(), device_id, &invoke.capability),
+    pub async fn invoke(
+        &self,
+        caller: &Caller,
+        request: wire::InvokeRequest,
+    ) -> Result<wire::InvokeResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        check_size(request.payload.len())?;
+        crate::base::json::check("payload", &request.payload)?;
+        let priority = Priority::parse(&request.priority).ok_or_else(|| bad_priority(&request.priority))?;
+        let device_id = self.resolve_node(&request.device_id).await?;
+        let timeout_ms = match request.timeout_ms {
+            0 => own_timeout(&self.replica().view(), device_id, &request.capability),
             named => named,
         };
         let dispatch_id = self.fresh_id();
         let submit = Submit {
             dispatch_id,
             device_id,
-            capability: invoke.capability,
-            payload: invoke.payload,
+            capability: request.capability,
+            payload: request.payload,
             timeout_ms,
             priority: priority as i32,
-            max_attempts: invoke.max_attempts,
+            max_attempts: request.max_attempts,
         };
         let written = self.propose(request_id, caller.actor(), submit.clone()).await?;
         let Reply::Submitted(submitted) = written.reply else {
             return Err(self.odd_reply("dispatch.submit"));
         };
         self.applied(written.receipt).await?;
-        let view = self.replica().view();
+        let id = submitted.dispatch_id;
+        let view = match request.wait_ms {
+            0 => self.replica().view(),
+            // The dispatch is committed: an answer without its end is better than an error that looks like a refusal.
+            wait_ms => self.wait_for(id, wait_ms, None).await.unwrap_or_else(|error| {
+                tracing::debug!(dispatch = %id, %error, "the wait for a dispatch was cut short");
+                self.replica().view()
+            }),
+        };
+        let duplicate = written.info.duplicate || id != dispatch_id;
+        // The first try of a request may have had another payload.
+        let omit_payload = request.omit_payload && !duplicate;
         // Requests are remembered for longer than dispatches that have ended. Who asks again after that hears that it
         // was accepted: that there is none would have it done twice.
-        let seen = view_of(&view, submitted.dispatch_id)
-            .unwrap_or_else(|_| bare(&view, as_submitted(&submitted, submit)));
-        let duplicate = written.info.duplicate || submitted.dispatch_id != dispatch_id;
-        Ok((
-            seen,
-            WriteInfo {
+        let seen = whole_dispatch(&view, id, omit_payload)
+            .unwrap_or_else(|_| dispatch_info(&view, as_submitted(&submitted, submit)));
+        Ok(wire::InvokeResponse {
+            dispatch: Some(seen),
+            write: Some(WriteInfo {
                 duplicate,
                 ..written.info
-            },
-        ))
+            }),
+        })
     }
 
     /// The device that a selector names. What is no full id is looked up in a linearizable view.
@@ -181,35 +143,29 @@ impl Control {
     /// replica is cut off, for it would not hear of the end.
     pub async fn wait_dispatch(
         &self,
-        id: &str,
-        wait_ms: u64,
-        known: &str,
-    ) -> Result<(DispatchView, ReadInfo), Error> {
-        let known = match known {
+        _caller: &Caller,
+        request: wire::WaitRequest,
+    ) -> Result<wire::WaitResponse, Error> {
+        let known = match request.known_state.as_str() {
             "" => None,
             text => Some(State::parse(text).ok_or_else(|| bad_state(text))?),
         };
-        self.barrier().await?;
-        let id = selector::dispatch_id(&self.replica().view(), id)?;
-        self.wait_for(id, wait_ms, known).await
+        // A replica that has applied the caller's own write knows the dispatch, and need not ask the leader.
+        match request.min_index {
+            0 => self.barrier().await?,
+            index => self.arrived(index).await?,
+        }
+        let id = selector::dispatch_id(&self.replica().view(), &request.id)?;
+        let view = self.wait_for(id, request.wait_ms, known).await?;
+        Ok(wire::WaitResponse {
+            dispatch: Some(whole_dispatch(&view, id, request.omit_payload)?),
+            read: Some(self.read_info(view.index())),
+        })
     }
 
-    /// As [`Control::wait_dispatch`], for a dispatch that this replica is known to have applied.
-    ///
-    /// # Errors
-    /// As [`Control::wait_dispatch`].
-    pub async fn wait_submitted(&self, id: Id, wait_ms: u64) -> Result<(DispatchView, ReadInfo), Error> {
-        self.wait_for(id, wait_ms, None).await
-    }
-
-    async fn wait_for(
-        &self,
-        id: Id,
-        wait_ms: u64,
-        known: Option<State>,
-    ) -> Result<(DispatchView, ReadInfo), Error> {
+    async fn wait_for(&self, id: Id, wait_ms: u32, known: Option<State>) -> Result<View, Error> {
         let moved = |state: State| state.is_terminal() || known.is_some_and(|known| known != state);
-        let wait = bounded_wait(wait_ms, Duration::ZERO, DISPATCH_WAIT_MAX);
+        let wait = bounded_wait(wait_ms.into(), Duration::ZERO, DISPATCH_WAIT_MAX);
         let seen = self.waiters().until(id, wait, || {
             let view = self.replica().view();
             let found = records::dispatch(&view, id);
@@ -217,21 +173,27 @@ impl Control {
             (view, over || self.check_fresh().is_err())
         });
         let view = seen.await?;
-        let seen = view_of(&view, id)?;
-        if !moved(seen.record.state()) {
+        if !moved(record_of(&view, id)?.state()) {
             self.check_fresh()?;
         }
-        Ok((seen, self.read_info(view.index())))
+        Ok(view)
     }
 
     /// One dispatch, by id or prefix.
     ///
     /// # Errors
     /// [`Error::Rejected`] when there is no such dispatch, and what a read can say.
-    pub async fn get_dispatch(&self, read: ReadOptions, id: &str) -> Result<(DispatchView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::dispatch_id(&view, id)?;
-        Ok((view_of(&view, id)?, info))
+    pub async fn get_dispatch(
+        &self,
+        _caller: &Caller,
+        request: wire::GetRequest,
+    ) -> Result<wire::GetResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::dispatch_id(&view, &request.id)?;
+        Ok(wire::GetResponse {
+            dispatch: Some(whole_dispatch(&view, id, false)?),
+            read: Some(info),
+        })
     }
 
     /// Dispatches by id, oldest first, without payloads and results.
@@ -240,21 +202,21 @@ impl Control {
     /// [`Error::Invalid`] for a bad filter, and what a read can say.
     pub async fn list_dispatches(
         &self,
-        read: ReadOptions,
-        filter: &DispatchFilter,
-    ) -> Result<Page<DispatchView>, Error> {
-        let (view, info) = self.read(read).await?;
-        let state = match filter.state.as_str() {
+        _caller: &Caller,
+        request: wire::ListRequest,
+    ) -> Result<wire::ListResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let state = match request.state.as_str() {
             "" => None,
             text => Some(State::parse(text).ok_or_else(|| bad_state(text))?),
         };
-        let device = if filter.device.is_empty() {
+        let device = if request.device_id.is_empty() {
             None
         } else {
-            Some(selector::node(&view, &filter.device)?)
+            Some(selector::node(&view, &request.device_id)?)
         };
-        let limit = page_size(filter.limit);
-        let mut after = page_start(&filter.after)?;
+        let limit = page_size(request.page.as_ref());
+        let mut after = page_start(request.page.as_ref())?;
         let mut items: Vec<Dispatch> = Vec::new();
         loop {
             let page = match (device, state) {
@@ -273,10 +235,13 @@ impl Control {
             }
         }
         let next = next_page(&mut items, limit, |dispatch| dispatch.id.to_string());
-        Ok(Page {
-            items: items.into_iter().map(|record| bare(&view, record)).collect(),
-            next,
-            read: info,
+        Ok(wire::ListResponse {
+            dispatches: items
+                .into_iter()
+                .map(|record| dispatch_info(&view, record))
+                .collect(),
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -287,25 +252,26 @@ impl Control {
     pub async fn cancel_dispatch(
         &self,
         caller: &Caller,
-        request_id: &str,
-        id: &str,
-        reason: &str,
-    ) -> Result<(DispatchView, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
-        let dispatch_id = match Id::parse(id) {
+        request: wire::CancelRequest,
+    ) -> Result<wire::CancelResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let dispatch_id = match Id::parse(&request.id) {
             Some(id) => id,
             None => {
                 self.barrier().await?;
-                selector::dispatch_id(&self.replica().view(), id)?
+                selector::dispatch_id(&self.replica().view(), &request.id)?
             }
         };
         let cancel = Cancel {
             dispatch_id,
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), cancel).await?;
         self.applied(written.receipt).await?;
-        Ok((view_of(&self.replica().view(), dispatch_id)?, written.info))
+        Ok(wire::CancelResponse {
+            dispatch: Some(whole_dispatch(&self.replica().view(), dispatch_id, false)?),
+            write: Some(written.info),
+        })
     }
 
     /// Commits what a node reports. The caller has been admitted as node. `true` when it came too late and was only
@@ -327,7 +293,7 @@ impl Control {
         })?;
         check_size(completion.payload.len())?;
         if outcome == Outcome::Succeeded || !completion.payload.is_empty() {
-            crate::json::check("payload", &completion.payload)?;
+            crate::base::json::check("payload", &completion.payload)?;
         }
         let error = (outcome != Outcome::Succeeded).then_some(Failure {
             code: completion.error_code,
@@ -414,16 +380,6 @@ fn bad_state(text: &str) -> Error {
     )
 }
 
-pub(crate) fn view_of(view: &dyn Read, id: Id) -> Result<DispatchView, Error> {
-    let record = records::dispatch(view, id).ok_or_else(|| Reject::new(Code::NoSuchDispatch, [&id]))?;
-    Ok(DispatchView {
-        payload: records::payload(view, id).unwrap_or_default(),
-        result: records::result(view, id).unwrap_or_default(),
-        log_tail: records::log_tail(view, id).unwrap_or_default(),
-        ..bare(view, record)
-    })
-}
-
 /// What is known of a dispatch that is forgotten.
 fn as_submitted(reply: &Submitted, submit: Submit) -> Dispatch {
     Dispatch {
@@ -438,73 +394,4 @@ fn as_submitted(reply: &Submitted, submit: Submit) -> Dispatch {
         priority: submit.priority,
         ..Dispatch::default()
     }
-}
-
-fn bare(view: &dyn Read, record: Dispatch) -> DispatchView {
-    let device = palyra_state::identity::device(view, record.device_id);
-    DispatchView {
-        payload: Bytes::new(),
-        result: Bytes::new(),
-        log_tail: Bytes::new(),
-        device_name: device.map(|device| device.name).unwrap_or_default(),
-        waits_for: waits_for(view, &record),
-        record,
-    }
-}
-
-/// Why a dispatch is not with its node yet. No place in the queue and no time: both would be guesses, for others may
-/// be more urgent, and nobody knows how long a program takes.
-fn waits_for(view: &dyn Read, record: &Dispatch) -> String {
-    if record.state() != State::Queued {
-        return String::new();
-    }
-    if record.not_before != 0 {
-        return "its next attempt".to_owned();
-    }
-    let Some(node) = palyra_state::nodes::node(view, record.device_id) else {
-        return String::new();
-    };
-    if node.session.is_none() {
-        return "the node, which has no session".to_owned();
-    }
-    let (load, queue) = (
-        records::load(view, record.device_id, &record.capability),
-        records::queue_length(view, record.device_id),
-    );
-    let slots = records::capability_slots(&node, &record.capability);
-    if load.bound >= slots {
-        let waiting = load.waiting;
-        return format!(
-            "one of {slots} slots of {}, all taken; {waiting} wait",
-            record.capability
-        );
-    }
-    let (slots, waiting) = (records::device_slots(&node), queue.open - queue.bound);
-    format!("one of {slots} slots of the node, all taken; {waiting} wait")
-}
-
-/// How many entries a page has.
-pub(crate) fn page_size(asked: u32) -> usize {
-    match asked as usize {
-        0 => limits::PAGE,
-        asked => asked.min(limits::PAGE_MAX),
-    }
-}
-
-/// The id that a page begins after.
-pub(crate) fn page_start(after: &str) -> Result<Option<Id>, Error> {
-    if after.is_empty() {
-        Ok(None)
-    } else {
-        selector::parse_id("after", after).map(Some)
-    }
-}
-
-/// Cuts a page that was read one entry or more too far, and says where the next begins.
-pub(crate) fn next_page<T>(items: &mut Vec<T>, limit: usize, key: impl Fn(&T) -> String) -> String {
-    if items.len() <= limit {
-        return String::new();
-    }
-    items.truncate(limit);
-    items.last().map(key).unwrap_or_default()
 }

@@ -12,15 +12,13 @@ use std::time::Duration;
 
 use palyra_platform as platform;
 
+use crate::base::error::Error;
+use crate::base::limits::{COMMITS, GOODBYE_PAUSE, MOVE_SPREAD};
+use crate::base::pace::{Pace, SessionRefusal};
+use crate::components::outbox::End;
+use crate::components::registry::Entry;
 use crate::control::Control;
-use crate::error::Error;
-use crate::limits::{GOODBYE_PAUSE, MOVE_SPREAD};
-use crate::outbox::End;
-use crate::pace::{Pace, SessionRefusal};
-use crate::registry::Entry;
 
-/// Most results that are committed at one time; a bound for counting them only.
-pub(crate) const COMMITS: u32 = 1 << 20;
 /// How long nodes may take to read what they are handed and the goodbye.
 const LAST_READ: Duration = Duration::from_secs(1);
 

@@ -8,16 +8,17 @@
 //! tells who is there (`palyra_replica::transport`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
-use palyra_platform::{self as platform, Instant};
+use palyra_platform as platform;
 use palyra_replica::transport::AddressBook;
 use palyra_state::cluster;
 
+use crate::components::endpoints::Endpoint;
+use crate::components::peer_messages::{Address, Addresses, Answer, Call};
 use crate::control::Control;
-use crate::peers::{Address, Addresses, Answer, Call};
 
 /// For how long an answer is given again.
 const TOLD_FOR: Duration = Duration::from_secs(1);
@@ -27,23 +28,6 @@ const TELL_AGAIN: Duration = Duration::from_secs(1);
 const TELL_TIMEOUT: Duration = Duration::from_secs(3);
 /// After so many rounds that nobody heard, an operator who named addresses is told.
 const IN_VAIN: u32 = 5;
-
-/// The last answer, and when it was made.
-#[derive(Debug, Default)]
-pub(crate) struct Told(Mutex<Option<(Instant, Vec<Endpoint>)>>);
-
-/// Where a replica is reached from outside.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Endpoint {
-    /// The replica.
-    pub replica_id: u64,
-    /// gRPC for nodes and operators, `host:port`.
-    pub node_addr: String,
-    /// Enrolment, `host:port`.
-    pub enrol_addr: String,
-    /// QUIC for nodes, `host:port`; empty when it does not listen for it.
-    pub quic_addr: String,
-}
 
 impl Control {
     /// Where nodes and enrolling machines reach the replicas, this one first, as it was within the last second.

@@ -6,25 +6,26 @@
 //! no view of the state outlives one step; each step is admitted anew, and a replica that may have missed something
 //! tells its readers to go elsewhere instead of being quiet.
 
-mod refused;
+pub mod wire;
 
 use std::time::Duration;
 
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
+use palyra_proto::common::v1::ReadInfo;
+use palyra_proto::journal::v1::{StreamEventsRequest, StreamEventsResponse};
 use palyra_state::access::Role;
 use palyra_state::journal::{self, Cursor, Row, Rows, audience};
 use palyra_state::{Id, meta};
 use prost::Message as _;
 
-pub use refused::FeedRefusal;
-
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo};
-use crate::error::{Error, Refusal};
-use crate::limits::{EVENT_BYTES, TAIL_ROWS};
-use crate::readers::{Filter, Seated};
-use crate::selector;
+use crate::base::caller::{Answers, Caller, Origin};
+use crate::base::error::feed::FeedRefusal;
+use crate::base::error::{Error, Refusal};
+use crate::base::limits::{EVENT_BYTES, TAIL_ROWS};
+use crate::base::selector;
+use crate::components::readers::{Filter, Seated};
+use crate::control::Control;
 
 /// Rows that may be looked through without a word to the reader.
 const QUIET_ROWS: usize = 4_096;
@@ -148,6 +149,23 @@ impl Control {
         let role = self.reader_role(peer)?;
         let peer = peer.clone();
         self.open_events(Who::Operator { peer, role }, request).await
+    }
+
+    /// [`Control::operator_events`] in the messages of the wire.
+    ///
+    /// # Errors
+    /// As [`Control::operator_events`].
+    pub async fn stream_events(
+        &self,
+        origin: Origin,
+        request: StreamEventsRequest,
+    ) -> Result<Answers<StreamEventsResponse>, Error> {
+        let request = wire::request(request, Some(origin.connection));
+        let events = self.operator_events(&origin.peer, request).await?;
+        let cluster_id = self.cluster_id().to_string();
+        Ok(wire::stream(events, move |event| {
+            wire::event(event, cluster_id.clone())
+        }))
     }
 
     fn reader_role(&self, peer: &PeerIdentity) -> Result<Role, Error> {

@@ -9,7 +9,7 @@ use palyra_platform as platform;
 use palyra_replica::{ProposeError, Replica};
 use palyra_state::{Code, Envelope, cluster};
 
-use crate::error::Error;
+use crate::base::error::Error;
 
 /// How long the first replica may take to elect itself and to commit.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -9,32 +9,19 @@ use palyra_pki::join::JoinRequest;
 use palyra_pki::seal::Purpose;
 use palyra_pki::{JoinToken, KeyPair, Root, SpiffeId, ca as issuing, keys, layout, ticket};
 use palyra_platform as platform;
+use palyra_proto::cluster::v1 as wire;
 use palyra_state::cluster::{
     self, Addresses, AdmitReplica, AllocateReplica, MintJoinToken, Replica as Record,
 };
 use palyra_state::identity::NewCertificate;
 use palyra_state::{Code, Id, Read, Reject, Reply, ca, identity};
-use zeroize::Zeroizing;
 
-use crate::caller::{Caller, EnrolSource};
-use crate::control::{Control, WriteInfo};
-use crate::error::{Error, Refusal};
-use crate::limits::REPLICA_TTL_MS;
+use crate::base::caller::{Caller, EnrolSource};
+use crate::base::error::{Error, Refusal};
+use crate::base::limits::REPLICA_TTL_MS;
+use crate::base::selector::parse_exact_id;
+use crate::control::Control;
 use crate::pairing::requests::new_certificate;
-use crate::selector::parse_exact_id;
-
-/// A fresh join token. The text is shown once.
-#[derive(Debug)]
-pub struct MintedToken {
-    /// The token's text.
-    pub token: Zeroizing<String>,
-    /// Names it; not secret.
-    pub id: Id,
-    /// Last moment at which it is good.
-    pub expires_at_ms: u64,
-    /// The entry.
-    pub write: WriteInfo,
-}
 
 /// What a replica sends that wants to join.
 #[derive(Debug, Clone)]
@@ -94,11 +81,9 @@ impl Control {
     pub async fn mint_join_token(
         &self,
         caller: &Caller,
-        request_id: &str,
-        name: &str,
-        ttl_ms: u64,
-    ) -> Result<MintedToken, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::MintJoinTokenRequest,
+    ) -> Result<wire::MintJoinTokenResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         let id = self.fresh_id();
         let token = JoinToken {
             cluster_id: self.cluster_id().to_string(),
@@ -119,8 +104,8 @@ impl Control {
         let command = MintJoinToken {
             token_id: id,
             secret_key_sealed: sealed.into(),
-            name: name.to_owned(),
-            ttl_ms,
+            name: request.name,
+            ttl_ms: request.ttl_ms,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::TokenMinted(minted) = written.reply else {
@@ -132,11 +117,11 @@ impl Control {
             }
             .into());
         }
-        Ok(MintedToken {
-            token: text,
-            id,
+        Ok(wire::MintJoinTokenResponse {
+            token: text.to_string(),
+            token_id: id.to_string(),
             expires_at_ms: minted.expires_at,
-            write: written.info,
+            write: Some(written.info),
         })
     }
 

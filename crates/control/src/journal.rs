@@ -4,59 +4,39 @@
 //! ahead.
 
 use std::collections::VecDeque;
-use std::fmt;
 
+use palyra_proto::common::v1::ReadInfo;
+use palyra_proto::journal::v1 as wire;
 use palyra_replica::FeedItem;
-use palyra_state::journal::{self, Broken, Cursor, Row, Summary};
+use palyra_state::access::Role;
+use palyra_state::journal::{self, Cursor, Row, audience};
 
-use crate::control::{Control, ReadInfo, ReadOptions};
-use crate::error::Error;
-use crate::limits::{NEWEST_ROWS, TAIL_ROWS};
-
-/// What to read.
-#[derive(Debug, Clone, Default)]
-pub struct TailOptions {
-    /// After this row; none: from the first row held, or the last ones.
-    pub after: Option<Cursor>,
-    /// Stay, and go on as rows come.
-    pub follow: bool,
-    /// Without `after`, only the newest rows, as many as this but at most [`NEWEST_ROWS`]; 0: all.
-    pub last: u32,
-    /// Only actions that begin so; empty: all.
-    pub action_prefix: String,
-    /// Only of this subject; empty: all.
-    pub subject: String,
-    /// How fresh the beginning must be.
-    pub read: ReadOptions,
-}
+use crate::base::caller::{Answers, Caller, Origin};
+use crate::base::convert;
+use crate::base::error::Error;
+use crate::base::limits::{NEWEST_ROWS, TAIL_ROWS};
+use crate::control::Control;
+use crate::events;
 
 /// A part of the journal.
 #[derive(Debug, Clone, PartialEq)]
-pub struct TailPart {
+struct TailPart {
     /// Rows in order.
-    pub rows: Vec<Row>,
+    rows: Vec<Row>,
     /// Rows before this one were trimmed, and the reader has missed some.
-    pub gap_first: Option<Cursor>,
+    gap_first: Option<Cursor>,
     /// How fresh it is.
-    pub read: ReadInfo,
+    read: ReadInfo,
 }
 
 /// A reader of the journal.
-pub struct Tail {
+struct Tail {
     control: Control,
-    options: TailOptions,
+    origin: Origin,
+    request: wire::TailRequest,
     at: Cursor,
     newest: VecDeque<Row>,
     feed: Option<palyra_replica::Feed>,
-}
-
-/// What verification found.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Verified {
-    /// What was looked at, when the chain is intact.
-    pub outcome: Result<Summary, Broken>,
-    /// How fresh it is.
-    pub read: ReadInfo,
 }
 
 impl Control {
@@ -64,13 +44,17 @@ impl Control {
     ///
     /// # Errors
     /// What a read can say.
-    pub async fn tail(&self, options: TailOptions) -> Result<Tail, Error> {
-        let (view, _) = self.read(options.read).await?;
+    pub async fn tail(
+        &self,
+        origin: Origin,
+        request: wire::TailRequest,
+    ) -> Result<Answers<wire::TailResponse>, Error> {
+        let (view, _) = self.read(request.read).await?;
         let mut newest = VecDeque::new();
-        let at = match options.after {
-            Some(after) => after,
-            None if options.last > 0 => {
-                let rows = journal::last_rows(&view, (options.last as usize).min(NEWEST_ROWS));
+        let at = match request.after {
+            Some(after) => convert::cursor_of(after),
+            None if request.last > 0 => {
+                let rows = journal::last_rows(&view, (request.last as usize).min(NEWEST_ROWS));
                 let end = rows
                     .last()
                     .map_or_else(|| journal::before_first(&view), Row::cursor);
@@ -79,36 +63,63 @@ impl Control {
             }
             None => journal::before_first(&view),
         };
-        Ok(Tail {
+        let tail = Tail {
             control: self.clone(),
-            options,
+            origin,
+            request,
             at,
             newest,
             feed: None,
-        })
+        };
+        Ok(Box::pin(futures::stream::try_unfold(
+            tail,
+            |mut tail| async move {
+                let Some(part) = tail.next().await else {
+                    return Ok(None);
+                };
+                Ok(Some((tail.response(part)?, tail)))
+            },
+        )))
     }
 
     /// Recomputes the chain over what this replica holds, and compares it with the chain's head in the state.
     ///
     /// # Errors
     /// What a read can say.
-    pub async fn verify_journal(&self, read: ReadOptions) -> Result<Verified, Error> {
-        let (view, info) = self.read(read).await?;
+    pub async fn verify_journal(
+        &self,
+        _caller: &Caller,
+        request: wire::VerifyRequest,
+    ) -> Result<wire::VerifyResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
         // Hashing 200,000 rows takes a good part of a second.
         let outcome = palyra_platform::blocking(move || journal::verify_all(&view)).await;
-        Ok(Verified { outcome, read: info })
-    }
-}
-
-impl fmt::Debug for Tail {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Tail(after {}.{})", self.at.index, self.at.ordinal)
+        let read = Some(info);
+        Ok(match outcome {
+            Ok(summary) => wire::VerifyResponse {
+                intact: true,
+                rows: summary.rows,
+                first: Some(convert::cursor(summary.first)),
+                last: Some(convert::cursor(summary.last)),
+                head: summary.head.to_bytes().to_vec().into(),
+                broken_at: None,
+                problem: String::new(),
+                read,
+            },
+            Err(broken) => wire::VerifyResponse {
+                intact: false,
+                broken_at: Some(convert::cursor(broken.cursor)),
+                problem: broken.to_string(),
+                read,
+                ..wire::VerifyResponse::default()
+            },
+        })
     }
 }
 
 impl Tail {
     /// The next part; `None` at the end, which a following reader never reaches before this replica stops.
-    pub async fn next(&mut self) -> Option<TailPart> {
+    async fn next(&mut self) -> Option<TailPart> {
         if !self.newest.is_empty() {
             let rows = self.newest.drain(..self.newest.len().min(TAIL_ROWS)).collect();
             return Some(self.part(rows, None));
@@ -127,10 +138,22 @@ impl Tail {
                         return Some(part);
                     }
                 }
-                journal::Rows::Rows(_) if !self.options.follow => return None,
+                journal::Rows::Rows(_) if !self.request.follow => return None,
                 journal::Rows::Rows(_) => self.wait_for_more().await?,
             }
         }
+    }
+
+    /// A part as the reader may see it now. A reader that was shut out meanwhile reads no further.
+    fn response(&self, part: TailPart) -> Result<wire::TailResponse, Error> {
+        let caller = self.control.admit_operator_local(&self.origin.peer)?;
+        let sees_all = matches!(caller, Caller::Operator { role, .. } if role > Role::Viewer);
+        let seen = |row: Row| if sees_all { row } else { audience::for_viewer(&row) };
+        Ok(wire::TailResponse {
+            rows: part.rows.into_iter().map(seen).map(events::wire::row).collect(),
+            gap_first: part.gap_first.map(convert::cursor),
+            read: Some(part.read),
+        })
     }
 
     /// Waits until something follows; `None` when this replica stops.
@@ -152,7 +175,7 @@ impl Tail {
     }
 
     fn part(&self, mut rows: Vec<Row>, gap_first: Option<Cursor>) -> TailPart {
-        let options = &self.options;
+        let options = &self.request;
         rows.retain(|row| {
             row.action.starts_with(&options.action_prefix)
                 && (options.subject.is_empty() || row.subject == options.subject)

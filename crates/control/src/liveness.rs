@@ -7,26 +7,25 @@
 //! knows it, and "unknown" with why.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
-use palyra_platform::{self as platform, Instant};
+use palyra_platform as platform;
 use palyra_state::cluster::{self, Replica as Record};
 use palyra_state::nodes::Node;
 use palyra_state::{Id, Read};
 
-use crate::caller::millis;
+use crate::base::convert::millis;
+use crate::base::error::Error;
+use crate::base::limits::{DIGEST_EVERY, DIGEST_KNOCKING, SEEN_TIMEOUT, Timings};
+use crate::base::pace::SessionRefusal;
+use crate::components::peer_messages::{Answer, Call, Digest, DigestTaken, Seen, SeenAges, Silent};
 use crate::control::Control;
-use crate::error::Error;
-use crate::limits::{DIGEST_EVERY, DIGEST_KNOCKING, SEEN_TIMEOUT, Timings};
-use crate::pace::SessionRefusal;
-use crate::peers::{Answer, Call, Digest, DigestTaken, Seen, SeenAges, Silent};
 
 /// When a node was last heard, and who says so.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LastSeen {
+pub(crate) enum LastSeen {
     /// It never had a session.
     Never,
     /// In its live session.
@@ -48,69 +47,6 @@ pub enum LastSeen {
         /// How long it has not been heard, if anybody knows.
         silent_for: Option<Duration>,
     },
-}
-
-/// What this replica knows of the others.
-#[derive(Debug, Default)]
-pub(crate) struct Liveness {
-    known: Mutex<Known>,
-    /// What is in force here of `max_staleness`, in milliseconds; 0 before it was looked up.
-    staleness: AtomicU64,
-}
-
-#[derive(Debug, Default)]
-struct Known {
-    /// As leader: the newest digest of each replica.
-    digests: BTreeMap<u64, (Instant, Digest)>,
-    /// When each replica's control plane was last heard.
-    heard: BTreeMap<u64, Instant>,
-    /// What the leader said last: how long it had not heard each replica.
-    told: BTreeMap<u64, (Instant, Duration)>,
-}
-
-impl Liveness {
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Another replica asked or answered.
-    pub(crate) fn heard(&self, id: u64) {
-        self.lock().heard.insert(id, platform::now());
-    }
-
-    fn took(&self, from: u64, digest: Digest) {
-        self.lock().digests.insert(from, (platform::now(), digest));
-    }
-
-    /// How old the newest digest of a replica is, of those that came after `since`.
-    pub(crate) fn digest_age(&self, id: u64, since: Instant) -> Option<Duration> {
-        let known = self.lock();
-        let (at, _) = known.digests.get(&id).filter(|(at, _)| *at >= since)?;
-        Some(at.elapsed())
-    }
-
-    /// Who waits to be attached somewhere else, as far as digests after `since` say; `None` when there are too many
-    /// to name. What a replica said longer ago than `patience` says nothing of who is at its door now.
-    pub(crate) fn knocking(&self, since: Instant, patience: Duration) -> Option<Vec<Id>> {
-        let known = self.lock();
-        let is_fresh = |at: &Instant| *at >= since && at.elapsed() < patience;
-        let fresh = known.digests.values().filter(|(at, _)| is_fresh(at));
-        let mut all = Vec::new();
-        for (_, digest) in fresh {
-            if digest.more_knock {
-                return None;
-            }
-            all.extend(digest.knocking.iter().copied());
-        }
-        Some(all)
-    }
-
-    fn silent_for(&self, id: u64) -> Option<Duration> {
-        let known = self.lock();
-        let own = known.heard.get(&id).map(Instant::elapsed);
-        let told = known.told.get(&id).map(|(at, age)| *age + at.elapsed());
-        own.into_iter().chain(told).min()
-    }
 }
 
 impl Control {
@@ -320,6 +256,7 @@ fn recorded(record: &Record) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::components::liveness::Liveness;
 
     #[test]
     fn who_was_at_the_door_of_a_replica_that_is_lost_holds_nobody_up() {

@@ -1,21 +1,32 @@
 //! Nodes: registration and renewal by the nodes themselves, and how operators look at them.
 
+pub(crate) mod info;
+
 use std::collections::BTreeMap;
 
-use palyra_state::identity;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use palyra_proto::common::v1::{PageInfo, WriteInfo};
+use palyra_proto::node::v1 as wire;
+use palyra_proto::node::v1::get_nodes_response::Answer;
+use palyra_state::access::Role;
 use palyra_state::labels::Selector;
 use palyra_state::nodes::{self as records, Capability, Node, NodeStatus, Register};
-use palyra_state::{Code, Id, Read, Reject, Reply, dispatch};
+use palyra_state::{Code, Id, Reject, Reply};
 use prost::Message as _;
 
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo};
-use crate::dispatch::{Page, next_page, page_size, page_start};
-use crate::endpoints::Endpoint;
-use crate::error::Error;
-use crate::limits::PAGE_BYTES;
+use crate::base::caller::{Answers, Caller, Origin};
+use crate::base::error::Error;
+use crate::base::limits::PAGE_BYTES;
+use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::{convert, selector};
+use crate::components::endpoints::Endpoint;
+use crate::control::Control;
 use crate::liveness::LastSeen;
-use crate::selector;
+use crate::nodes::info::node_info;
+
+/// Questions of one stream that are looked into at a time.
+const LOOKS: usize = 4;
 
 /// What a node says of itself.
 #[derive(Debug, Clone, Default)]
@@ -48,21 +59,6 @@ pub struct Registered {
     pub endpoints: Vec<Endpoint>,
     /// The entry.
     pub write: WriteInfo,
-}
-
-/// A node as operators see it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NodeView {
-    /// The record.
-    pub record: Node,
-    /// Name of its device.
-    pub name: String,
-    /// Dispatches that have not ended.
-    pub open_dispatches: u32,
-    /// When it was last heard.
-    pub last_seen: LastSeen,
-    /// Of these, with the node.
-    pub bound_dispatches: u32,
 }
 
 impl Control {
@@ -111,22 +107,20 @@ impl Control {
     /// [`Error::Invalid`] for a bad status or page, and what a read can say.
     pub async fn list_nodes(
         &self,
-        read: ReadOptions,
-        status: &str,
-        labels: &Selector,
-        after: &str,
-        limit: u32,
-    ) -> Result<Page<NodeView>, Error> {
-        let (view, info) = self.read(read).await?;
-        let wanted = match status {
+        _caller: &Caller,
+        request: wire::ListNodesRequest,
+    ) -> Result<wire::ListNodesResponse, Error> {
+        let labels = label_selector(request.labels, &request.selector)?;
+        let (view, info) = self.read(request.read).await?;
+        let wanted = match request.status.as_str() {
             "" => None,
             text => Some(NodeStatus::parse(text).ok_or_else(|| {
                 let cause = format!("{:?} is no status", text.chars().take(32).collect::<String>());
                 Error::invalid("status", cause, "use online, suspect, offline or gone")
             })?),
         };
-        let limit = page_size(limit);
-        let mut after = page_start(after)?;
+        let limit = page_size(request.page.as_ref());
+        let mut after = page_start(request.page.as_ref())?;
         let mut items: Vec<Node> = Vec::new();
         let mut fits = Fits::default();
         while items.len() <= limit && !fits.is_full() {
@@ -145,12 +139,12 @@ impl Control {
         let items = items
             .into_iter()
             .zip(seen)
-            .map(|(node, seen)| node_view(&view, node, seen))
+            .map(|(node, seen)| node_info(&view, node, seen))
             .collect();
-        Ok(Page {
-            items,
-            next,
-            read: info,
+        Ok(wire::ListNodesResponse {
+            nodes: items,
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -158,26 +152,43 @@ impl Control {
     ///
     /// # Errors
     /// [`Error::Rejected`] when there is none, and what a read can say.
-    pub async fn get_node(&self, read: ReadOptions, selector: &str) -> Result<(NodeView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::node(&view, selector)?;
+    pub async fn get_node(
+        &self,
+        _caller: &Caller,
+        request: wire::GetNodeRequest,
+    ) -> Result<wire::GetNodeResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::node(&view, &request.device_id)?;
         let node = records::node(&view, id).ok_or_else(|| Reject::new(Code::NodeUnknown, [&id]))?;
         let seen = self.last_seen(std::slice::from_ref(&node)).await;
         let seen = seen.first().copied().unwrap_or(LastSeen::Never);
-        Ok((node_view(&view, node, seen), info))
+        Ok(wire::GetNodeResponse {
+            node: Some(node_info(&view, node, seen)),
+            read: Some(info),
+        })
     }
-}
 
-fn node_view(view: &dyn Read, record: Node, last_seen: LastSeen) -> NodeView {
-    let id = record.device_id;
-    NodeView {
-        name: identity::device(view, id)
-            .map(|device| device.name)
-            .unwrap_or_default(),
-        open_dispatches: dispatch::open_count(view, id),
-        bound_dispatches: dispatch::queue_length(view, id).bound,
-        last_seen,
-        record,
+    /// [`Control::get_node`] for each of many requests, in their order. The caller is admitted anew for each.
+    pub fn get_nodes(
+        &self,
+        origin: Origin,
+        requests: BoxStream<'static, Result<wire::GetNodeRequest, Error>>,
+    ) -> Answers<wire::GetNodesResponse> {
+        let control = self.clone();
+        let answers = requests.map(move |request| {
+            let (control, admitted) = (
+                control.clone(),
+                control.admit_operator(&origin.peer, Role::Viewer),
+            );
+            async move {
+                let answer = match control.get_node(&admitted?, request?).await {
+                    Ok(found) => Answer::Found(found),
+                    Err(error) => Answer::Refused(convert::detail(&error, control.replica_id())),
+                };
+                Ok(wire::GetNodesResponse { answer: Some(answer) })
+            }
+        });
+        answers.buffered(LOOKS).boxed()
     }
 }
 
@@ -224,6 +235,19 @@ fn node_id(caller: &Caller) -> Result<Id, Error> {
             other.actor()
         ))),
     }
+}
+
+/// What a list of nodes selects: by labels, and by the text of a selector, both.
+fn label_selector(labels: BTreeMap<String, String>, text: &str) -> Result<Selector, Error> {
+    let equal = Selector::from(labels);
+    if text.is_empty() {
+        return Ok(equal);
+    }
+    let asked = Selector::parse(text).map_err(|cause| {
+        let next = "select as kubectl does: role=web,site!=brno";
+        Error::invalid("selector", cause, next)
+    })?;
+    Ok(equal.and(asked))
 }
 
 #[cfg(test)]

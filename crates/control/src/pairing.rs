@@ -9,5 +9,4 @@
 mod attempts;
 pub(crate) mod codes;
 pub(crate) mod enrol;
-pub(crate) mod exchange;
 pub(crate) mod requests;

@@ -4,10 +4,15 @@
 //! understand it.
 #![allow(clippy::disallowed_methods)]
 
+use palyra_state::Id;
+
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::outputs::{Line, Progress};
+use crate::components::outputs::AskOutput;
+use crate::components::outputs::Line;
+use crate::components::outputs::Progress;
+use crate::components::peer_messages::*;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers.txt");
 

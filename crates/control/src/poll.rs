@@ -4,69 +4,22 @@
 //! dropped half-way loses no message that the state does not hold, and what it took and could not hand over
 //! is bound to the session still, to be delivered again with the next one.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
-use palyra_state::Id;
 
-use crate::caller::Caller;
+use crate::base::caller::Caller;
+use crate::base::error::{Error, Refusal};
+use crate::base::limits::POLL_WAIT_MAX;
+use crate::components::outbox::{End, Outbound, ResultAnswer, Taken};
 use crate::control::{Control, bounded_wait};
 use crate::dispatch::Completion;
-use crate::error::{Error, Refusal};
-use crate::limits::POLL_WAIT_MAX;
-use crate::outbox::{End, Outbound, ResultAnswer, Taken};
-use crate::sessions::{AttachRequest, Hold, Unpacked, result_answer};
+use crate::sessions::{AttachRequest, Unpacked, result_answer};
 
 /// Most messages in one answer, and most assignments: their payloads share one message.
 const MESSAGES: usize = 64;
 const ASSIGNMENTS: usize = 4;
-
-/// Polled sessions between their polls.
-#[derive(Debug, Default)]
-pub(crate) struct Polled {
-    sessions: Mutex<BTreeMap<Id, Hold>>,
-}
-
-impl Polled {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Id, Hold>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn insert(&self, device_id: Id, session: Hold) {
-        let old = self.lock().insert(device_id, session);
-        // Dropped outside of the lock: its end may take others.
-        drop(old);
-    }
-
-    fn remove(&self, device_id: Id, epoch: u64) {
-        let mut sessions = self.lock();
-        let same = sessions
-            .get(&device_id)
-            .is_some_and(|session| session.epoch() == epoch);
-        let old = if same { sessions.remove(&device_id) } else { None };
-        drop(sessions);
-        drop(old);
-    }
-
-    /// Lets go of every session that has ended.
-    pub(crate) fn sweep(&self) {
-        let mut sessions = self.lock();
-        let ended: Vec<Id> = sessions
-            .iter()
-            .filter(|(_, session)| session.has_ended())
-            .map(|(device, _)| *device)
-            .collect();
-        let dropped: Vec<Hold> = ended
-            .iter()
-            .filter_map(|device| sessions.remove(device))
-            .collect();
-        drop(sessions);
-        drop(dropped);
-    }
-}
 
 /// What a poll answers.
 #[derive(Debug)]
@@ -162,7 +115,7 @@ impl Control {
         completion: Completion,
     ) -> Result<ResultAnswer, Error> {
         let caller = self.admit_node_as(peer, device_id)?;
-        let dispatch_id = crate::selector::parse_id("dispatch_id", &completion.dispatch_id)?;
+        let dispatch_id = crate::base::selector::parse_id("dispatch_id", &completion.dispatch_id)?;
         let session = match &caller {
             Caller::Node { device_id, .. } => self.registry().live(*device_id, completion.epoch),
             _ => None,

@@ -8,51 +8,23 @@
 //! group has decided that the replica has no vote; a removal that was broken off leaves a learner, which the reconciler
 //! makes a voter again.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
-
-use palyra_platform::{self as platform, Instant};
+use palyra_proto::cluster::v1 as wire;
 use palyra_replica::{PeerError, Refusal as PeerRefusal};
-use palyra_state::cluster::{RemoveReplica, ReplicaStatus};
+use palyra_state::cluster::{self, RemoveReplica};
 
-use crate::caller::Caller;
-use crate::cluster::ReplicaView;
-use crate::control::{Control, WriteInfo};
-use crate::error::{Error, Refusal};
-use crate::peers::{Answer, Call, TakeVote};
+use crate::base::caller::Caller;
+use crate::base::error::{Error, Refusal};
+use crate::cluster::{is_voter, takes_part};
+use crate::components::peer_messages::{Answer, Call, TakeVote};
+use crate::control::Control;
 
-/// A replica that lost its vote and whose record does not end within this is to be a voter again.
-const PATIENCE: Duration = Duration::from_secs(30);
 /// Leadership may change as often meanwhile; the leader that is to go hands over first.
 const TRIES: u32 = 4;
 
-/// Replicas whose vote was taken for their removal, as the leader remembers it.
-#[derive(Debug, Default)]
-pub(crate) struct Leaving(Mutex<BTreeMap<u64, Instant>>);
-
-impl Leaving {
-    fn note(&self, id: u64) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, since| since.elapsed() < PATIENCE);
-        all.insert(id, platform::now());
-    }
-
-    fn forget(&self, id: u64) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
-    }
-
-    /// Whether it is on its way out and must not get its vote back.
-    pub(crate) fn has(&self, id: u64) -> bool {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.get(&id).is_some_and(|since| since.elapsed() < PATIENCE)
-    }
-}
-
 /// Whether the voters that are left can do without the one that goes: with one to spare, or with `force` just so. A
 /// change on which they cannot decide holds everything up from the moment at which it is begun.
-fn check_majority(replica_id: u64, left: &[&ReplicaView], force: bool) -> Result<(), Refusal> {
-    let alive = left.iter().filter(|replica| replica.takes_part()).count();
+fn check_majority(replica_id: u64, left: &[&wire::ReplicaStatus], force: bool) -> Result<(), Refusal> {
+    let alive = left.iter().filter(|replica| takes_part(replica)).count();
     let spare = usize::from(!force);
     if alive > left.len() / 2 + spare {
         return Ok(());
@@ -73,28 +45,28 @@ impl Control {
     pub async fn remove_replica(
         &self,
         caller: &Caller,
-        request_id: &str,
-        replica_id: u64,
-        force: bool,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::RemoveReplicaRequest,
+    ) -> Result<wire::RemoveReplicaResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
-        let status = self.cluster_status().await?;
-        let voter = |replica: &&ReplicaView| replica.record.status() == ReplicaStatus::Voter;
-        let (going, left): (Vec<_>, Vec<_>) = status
-            .replicas
+        let replica_id = request.replica_id;
+        let records = cluster::replicas(&self.replica().view());
+        let replicas = self.replica_statuses(records).await;
+        let (going, left): (Vec<_>, Vec<_>) = replicas
             .iter()
-            .filter(voter)
-            .partition(|replica| replica.record.id == replica_id);
+            .filter(is_voter)
+            .partition(|replica| replica.id == replica_id);
         // That the last one stays is the state machine's to say.
         if !going.is_empty() && !left.is_empty() {
-            check_majority(replica_id, &left, force)?;
+            check_majority(replica_id, &left, request.force)?;
             self.take_vote(replica_id).await?;
         }
         let written = self
             .propose(request_id, caller.actor(), RemoveReplica { replica_id })
             .await?;
-        Ok(written.info)
+        Ok(wire::RemoveReplicaResponse {
+            write: Some(written.info),
+        })
     }
 
     /// Has the leader take a replica's vote, whoever leads.

@@ -5,7 +5,6 @@
 //! long ago; what is neither is named as pending, with the reason, never passed over. Any replica can tell, at any time
 //! after the revocation: nothing of it is held where it was asked for first.
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -13,71 +12,26 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use palyra_platform::{self as platform, Instant};
+use palyra_proto::node::v1 as wire;
 use palyra_replica::{PeerError, Refusal as PeerRefusal};
 use palyra_state::{Id, cluster, identity};
 
-use crate::caller::millis;
+use crate::base::caller::{Answers, Origin};
+use crate::base::convert::millis;
+use crate::base::error::Error;
+use crate::base::limits::{ENFORCE_WAIT, ENFORCE_WAIT_MAX, LAPSE_MARGIN, REMOVED_LINGERS};
+use crate::base::selector;
+use crate::components::peer_messages::{Answer, Call, Enforce};
 use crate::control::{Control, bounded_wait};
-use crate::error::Error;
-use crate::limits::{ENFORCE_WAIT, ENFORCE_WAIT_MAX, LAPSE_MARGIN, REMOVED_LINGERS};
-use crate::peers::{Answer, Call, Enforce};
-use crate::selector;
 
 /// The least time that a replica gets for a word before it counts as silent.
 const LAST_CALL: Duration = Duration::from_secs(1);
 /// Longest pause between two words about a revocation that does not get on: what lapses is counted down.
 const TELL: Duration = Duration::from_secs(1);
-/// How finely it is remembered when an index was carried out, and for how many moments.
-const MARK: Duration = Duration::from_millis(100);
-const MARKS: usize = 4_096;
-
-/// When this replica had carried out which index: never earlier than it had.
-#[derive(Debug)]
-pub(crate) struct Marks(Mutex<VecDeque<Mark>>);
-
-#[derive(Debug, Clone, Copy)]
-struct Mark {
-    index: u64,
-    opened: Instant,
-    at: Instant,
-}
-
-impl Marks {
-    pub(crate) fn new() -> Marks {
-        Marks(Mutex::default())
-    }
-
-    /// Everything up to `index` is carried out by now.
-    pub(crate) fn note(&self, index: u64) {
-        let now = platform::now();
-        let mut marks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match marks.back_mut() {
-            // Later than the truth for what it held before, and so on the safe side, by no more than its width.
-            Some(last) if now.saturating_duration_since(last.opened) < MARK => {
-                last.index = last.index.max(index);
-                last.at = now;
-            }
-            _ => {
-                let (opened, at) = (now, now);
-                marks.push_back(Mark { index, opened, at });
-            }
-        }
-        if marks.len() > MARKS {
-            marks.pop_front();
-        }
-    }
-
-    /// A moment at which `index` had been carried out; now, when none is known.
-    fn since(&self, index: u64) -> Instant {
-        let marks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = marks.partition_point(|mark| mark.index < index);
-        marks.get(first).map_or_else(platform::now, |mark| mark.at)
-    }
-}
 
 /// How one replica stands to a revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Stand {
+pub(crate) enum Stand {
     /// It said that it holds no session and no connection of the subject.
     Closed,
     /// It was not heard, or says itself that it is cut off, and can serve no node any more.
@@ -91,28 +45,15 @@ pub enum Stand {
 
 /// One replica's part in a revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Enforcement {
+pub(crate) struct Enforcement {
     /// The replica.
-    pub replica_id: u64,
+    replica_id: u64,
     /// Its name.
-    pub name: String,
+    name: String,
     /// How it stands.
-    pub stand: Stand,
+    stand: Stand,
     /// While it is pending: how long until it can serve nobody, unless it is heard before.
-    pub lapses_in: Duration,
-}
-
-/// How far a revocation is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Progress {
-    /// The device.
-    pub device_id: Id,
-    /// Log index of the entry that revoked it.
-    pub index: u64,
-    /// All replicas that may serve nodes, by id.
-    pub replicas: Vec<Enforcement>,
-    /// No replica serves the device any more.
-    pub complete: bool,
+    lapses_in: Duration,
 }
 
 type Word = Arc<Mutex<Stand>>;
@@ -143,7 +84,7 @@ impl Round {
 }
 
 /// The progress of a revocation, as long as somebody listens.
-pub struct Revocations {
+struct Revocations {
     control: Control,
     device_id: Id,
     index: u64,
@@ -153,16 +94,10 @@ pub struct Revocations {
     over: bool,
 }
 
-impl std::fmt::Debug for Revocations {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Revocations({} at {})", self.device_id, self.index)
-    }
-}
-
 impl Revocations {
     /// How far it is: at once, then whenever that changes and at least each second, until it is complete or the wait is
     /// over. Safe to cancel.
-    pub async fn next(&mut self) -> Option<Progress> {
+    async fn next(&mut self) -> Option<wire::WatchRevocationResponse> {
         if self.over || self.control.is_stopping() {
             return None;
         }
@@ -177,11 +112,12 @@ impl Revocations {
         self.over |= complete;
         let replicas = self.round.all();
         self.told = Some(replicas.clone());
-        Some(Progress {
-            device_id: self.device_id,
+        Some(wire::WatchRevocationResponse {
+            device_id: self.device_id.to_string(),
             index: self.index,
-            replicas,
+            replicas: replicas.into_iter().map(enforcement_info).collect(),
             complete,
+            served_by: self.control.replica_id(),
         })
     }
 }
@@ -193,9 +129,13 @@ impl Control {
     /// # Errors
     /// [`Error::Rejected`] when there is no such device, [`Error::Invalid`] when it is not revoked, and what a
     /// linearizable read can say.
-    pub async fn watch_revocation(&self, device: &str, wait_ms: u64) -> Result<Revocations, Error> {
-        let (view, _) = self.read(crate::control::ReadOptions::default()).await?;
-        let device_id = selector::device(&view, device)?;
+    pub async fn watch_revocation(
+        &self,
+        _origin: Origin,
+        request: wire::WatchRevocationRequest,
+    ) -> Result<Answers<wire::WatchRevocationResponse>, Error> {
+        let (view, _) = self.read(None).await?;
+        let device_id = selector::device(&view, &request.device_id)?;
         let index = match (
             identity::device(&view, device_id),
             identity::ban(&view, device_id),
@@ -216,15 +156,19 @@ impl Control {
                 next,
             ));
         }
-        Ok(Revocations {
+        let revocation = Revocations {
             control: self.clone(),
             device_id,
             index,
             round: self.enforcement(index, &device_id.to_string()),
-            until: platform::now() + bounded_wait(wait_ms, ENFORCE_WAIT, ENFORCE_WAIT_MAX),
+            until: platform::now() + bounded_wait(request.wait_ms.into(), ENFORCE_WAIT, ENFORCE_WAIT_MAX),
             told: None,
             over: false,
-        })
+        };
+        let progress = futures::stream::unfold(revocation, |mut revocation| async move {
+            Some((Ok(revocation.next().await?), revocation))
+        });
+        Ok(progress.boxed())
     }
 
     /// Which replicas have carried out `index` for a subject, and which have not within `wait`.
@@ -381,31 +325,17 @@ fn is_silence(error: &PeerError) -> bool {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn what_was_carried_out_when_is_never_told_too_early() {
-        let marks = Marks::new();
-        let start = platform::now();
-        marks.note(5);
-        platform::sleep(Duration::from_millis(60)).await;
-        marks.note(6);
-        platform::sleep(Duration::from_secs(3)).await;
-        marks.note(9);
-        assert!(marks.since(6) >= start + Duration::from_millis(60));
-        assert!(marks.since(4) <= start + MARK, "but not much later either");
-        assert_eq!(marks.since(7), start + Duration::from_millis(3_060));
-        platform::sleep(Duration::from_secs(1)).await;
-        assert_eq!(marks.since(10), platform::now(), "what is not known was now");
-        for index in 10..10 + 2 * MARKS as u64 {
-            platform::sleep(MARK).await;
-            marks.note(index);
-        }
-        assert!(
-            marks.since(1) > start + Duration::from_secs(4),
-            "bounded, and late again"
-        );
+fn enforcement_info(replica: Enforcement) -> wire::ReplicaEnforcement {
+    let (state, reason, lapses_in) = match replica.stand {
+        Stand::Closed => ("closed", String::new(), Duration::ZERO),
+        Stand::Lapsed => ("lapsed", String::new(), Duration::ZERO),
+        Stand::Pending { reason } => ("pending", reason, replica.lapses_in),
+    };
+    wire::ReplicaEnforcement {
+        replica_id: replica.replica_id,
+        name: replica.name,
+        state: state.to_owned(),
+        reason,
+        lapses_in_ms: millis(lapses_in),
     }
 }

@@ -16,16 +16,19 @@ use palyra_state::nodes::{self, Attach};
 use palyra_state::{Id, Reply, dispatch};
 use tokio::sync::Semaphore;
 
-use crate::caller::Caller;
+use crate::base::caller::Caller;
+use crate::base::error::{Error, Refusal};
 use crate::certificates::CertificateTimes;
+use crate::components::outbox::{
+    Assignment, End, Failed, Outbound, RegisterAnswer, ResultAnswer, Taken, Waiting,
+};
+use crate::components::outputs::Output;
+use crate::components::polled::Parked;
+use crate::components::registry::{Entry, Transport};
+use crate::components::worker_messages::FromWorker;
 use crate::control::{Control, WeakControl};
 use crate::dispatch::Completion;
-use crate::error::{Error, Refusal};
 use crate::nodes::Registration;
-use crate::outbox::{Assignment, End, Failed, Outbound, RegisterAnswer, ResultAnswer, Taken, Waiting};
-use crate::outputs::Output;
-use crate::registry::{Entry, Transport};
-use crate::workers::messages::FromWorker;
 
 /// What a node says when it attaches.
 #[derive(Debug, Clone)]
@@ -112,7 +115,7 @@ pub struct Session {
 
 /// What a session lives by: it ends when this is dropped. The control plane has that of a polled session itself, which
 /// therefore must not keep the control plane.
-pub(crate) struct Hold {
+struct Hold {
     control: WeakControl,
     entry: Arc<Entry>,
 }
@@ -289,7 +292,7 @@ fn parse_held(held: &[String]) -> Result<Vec<Id>, Error> {
         ));
     }
     held.iter()
-        .map(|text| crate::selector::parse_id("held", text))
+        .map(|text| crate::base::selector::parse_id("held", text))
         .collect()
 }
 
@@ -392,7 +395,7 @@ impl Session {
     }
 
     async fn complete(&self, caller: Caller, completion: Completion) -> Result<(), Error> {
-        let dispatch_id = crate::selector::parse_id("dispatch_id", &completion.dispatch_id)?;
+        let dispatch_id = crate::base::selector::parse_id("dispatch_id", &completion.dispatch_id)?;
         let (control, entry) = (self.control.clone(), Arc::clone(&self.entry));
         self.commit(Box::pin(async move {
             let outcome = control.complete(&caller, completion).await;
@@ -404,7 +407,7 @@ impl Session {
     async fn register(&self, caller: Caller, registration: Registration) -> Result<(), Error> {
         let request_id = registration.request_id.clone();
         // Without one nobody would know which answer is whose.
-        crate::selector::parse_id("request_id", &request_id)?;
+        crate::base::selector::parse_id("request_id", &request_id)?;
         let (control, entry) = (self.control.clone(), Arc::clone(&self.entry));
         self.commit(Box::pin(async move {
             let outcome = control.record_registration(&caller, registration).await;
@@ -446,20 +449,12 @@ impl Session {
     }
 }
 
-impl From<Session> for Hold {
-    fn from(session: Session) -> Self {
-        session.hold
-    }
-}
-
-impl Hold {
-    pub(crate) fn epoch(&self) -> u64 {
-        self.entry.epoch()
-    }
-
-    /// Whether the session is over, and has nothing left for its node.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.entry.outbox.is_over().is_some()
+impl From<Session> for Parked {
+    fn from(session: Session) -> Parked {
+        Parked {
+            entry: session.entry,
+            _hold: Box::new(session.hold),
+        }
     }
 }
 

@@ -5,26 +5,16 @@
 
 use palyra_pki::{PeerIdentity, Role as CertificateRole, SpiffeId};
 use palyra_platform as platform;
+use palyra_proto::access::v1 as wire;
 use palyra_state::access::{self, CreateToken, RevokeToken, Role, Token};
 use palyra_state::{Code, Fingerprint, Reject};
 
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo};
-use crate::error::{Error, Refusal};
+use crate::base::caller::Caller;
+use crate::base::error::{Error, Refusal};
+use crate::control::Control;
 
 /// Begins each token, so that scanners for lost secrets know one when they see it.
 const BEGINNING: &str = "palyra_";
-
-/// A new token.
-#[derive(Debug, Clone, PartialEq)]
-pub struct CreatedToken {
-    /// The secret text. It is shown once.
-    pub text: String,
-    /// Its record.
-    pub record: Token,
-    /// The entry.
-    pub write: WriteInfo,
-}
 
 impl Control {
     /// Makes a token that acts as the caller.
@@ -35,32 +25,29 @@ impl Control {
     pub async fn create_token(
         &self,
         caller: &Caller,
-        request_id: &str,
-        name: &str,
-        role: &str,
-        ttl_ms: u64,
-    ) -> Result<CreatedToken, Error> {
-        let request_id = self.request_id(request_id)?;
-        let role = parse_role(role)?;
+        request: wire::CreateTokenRequest,
+    ) -> Result<wire::CreateTokenResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let role = parse_role(&request.role)?;
         let mut secret = [0; 32];
         platform::fill_random(&mut secret);
         let key = access::token_key(&secret);
         let command = CreateToken {
-            name: name.to_owned(),
+            name: request.name.clone(),
             role: role as i32,
             key,
-            ttl_ms,
+            ttl_ms: request.ttl_ms,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         self.applied(written.receipt).await?;
         let record = self.replica().look(|state| access::token(state, key));
         let record = record.ok_or_else(|| Refusal::ShownOnce {
-            what: format!("token {name}"),
+            what: format!("token {}", request.name),
         })?;
-        Ok(CreatedToken {
-            text: to_text(&secret),
-            record,
-            write: written.info,
+        Ok(wire::CreateTokenResponse {
+            secret: to_text(&secret),
+            token: Some(token_info(record)),
+            write: Some(written.info),
         })
     }
 
@@ -71,20 +58,25 @@ impl Control {
     pub async fn list_tokens(
         &self,
         caller: &Caller,
-        read: ReadOptions,
-    ) -> Result<(Vec<Token>, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
+        request: wire::ListTokensRequest,
+    ) -> Result<wire::ListTokensResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
         let of = match caller {
             Caller::Operator {
                 role: Role::Admin, ..
             } => None,
             Caller::Operator { name, .. } => Some(name.as_str()),
-            Caller::Node { .. } | Caller::Enrol(_) | Caller::Peer(_) => return Ok((Vec::new(), info)),
+            Caller::Node { .. } | Caller::Enrol(_) | Caller::Peer(_) => {
+                return Ok(wire::ListTokensResponse::default());
+            }
         };
         let now = self.now_ms(&view);
         let mut tokens = access::tokens(&view, of);
         tokens.retain(|token| now < token.expires_at);
-        Ok((tokens, info))
+        Ok(wire::ListTokensResponse {
+            tokens: tokens.into_iter().map(token_info).collect(),
+            read: Some(info),
+        })
     }
 
     /// Ends a token before its time. Without an operator it is the caller's own.
@@ -94,22 +86,22 @@ impl Control {
     pub async fn revoke_token(
         &self,
         caller: &Caller,
-        request_id: &str,
-        operator: &str,
-        name: &str,
-        reason: &str,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::RevokeTokenRequest,
+    ) -> Result<wire::RevokeTokenResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         let owner = match caller {
-            Caller::Operator { name, .. } if operator.is_empty() => name,
-            _ => operator,
+            Caller::Operator { name, .. } if request.operator.is_empty() => name,
+            _ => &request.operator,
         };
         let command = RevokeToken {
             operator: owner.to_owned(),
-            name: name.to_owned(),
-            reason: reason.to_owned(),
+            name: request.name,
+            reason: request.reason,
         };
-        Ok(self.propose(request_id, caller.actor(), command).await?.info)
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::RevokeTokenResponse {
+            write: Some(written.info),
+        })
     }
 
     /// Whom a token acts as. Each use of the identity asks anew whether the operator is let in.
@@ -163,6 +155,16 @@ fn key_of(text: &str) -> Option<Fingerprint> {
         .map(|at| u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok())
         .collect();
     Some(access::token_key(&secret?))
+}
+
+fn token_info(token: Token) -> wire::TokenInfo {
+    wire::TokenInfo {
+        role: token.role().as_str().to_owned(),
+        name: token.name,
+        operator: token.operator,
+        created_at_ms: token.created_at,
+        expires_at_ms: token.expires_at,
+    }
 }
 
 #[cfg(test)]

@@ -14,7 +14,6 @@ mod config;
 mod convert;
 mod crl;
 mod dial;
-mod events;
 mod exit;
 mod files;
 mod gate;

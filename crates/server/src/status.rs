@@ -5,16 +5,15 @@
 //! the log only.
 
 use bytes::Bytes;
+use palyra_control::convert::cut;
+pub(crate) use palyra_control::convert::detail;
 use palyra_control::{Class, Error};
-use palyra_proto::common::v1::ErrorDetail;
 use prost::Message as _;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 /// Where the encoded `ErrorDetail` travels.
 pub(crate) const TRAILER: &str = "palyra-error-bin";
-/// Longest message in a status; a trailer must fit the peer's header limit.
-const MESSAGE_MAX: usize = 2048;
 
 /// The status for an error, as replica `served_by` answers it.
 pub(crate) fn status(error: &Error, served_by: u64) -> Status {
@@ -48,32 +47,19 @@ pub(crate) fn framing(status: &Status) -> Option<Error> {
             ))
         }
         Code::Internal if status.message().contains("failed to decode Protobuf message") => {
-            let next = "send a message of this release's proto files, whole";
-            Some(Error::invalid("request", cut(status.message()), next))
+            Some(malformed(status.message()))
         }
         _ => None,
     }
 }
 
-/// The machine-readable part.
-pub(crate) fn detail(error: &Error, served_by: u64) -> ErrorDetail {
-    let leader_id = match error {
-        Error::Unavailable { leader_hint } => leader_hint.unwrap_or(0),
-        _ => 0,
-    };
-    let pace = error.pace();
-    ErrorDetail {
-        code: error.code(),
-        message: cut(&error.to_string()),
-        next: cut(&error.next()),
-        retryable: error.is_retryable(),
-        unknown: error.is_unknown(),
-        leader_id,
-        served_by,
-        class: wire_class(error.class()).to_owned(),
-        retry_after_ms: pace.map_or(0, |pace| crate::convert::millis(pace.after)),
-        spread_ms: pace.map_or(0, |pace| crate::convert::millis(pace.spread)),
-    }
+/// The error for a request that is no message of its call.
+pub(crate) fn malformed(cause: &str) -> Error {
+    Error::invalid(
+        "request",
+        cut(cause),
+        "send a message of this release's proto files, whole",
+    )
 }
 
 fn code(class: Class) -> Code {
@@ -91,27 +77,12 @@ fn code(class: Class) -> Code {
     }
 }
 
-/// The wire's list of classes has no word of its own for a certificate that is refused.
-fn wire_class(class: Class) -> &'static str {
-    match class {
-        Class::Unauthenticated => Class::Denied.as_str(),
-        other => other.as_str(),
-    }
-}
-
-/// At most [`MESSAGE_MAX`] bytes of a text.
-fn cut(text: &str) -> String {
-    let mut end = text.len().min(MESSAGE_MAX);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text[..end].to_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use palyra_control::Refusal;
+    use palyra_control::convert::MESSAGE_MAX;
+    use palyra_proto::common::v1::ErrorDetail;
 
     fn decoded(status: &Status) -> ErrorDetail {
         let bytes = status.metadata().get_bin(TRAILER).unwrap().to_bytes().unwrap();

@@ -17,6 +17,7 @@ use palyra_jepsen_check::Kind;
 use palyra_jepsen_check::history::Answer as Told;
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
+use palyra_proto::node::v1::RevokeDeviceRequest;
 use palyra_state::access::Role;
 use palyra_state::{Code, Id, Reply};
 use serde_json::{Value, json};
@@ -268,9 +269,13 @@ async fn revoke_anyhow(cluster: &Cluster, device: Id) -> Option<bool> {
     let at = cluster.any_member();
     let asked = cluster.call(at, move |control| async move {
         let caller = control.admit_operator(&operator, Role::Operator)?;
-        control
-            .revoke_device(&caller, "", &device.to_string(), "lost", wait)
-            .await
+        let request = RevokeDeviceRequest {
+            device_id: device.to_string(),
+            reason: "lost".to_owned(),
+            wait_ms: u32::try_from(wait).unwrap_or(u32::MAX),
+            ..RevokeDeviceRequest::default()
+        };
+        control.revoke_device(&caller, request).await
     });
     let revocation = asked.await?.ok()?;
     let now = cluster.world.elapsed_ms();

@@ -126,7 +126,9 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
         wait_ms: 0,
         priority: invoke.priority.clone(),
         max_attempts: invoke.retries.map_or(0, |retries| retries.saturating_add(1)),
+        omit_payload: true,
     };
+    let payload = request.payload.clone();
     let again = |id: &str| format!("the same command with --request-id {id}, or: palyra job ls");
     let request_id = request.request_id.clone();
     let answer = tokio::select! {
@@ -138,6 +140,9 @@ pub(crate) async fn run(global: &Global, client: &Client, invoke: Invoke) -> Res
     };
     let mut source = Source::from(answer.write);
     let mut dispatch = answer.dispatch.unwrap_or_default();
+    if dispatch.payload.is_empty() {
+        dispatch.payload = payload;
+    }
     if wait && !is_over(&dispatch.state) {
         let duplicate = source.duplicate;
         let id = dispatch.id.clone();

@@ -4,74 +4,21 @@
 //! Invariants: what is lost with a replica before it is written down is acknowledged again, because a node says with
 //! each attach what it holds; a fleet that acknowledges at once costs one entry per [`limits::ACK_BATCH`] nodes.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
 use palyra_pki::PeerIdentity;
-use palyra_state::ca::{self, Acknowledge};
-use palyra_state::{Id, Read, limits};
+use palyra_proto::ca::v1 as wire;
+use palyra_state::Read;
+use palyra_state::ca;
 
-use crate::caller::Caller;
+use crate::base::caller::Caller;
+use crate::base::convert;
+use crate::base::error::Error;
+use crate::components::acks::Acks;
+use crate::components::outbox::{End, TrustUpdate, Waiting};
+use crate::components::registry::Entry;
 use crate::control::Control;
-use crate::error::Error;
-use crate::outbox::{End, TrustUpdate, Waiting};
-use crate::registry::Entry;
-
-/// What waits to be written down.
-#[derive(Debug, Default)]
-pub(crate) struct Acks {
-    generation: u64,
-    devices: BTreeSet<Id>,
-    operators: BTreeSet<String>,
-}
-
-impl Acks {
-    /// Makes room for those of another generation.
-    fn turn_to(&mut self, generation: u64) {
-        if self.generation != generation {
-            *self = Acks {
-                generation,
-                ..Acks::default()
-            };
-        }
-    }
-
-    fn take(&mut self) -> Option<Acknowledge> {
-        let devices: Vec<Id> = self.devices.iter().take(limits::ACK_BATCH).copied().collect();
-        let operators: Vec<String> = self.operators.iter().take(limits::ACK_BATCH).cloned().collect();
-        if devices.is_empty() && operators.is_empty() {
-            return None;
-        }
-        for id in &devices {
-            self.devices.remove(id);
-        }
-        for name in &operators {
-            self.operators.remove(name);
-        }
-        Some(Acknowledge {
-            generation: self.generation,
-            devices,
-            operators,
-        })
-    }
-
-    fn give_back(&mut self, batch: Acknowledge) {
-        if self.generation == batch.generation {
-            self.devices.extend(batch.devices);
-            self.operators.extend(batch.operators);
-        }
-    }
-}
-
-/// What an operator is answered who says which bundle it holds.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TrustAnswer {
-    /// The generation of the bundle of now.
-    pub generation: u64,
-    /// Its roots, DER; empty when the caller holds it already.
-    pub roots: Vec<Vec<u8>>,
-}
 
 impl Control {
     fn acks(&self) -> std::sync::MutexGuard<'_, Acks> {
@@ -117,7 +64,13 @@ impl Control {
     ///
     /// # Errors
     /// [`Error::Unavailable`] before the cluster is born.
-    pub fn operator_trusts(&self, caller: &Caller, generation: u64) -> Result<TrustAnswer, Error> {
+    #[expect(clippy::unused_async, reason = "the table of calls awaits each one")]
+    pub async fn operator_trusts(
+        &self,
+        caller: &Caller,
+        request: wire::TrustRequest,
+    ) -> Result<wire::TrustResponse, Error> {
+        let generation = request.generation;
         let view = self.replica().view();
         let current = ca::ca(&view).generation;
         if current == 0 {
@@ -136,9 +89,9 @@ impl Control {
         let roots = if generation >= current {
             Vec::new()
         } else {
-            roots_of(&view)
+            convert::chain(roots_of(&view))
         };
-        Ok(TrustAnswer {
+        Ok(wire::TrustResponse {
             generation: current,
             roots,
         })
@@ -197,40 +150,4 @@ impl Control {
 fn roots_of(view: &dyn Read) -> Vec<Vec<u8>> {
     let roots = ca::trusted_roots(view).into_iter();
     roots.map(|root| root.der.to_vec()).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_not_written_down_waits_unless_the_bundle_changed() {
-        let mut acks = Acks::default();
-        acks.turn_to(2);
-        acks.devices
-            .extend([Id::from_bytes([1; 16]), Id::from_bytes([2; 16])]);
-        let batch = acks.take().unwrap();
-        assert_eq!((batch.generation, batch.devices.len()), (2, 2));
-        assert_eq!(acks.take(), None);
-        acks.give_back(batch.clone());
-        assert_eq!(acks.take().unwrap().devices.len(), 2);
-        acks.turn_to(3);
-        acks.give_back(batch);
-        assert_eq!(
-            acks.take(),
-            None,
-            "nobody asks for the second generation any more"
-        );
-    }
-
-    #[test]
-    fn a_batch_is_bounded() {
-        let mut acks = Acks::default();
-        acks.turn_to(1);
-        let number = |n: u128| Id::from_bytes(n.to_be_bytes());
-        acks.devices
-            .extend((0..limits::ACK_BATCH as u128 + 3).map(number));
-        assert_eq!(acks.take().unwrap().devices.len(), limits::ACK_BATCH);
-        assert_eq!(acks.take().unwrap().devices.len(), 3);
-    }
 }

@@ -17,10 +17,10 @@ use palyra_state::ca::{
 };
 use palyra_state::{Actor, Read, cluster, limits};
 
-use super::vault::{HeldKey, Installed, KeyName};
 use super::{certificates_of, internal};
+use crate::base::error::Error;
+use crate::components::vault::{HeldKey, Installed, KeyName};
 use crate::control::Control;
-use crate::error::Error;
 
 /// Pause between two looks at the state, each after something was applied.
 const LOOK: Duration = Duration::from_millis(200);

@@ -10,8 +10,8 @@ use palyra_state::{Read, cluster, limits};
 
 use super::keep::authority_of;
 use super::{certificates_of, internal};
+use crate::base::error::Error;
 use crate::control::Control;
-use crate::error::Error;
 
 /// How long a list of revoked certificates is good; a newer one is out at half of it.
 const CRL_LIFE_MS: u64 = limits::DAY;

@@ -10,9 +10,9 @@ use palyra_state::pairing::{
 use palyra_state::reply::{AttemptCounted, AttemptOutcome};
 use palyra_state::{Code, Id, Reject, Reply, limits};
 
-use crate::caller::EnrolSource;
+use crate::base::caller::EnrolSource;
+use crate::base::error::Error;
 use crate::control::Control;
-use crate::error::Error;
 
 impl Control {
     /// Commits an attempt, and answers it with its code.

@@ -6,45 +6,15 @@
 use palyra_pki::seal::Purpose;
 use palyra_pki::{Pin, Ticket, pin, ticket};
 use palyra_platform as platform;
+use palyra_proto::common::v1::WriteInfo;
+use palyra_proto::pairing::v1 as wire;
 use palyra_state::pairing::{self as records, Code, CodeStatus, Method, MintCode, RevokeCode};
 use palyra_state::{Id, Reply};
-use zeroize::Zeroizing;
 
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo, Written};
-use crate::error::{Error, Refusal};
-use crate::selector;
-
-/// What an operator asks for when minting.
-#[derive(Debug, Clone, Default)]
-pub struct Mint {
-    /// A ULID, the same for each try; empty for a fresh one.
-    pub request_id: String,
-    /// Life in milliseconds, 30 s to 24 h; 0: ten minutes.
-    pub ttl_ms: u64,
-    /// Name for the device; may be empty.
-    pub device_name: String,
-}
-
-/// A fresh code. The secret is shown once.
-#[derive(Debug)]
-pub struct Minted {
-    /// The PIN in two groups, or the ticket's text.
-    pub secret: Zeroizing<String>,
-    /// The code without its secret.
-    pub code: CodeView,
-    /// The entry.
-    pub write: WriteInfo,
-}
-
-/// A code as operators see it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct CodeView {
-    /// The record. Its sealed blob is left out.
-    pub record: Code,
-    /// Where it stands by this replica's clock.
-    pub status: CodeStatus,
-}
+use crate::base::caller::Caller;
+use crate::base::error::{Error, Refusal};
+use crate::base::selector;
+use crate::control::Control;
 
 impl Control {
     /// Mints an eight-digit PIN.
@@ -52,12 +22,27 @@ impl Control {
     /// # Errors
     /// What the state machine refuses; [`Refusal::ShownOnce`] when the request id made a code before;
     /// [`Error::Busy`] when too many are being made: each takes tens of milliseconds of one core.
-    pub async fn mint_pin(&self, caller: &Caller, mint: Mint) -> Result<Minted, Error> {
+    pub async fn mint_pin(
+        &self,
+        caller: &Caller,
+        request: wire::MintPinRequest,
+    ) -> Result<wire::MintPinResponse, Error> {
         let code_id = self.fresh_id();
         let pin = Pin::generate(&mut platform::fill_random);
         let sealed = self.seal_pin(&pin, code_id).await?;
-        self.mint(caller, mint, code_id, Method::Pin, sealed, pin.grouped())
-            .await
+        let command = MintCode {
+            code_id,
+            method: Method::Pin as i32,
+            sealed: sealed.into(),
+            ttl_ms: request.ttl_ms,
+            device_name: request.device_name,
+        };
+        let (code, write) = self.mint(caller, &request.request_id, command).await?;
+        Ok(wire::MintPinResponse {
+            pin: pin.grouped().to_string(),
+            code: Some(code),
+            write: Some(write),
+        })
     }
 
     async fn seal_pin(&self, pin: &Pin, code_id: Id) -> Result<Vec<u8>, Error> {
@@ -83,7 +68,11 @@ impl Control {
     ///
     /// # Errors
     /// As [`Control::mint_pin`].
-    pub async fn mint_ticket(&self, caller: &Caller, mint: Mint) -> Result<Minted, Error> {
+    pub async fn mint_ticket(
+        &self,
+        caller: &Caller,
+        request: wire::MintTicketRequest,
+    ) -> Result<wire::MintTicketResponse, Error> {
         let code_id = self.fresh_id();
         let ticket = Ticket {
             cluster_id: self.cluster_id().to_string(),
@@ -105,28 +94,29 @@ impl Control {
                 &mut platform::fill_random,
             )
             .map_err(|error| Error::Internal(error.to_string()))?;
-        self.mint(caller, mint, code_id, Method::Ticket, sealed, text)
-            .await
+        let command = MintCode {
+            code_id,
+            method: Method::Ticket as i32,
+            sealed: sealed.into(),
+            ttl_ms: request.ttl_ms,
+            device_name: request.device_name,
+        };
+        let (code, write) = self.mint(caller, &request.request_id, command).await?;
+        Ok(wire::MintTicketResponse {
+            ticket: text.to_string(),
+            code: Some(code),
+            write: Some(write),
+        })
     }
 
     async fn mint(
         &self,
         caller: &Caller,
-        mint: Mint,
-        code_id: Id,
-        method: Method,
-        sealed: Vec<u8>,
-        secret: Zeroizing<String>,
-    ) -> Result<Minted, Error> {
-        let request_id = self.request_id(&mint.request_id)?;
-        let command = MintCode {
-            code_id,
-            method: method as i32,
-            sealed: sealed.into(),
-            ttl_ms: mint.ttl_ms,
-            device_name: mint.device_name,
-        };
-        let written: Written = self.propose(request_id, caller.actor(), command).await?;
+        request_id: &str,
+        command: MintCode,
+    ) -> Result<(wire::CodeInfo, WriteInfo), Error> {
+        let (request_id, code_id) = (self.request_id(request_id)?, command.code_id);
+        let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::CodeMinted(minted) = written.reply else {
             return Err(self.odd_reply("pairing.mint_code"));
         };
@@ -135,34 +125,29 @@ impl Control {
             return Err(Refusal::ShownOnce { what }.into());
         }
         self.applied(written.receipt).await?;
-        let code = self.code_view(code_id)?;
-        Ok(Minted {
-            secret,
-            code,
-            write: written.info,
-        })
-    }
-
-    fn code_view(&self, code_id: Id) -> Result<CodeView, Error> {
         let state = self.replica().view();
         let record = records::code(&state, code_id)
             .ok_or_else(|| Error::Internal(format!("code {code_id} is not where it was written")))?;
-        Ok(view(record, self.now_ms(&state)))
+        Ok((code_info(record, self.now_ms(&state)), written.info))
     }
 
     /// The codes, newest last; only the open ones unless `all`.
     ///
     /// # Errors
     /// What a read can say.
-    pub async fn list_codes(&self, read: ReadOptions, all: bool) -> Result<(Vec<CodeView>, ReadInfo), Error> {
-        let (state, info) = self.read(read).await?;
+    pub async fn list_codes(
+        &self,
+        _caller: &Caller,
+        request: wire::ListCodesRequest,
+    ) -> Result<wire::ListCodesResponse, Error> {
+        let (state, info) = self.read(request.read).await?;
         let now = self.now_ms(&state);
-        let mut found: Vec<CodeView> = records::codes(&state)
-            .into_iter()
-            .map(|code| view(code, now))
-            .collect();
-        found.retain(|code| all || code.status == CodeStatus::Open);
-        Ok((found, info))
+        let mut found = records::codes(&state);
+        found.retain(|code| request.all || records::code_status(code, now) == CodeStatus::Open);
+        Ok(wire::ListCodesResponse {
+            codes: found.into_iter().map(|code| code_info(code, now)).collect(),
+            read: Some(info),
+        })
     }
 
     /// Takes an open code back.
@@ -172,25 +157,33 @@ impl Control {
     pub async fn revoke_code(
         &self,
         caller: &Caller,
-        request_id: &str,
-        code: &str,
-        reason: &str,
-    ) -> Result<WriteInfo, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::RevokeCodeRequest,
+    ) -> Result<wire::RevokeCodeResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
-        let code_id = selector::code(&self.replica().view(), code)?;
+        let code_id = selector::code(&self.replica().view(), &request.code)?;
         let command = RevokeCode {
             code_id,
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
-        Ok(self.propose(request_id, caller.actor(), command).await?.info)
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::RevokeCodeResponse {
+            write: Some(written.info),
+        })
     }
 }
 
-fn view(mut record: Code, now: u64) -> CodeView {
-    record.sealed = bytes::Bytes::new();
-    CodeView {
-        status: records::code_status(&record, now),
-        record,
+fn code_info(record: Code, now: u64) -> wire::CodeInfo {
+    let status = records::code_status(&record, now);
+    wire::CodeInfo {
+        id: record.id.to_string(),
+        number: record.number,
+        method: record.method().as_str().to_owned(),
+        status: status.as_str().to_owned(),
+        created_at_ms: record.created_at,
+        expires_at_ms: record.expires_at,
+        attempts: u32::try_from(record.attempts.len()).unwrap_or(u32::MAX),
+        issued_by: record.issued_by,
+        device_name: record.device_name,
     }
 }

@@ -15,11 +15,11 @@ use palyra_state::pairing::{self as records, Code as CodeRecord, Method, Prove};
 use palyra_state::{Code, Digest, Fingerprint, Id, Reject, Reply, limits};
 use zeroize::Zeroizing;
 
-use crate::caller::EnrolSource;
+use crate::base::caller::EnrolSource;
+use crate::base::error::{Error, Refusal};
+use crate::base::selector::parse_exact_id;
+use crate::components::exchange::{self, PinExchange, Proof, Stage, exactly_32};
 use crate::control::Control;
-use crate::error::{Error, Refusal};
-use crate::pairing::exchange::{self, PinExchange, Proof, Stage, exactly_32};
-use crate::selector::parse_exact_id;
 
 /// What a machine needs before it can prove a ticket.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,29 +8,21 @@ use std::time::Duration;
 use palyra_pki::ca::HostNames;
 use palyra_pki::{Role as CertificateRole, SpiffeId, TrustBundle, transcript};
 use palyra_platform as platform;
+use palyra_proto::common::v1::PageInfo;
+use palyra_proto::pairing::v1 as wire;
 use palyra_state::identity::{self, NewCertificate};
 use palyra_state::pairing::{
     self as records, Approve, MarkCompleted, Reject as RejectRequest, Request, RequestStatus,
 };
 use palyra_state::{Code, Fingerprint, Id, Read, Reject, ca};
 
-use crate::caller::{Caller, millis};
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo, bounded_wait};
-use crate::dispatch::{Page, next_page, page_size, page_start};
-use crate::error::{Error, Refusal};
-use crate::limits::POLL_WAIT_MAX;
-use crate::selector;
-
-/// A pairing request as operators see it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct PairingView {
-    /// The record.
-    pub record: Request,
-    /// Where it stands by this replica's clock.
-    pub status: RequestStatus,
-    /// It waits, and a device with this id exists: an approval takes that one's certificates from it.
-    pub replaces_device: bool,
-}
+use crate::base::caller::Caller;
+use crate::base::convert::millis;
+use crate::base::error::{Error, Refusal};
+use crate::base::limits::POLL_WAIT_MAX;
+use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::selector;
+use crate::control::{Control, bounded_wait};
 
 /// What the machine fetches.
 #[derive(Debug, Clone)]
@@ -77,8 +69,8 @@ impl Control {
             self.barrier().await?;
             view = self.replica().view();
         }
-        let request = records::request(&view, id).ok_or(Refusal::WrongFetchToken)?;
-        let PairingView { record, status, .. } = seen_at(&view, request, self.now_ms(&view));
+        let record = records::request(&view, id).ok_or(Refusal::WrongFetchToken)?;
+        let status = records::request_status(&record, self.now_ms(&view));
         let chain = match (status, record.certificate) {
             (RequestStatus::Approved | RequestStatus::Completed, Some(fingerprint)) => {
                 chain_of(&view, fingerprint)?
@@ -118,23 +110,23 @@ impl Control {
     pub async fn approve(
         &self,
         caller: &Caller,
-        request_id: &str,
-        id: &str,
-        sas: &str,
-        reason: &str,
-    ) -> Result<(PairingView, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
-        let pending = self.pairing_named(id).await?;
+        request: wire::ApproveRequest,
+    ) -> Result<wire::ApproveResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let pending = self.pairing_named(&request.id).await?;
         let certificate = self.sign_node(&pending.csr_der, pending.device_id)?;
         let command = Approve {
             pairing_id: pending.id,
             certificate,
-            sas: sas_form(sas),
-            reason: reason.to_owned(),
+            sas: sas_form(&request.sas),
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         self.applied(written.receipt).await?;
-        Ok((self.decided(pending, RequestStatus::Approved), written.info))
+        Ok(wire::ApproveResponse {
+            request: Some(self.decided(pending, RequestStatus::Approved)),
+            write: Some(written.info),
+        })
     }
 
     /// Says no to a machine, which is told the reason.
@@ -144,19 +136,20 @@ impl Control {
     pub async fn reject(
         &self,
         caller: &Caller,
-        request_id: &str,
-        id: &str,
-        reason: &str,
-    ) -> Result<(PairingView, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
-        let pending = self.pairing_named(id).await?;
+        request: wire::RejectRequest,
+    ) -> Result<wire::RejectResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let pending = self.pairing_named(&request.id).await?;
         let command = RejectRequest {
             pairing_id: pending.id,
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         self.applied(written.receipt).await?;
-        Ok((self.decided(pending, RequestStatus::Rejected), written.info))
+        Ok(wire::RejectResponse {
+            request: Some(self.decided(pending, RequestStatus::Rejected)),
+            write: Some(written.info),
+        })
     }
 
     async fn pairing_named(&self, selector: &str) -> Result<Request, Error> {
@@ -167,14 +160,14 @@ impl Control {
     }
 
     /// A pairing that was just decided. It may be forgotten already, which makes the decision no refusal.
-    fn decided(&self, pending: Request, status: RequestStatus) -> PairingView {
+    fn decided(&self, pending: Request, status: RequestStatus) -> wire::RequestInfo {
         let view = self.replica().view();
         let found = records::request(&view, pending.id).unwrap_or(Request {
             status: status as i32,
             ..pending
         });
         let now = self.now_ms(&view);
-        seen_at(&view, found, now)
+        request_info(&view, found, now)
     }
 
     /// Pairing requests by id, oldest first; `status` may be empty for all.
@@ -183,29 +176,27 @@ impl Control {
     /// [`Error::Invalid`] for a bad status or page, and what a read can say.
     pub async fn list_pairings(
         &self,
-        read: ReadOptions,
-        status: &str,
-        after: &str,
-        limit: u32,
-    ) -> Result<Page<PairingView>, Error> {
-        let (view, info) = self.read(read).await?;
-        let wanted = parse_status(status)?;
+        _caller: &Caller,
+        request: wire::ListRequestsRequest,
+    ) -> Result<wire::ListRequestsResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let wanted = parse_status(&request.status)?;
         let now = self.now_ms(&view);
-        let limit = page_size(limit);
-        let mut after = page_start(after)?;
+        let limit = page_size(request.page.as_ref());
+        let mut after = page_start(request.page.as_ref())?;
         let mut items = Vec::new();
         while items.len() <= limit {
             let page = records::requests(&view, after, limit);
             let Some(last) = page.last() else { break };
             after = Some(last.id);
-            let seen = page.into_iter().map(|request| seen_at(&view, request, now));
-            items.extend(seen.filter(|seen| wanted.is_none_or(|wanted| seen.status == wanted)));
+            let seen = page.into_iter().map(|request| request_info(&view, request, now));
+            items.extend(seen.filter(|seen| wanted.is_none_or(|wanted| seen.status == wanted.as_str())));
         }
-        let next = next_page(&mut items, limit, |seen| seen.record.id.to_string());
-        Ok(Page {
-            items,
-            next,
-            read: info,
+        let next = next_page(&mut items, limit, |seen| seen.id.clone());
+        Ok(wire::ListRequestsResponse {
+            requests: items,
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -215,14 +206,17 @@ impl Control {
     /// [`Refusal::NotFound`], [`Refusal::Ambiguous`], and what a read can say.
     pub async fn get_pairing(
         &self,
-        read: ReadOptions,
-        selector: &str,
-    ) -> Result<(PairingView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::pairing_request(&view, selector)?;
+        _caller: &Caller,
+        request: wire::GetRequestRequest,
+    ) -> Result<wire::GetRequestResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::pairing_request(&view, &request.id)?;
         let found = records::request(&view, id).ok_or_else(|| Reject::new(Code::NoSuchPairing, [&id]))?;
         let now = self.now_ms(&view);
-        Ok((seen_at(&view, found, now), info))
+        Ok(wire::GetRequestResponse {
+            request: Some(request_info(&view, found, now)),
+            read: Some(info),
+        })
     }
 
     /// Signs a node's certificate over the key in a CSR.
@@ -268,14 +262,32 @@ impl Control {
     }
 }
 
-/// A request as it stands at a time.
-fn seen_at(view: &dyn Read, record: Request, now: u64) -> PairingView {
+fn request_info(view: &dyn Read, record: Request, now: u64) -> wire::RequestInfo {
     let status = records::request_status(&record, now);
-    let waits = status == RequestStatus::PendingApproval;
-    PairingView {
-        status,
-        replaces_device: waits && identity::device(view, record.device_id).is_some(),
-        record,
+    // An approval takes the certificates from a device that has this id already.
+    let replaces_device =
+        status == RequestStatus::PendingApproval && identity::device(view, record.device_id).is_some();
+    wire::RequestInfo {
+        id: record.id.to_string(),
+        device_id: record.device_id.to_string(),
+        code_id: record.code_id.to_string(),
+        method: record.method().as_str().to_owned(),
+        status: status.as_str().to_owned(),
+        key_fingerprint: record.csr_spki.to_string(),
+        served_by: record.served_by,
+        created_at_ms: record.created_at,
+        expires_at_ms: record.expires_at,
+        certificate_fingerprint: record
+            .certificate
+            .map(|found| found.to_string())
+            .unwrap_or_default(),
+        decided_at_ms: record.decided_at,
+        device_name: record.device_name,
+        sas: record.sas,
+        source: record.source,
+        decided_by: record.decided_by,
+        reason: record.reason,
+        replaces_device,
     }
 }
 

@@ -12,40 +12,17 @@ use palyra_platform as platform;
 use palyra_state::fleet::{self, OpenChallenge, Policy, Worker};
 use palyra_state::{Digest, Id, Read, Reply, limits};
 
-use super::messages::{Challenge, ToWorker};
+use crate::base::error::Error;
+use crate::components::registry::Entry;
+use crate::components::seat::Why;
+use crate::components::worker_messages::{Challenge, ToWorker};
 use crate::control::Control;
-use crate::error::Error;
-use crate::registry::Entry;
 
 /// Pause between two looks at the statements of this replica's workers.
 const LOOK: Duration = Duration::from_secs(1);
 /// A challenge that was shown is not replaced for so long, in milliseconds: the worker has it, and another would
 /// make void what it says over this one.
 const SHOWN_FOR: u64 = 10_000;
-
-/// Why a worker is to attest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Why {
-    /// It has not, or it asked.
-    First,
-    /// Its statement runs out.
-    Expiring,
-    /// An operator wants it.
-    Reverify,
-    /// It is held to something else since its statement was refused.
-    Policy,
-}
-
-impl Why {
-    fn as_str(self) -> &'static str {
-        match self {
-            Why::First => "first",
-            Why::Expiring => "expiring",
-            Why::Reverify => "reverify",
-            Why::Policy => "policy",
-        }
-    }
-}
 
 /// Why a worker is to attest now, if it is, and what makes another such cause another one. A statement that was
 /// refused is not asked for again in the same session before the policy is another.

@@ -13,22 +13,13 @@ use palyra_state::leases::{self, Lease, LeaseState};
 use palyra_state::reply::MustEnd;
 use palyra_state::{Code, Digest, Id, Read, Reject, Row};
 
-use super::messages::{Chunk, LeaseName, Offer, ToWorker};
 use super::session::digest_of;
+use crate::base::error::Error;
+use crate::base::selector::parse_id;
+use crate::components::outbox::{End, Waiting};
+use crate::components::registry::Entry;
+use crate::components::worker_messages::{Chunk, ChunkAsk, LeaseName, Offer, ToWorker};
 use crate::control::Control;
-use crate::error::Error;
-use crate::outbox::{End, Waiting};
-use crate::registry::Entry;
-use crate::selector::parse_id;
-
-/// A question for a piece of a file, as it waits.
-#[derive(Debug, Clone)]
-pub(crate) struct ChunkAsk {
-    request_id: String,
-    lease: LeaseName,
-    digest: Bytes,
-    offset: u64,
-}
 
 /// The workers that rows of the journal may be news for.
 pub(crate) fn concerned(rows: &[Arc<Row>]) -> BTreeSet<Id> {

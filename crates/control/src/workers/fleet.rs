@@ -2,75 +2,20 @@
 //!
 //! What never lives here: what follows from a decision (`apply`). Invariant: a selector names exactly one worker.
 
-use std::time::Duration;
+use palyra_proto::common::v1::PageInfo;
+use palyra_proto::worker::v1 as wire;
+use palyra_state::fleet::{self as records, Attested, Hold, Lifecycle, Refusal, Statement, Worker};
+use palyra_state::leases::{self, RunState};
+use palyra_state::{Code, Command, Digest, Id, Read, Reject, Reply, nodes};
+use prost::Message as _;
 
-use palyra_state::fleet::{self as records, Lifecycle, Snapshot, Worker};
-use palyra_state::leases::{self, RunState, Totals};
-use palyra_state::{Code, Command, Id, Read, Reject, Reply, nodes};
-
-use super::leases::{LeaseView, with_names};
-use super::runs::device_name;
-use crate::caller::{Caller, millis};
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo};
-use crate::dispatch::{Page, next_page, page_size, page_start};
-use crate::error::Error;
-use crate::selector;
-
-/// A worker with what lies beside it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct WorkerView {
-    /// The record.
-    pub record: Worker,
-    /// Name of its device.
-    pub name: String,
-    /// Its node's session: epoch and replica; 0 when there is none.
-    pub session: (u64, u64),
-    /// Its leases that have not ended; only of one worker.
-    pub leases: Vec<LeaseView>,
-}
-
-/// The fleet at one moment.
-#[derive(Debug, Clone, PartialEq)]
-pub struct FleetView {
-    /// Workers and slots.
-    pub workers: Snapshot,
-    /// Leases and runs.
-    pub leases: Totals,
-}
-
-/// What an operator decides of a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WorkerAct {
-    /// Gives it nothing any more and ends its leases.
-    Quarantine,
-    /// Wants it to attest again.
-    Reverify,
-    /// Takes a drain back.
-    Release,
-    /// Gives it nothing new; ends what runs at the deadline, or at once.
-    Drain {
-        /// From now; zero: an hour.
-        deadline: Duration,
-        /// At once.
-        force: bool,
-    },
-    /// Has it clean up again.
-    Cleanup {
-        /// Takes the operator's word that it is clean.
-        force: bool,
-    },
-}
-
-/// What a reap came to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reaped {
-    /// Leases and runs that were ended, because they were due.
-    pub leases: usize,
-    /// Workers that were forgotten.
-    pub workers: u64,
-    /// The entry.
-    pub write: WriteInfo,
-}
+use super::leases::lease_info;
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::selector;
+use crate::base::selector::device_name;
+use crate::control::Control;
 
 impl Control {
     /// Workers by id; `lifecycle` may be empty.
@@ -79,26 +24,30 @@ impl Control {
     /// [`Error::Invalid`] for a bad lifecycle or page, and what a read can say.
     pub async fn list_workers(
         &self,
-        read: ReadOptions,
-        lifecycle: &str,
-        after: &str,
-        limit: u32,
-    ) -> Result<Page<WorkerView>, Error> {
-        let (view, info) = self.read(read).await?;
-        let wanted = match lifecycle {
+        _caller: &Caller,
+        request: wire::ListWorkersRequest,
+    ) -> Result<wire::ListWorkersResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let wanted = match request.lifecycle.as_str() {
             "" => None,
             text => Some(Lifecycle::parse(text).ok_or_else(|| bad_lifecycle(text))?),
         };
-        let (limit, after) = (page_size(limit), page_start(after)?);
+        let (limit, after) = (
+            page_size(request.page.as_ref()),
+            page_start(request.page.as_ref())?,
+        );
         let mut items = match wanted {
             Some(state) => records::by_lifecycle(&view, state, after, limit + 1),
             None => records::workers(&view, after, limit + 1),
         };
         let next = next_page(&mut items, limit, |worker| worker.id.to_string());
-        Ok(Page {
-            items: items.into_iter().map(|record| bare(&view, record)).collect(),
-            next,
-            read: info,
+        Ok(wire::ListWorkersResponse {
+            workers: items
+                .into_iter()
+                .map(|record| worker_info(&view, record, false))
+                .collect(),
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -108,41 +57,133 @@ impl Control {
     /// [`Error::Rejected`] when there is none, and what a read can say.
     pub async fn get_worker(
         &self,
-        read: ReadOptions,
-        selector: &str,
-    ) -> Result<(WorkerView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::worker(&view, selector)?;
-        Ok((worker_view(&view, id)?, info))
+        _caller: &Caller,
+        request: wire::GetWorkerRequest,
+    ) -> Result<wire::GetWorkerResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::worker(&view, &request.id)?;
+        Ok(wire::GetWorkerResponse {
+            worker: Some(whole_worker(&view, id)?),
+            read: Some(info),
+        })
     }
 
     /// Counts of the whole fleet.
     ///
     /// # Errors
     /// What a read can say.
-    pub async fn fleet(&self, read: ReadOptions) -> Result<(FleetView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
+    pub async fn fleet(
+        &self,
+        _caller: &Caller,
+        request: wire::GetFleetRequest,
+    ) -> Result<wire::GetFleetResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
         let mut leases = leases::totals(&view);
         leases.runs.resize(RunState::ALL.len(), 0);
-        let fleet = FleetView {
-            workers: records::snapshot(&view),
-            leases,
+        let workers = records::snapshot(&view);
+        let by_state = RunState::ALL.iter().zip(&leases.runs);
+        Ok(wire::GetFleetResponse {
+            workers: workers
+                .workers
+                .iter()
+                .map(|(state, count)| (state.as_str().to_owned(), *count))
+                .collect(),
+            slots: workers.slots,
+            slots_used: workers.slots_used,
+            leases: leases.live,
+            runs: by_state
+                .map(|(state, count)| (state.as_str().to_owned(), *count))
+                .collect(),
+            policy_version: workers.policy_version,
+            artifact_bytes: leases.artifact_bytes,
+            read: Some(info),
+        })
+    }
+
+    /// Gives a worker nothing any more, and ends its leases.
+    pub async fn quarantine_worker(
+        &self,
+        caller: &Caller,
+        request: wire::WorkerRequest,
+    ) -> Result<wire::WorkerResponse, Error> {
+        let command = |worker_id| records::Quarantine {
+            worker_id,
+            reason: request.reason,
         };
-        Ok((fleet, info))
+        self.decide_worker(caller, &request.request_id, &request.id, command)
+            .await
+    }
+
+    /// Has a worker attest again.
+    pub async fn reverify_worker(
+        &self,
+        caller: &Caller,
+        request: wire::WorkerRequest,
+    ) -> Result<wire::WorkerResponse, Error> {
+        let command = |worker_id| records::Reverify {
+            worker_id,
+            reason: request.reason,
+        };
+        self.decide_worker(caller, &request.request_id, &request.id, command)
+            .await
+    }
+
+    /// Takes a drain back.
+    pub async fn release_worker(
+        &self,
+        caller: &Caller,
+        request: wire::WorkerRequest,
+    ) -> Result<wire::WorkerResponse, Error> {
+        let command = |worker_id| records::Release {
+            worker_id,
+            reason: request.reason,
+        };
+        self.decide_worker(caller, &request.request_id, &request.id, command)
+            .await
+    }
+
+    /// Gives a worker nothing new, and ends what runs there at a deadline or at once.
+    pub async fn drain_worker(
+        &self,
+        caller: &Caller,
+        request: wire::DrainRequest,
+    ) -> Result<wire::WorkerResponse, Error> {
+        let command = |worker_id| records::Drain {
+            worker_id,
+            reason: request.reason,
+            deadline_ms: request.deadline_ms,
+            force: request.force,
+        };
+        self.decide_worker(caller, &request.request_id, &request.id, command)
+            .await
+    }
+
+    /// Has a worker clean up again, or takes the operator's word that it is clean.
+    pub async fn cleanup_worker(
+        &self,
+        caller: &Caller,
+        request: wire::WorkerRequest,
+    ) -> Result<wire::WorkerResponse, Error> {
+        let command = |worker_id| records::Cleanup {
+            worker_id,
+            reason: request.reason,
+            force: request.force,
+        };
+        self.decide_worker(caller, &request.request_id, &request.id, command)
+            .await
     }
 
     /// Carries out what an operator decides of a worker. The caller has been admitted as operator.
     ///
     /// # Errors
     /// What the state machine refuses: no such worker, nothing to take back, no reason.
-    pub async fn decide_worker(
+    async fn decide_worker<C: Into<Command>>(
         &self,
         caller: &Caller,
         request_id: &str,
         selector: &str,
-        reason: &str,
-        act: WorkerAct,
-    ) -> Result<(WorkerView, WriteInfo), Error> {
+        command: impl FnOnce(Id) -> C,
+    ) -> Result<wire::WorkerResponse, Error> {
         let request_id = self.request_id(request_id)?;
         let worker_id = match Id::parse(selector) {
             Some(id) => id,
@@ -151,10 +192,13 @@ impl Control {
                 selector::worker(&self.replica().view(), selector)?
             }
         };
-        let command = command(worker_id, reason.to_owned(), act);
+        let command: Command = command(worker_id).into();
         let written = self.propose(request_id, caller.actor(), command).await?;
         self.applied(written.receipt).await?;
-        Ok((worker_view(&self.replica().view(), worker_id)?, written.info))
+        Ok(wire::WorkerResponse {
+            worker: Some(whole_worker(&self.replica().view(), worker_id)?),
+            write: Some(written.info),
+        })
     }
 
     /// Ends what is due now, and forgets workers that have been away for `older_than_ms` (0: a day) and hold
@@ -165,48 +209,25 @@ impl Control {
     pub async fn reap_workers(
         &self,
         caller: &Caller,
-        request_id: &str,
-        older_than_ms: u64,
-    ) -> Result<Reaped, Error> {
-        let request_id = self.request_id(request_id)?;
+        request: wire::ReapRequest,
+    ) -> Result<wire::ReapResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
         self.barrier().await?;
         // What has run out holds slots of those that are to go.
         let leases = self.expire_leases().await?;
-        let reap = records::Reap { older_than_ms };
+        let reap = records::Reap {
+            older_than_ms: request.older_than_ms,
+        };
         let written = self.propose(request_id, caller.actor(), reap).await?;
         let Reply::Counted(counted) = written.reply else {
             return Err(self.odd_reply("fleet.reap"));
         };
         self.applied(written.receipt).await?;
-        Ok(Reaped {
-            leases,
-            workers: counted.count.into(),
-            write: written.info,
+        Ok(wire::ReapResponse {
+            leases: u32::try_from(leases).unwrap_or(u32::MAX),
+            workers: counted.count,
+            write: Some(written.info),
         })
-    }
-}
-
-fn command(worker_id: Id, reason: String, act: WorkerAct) -> Command {
-    match act {
-        WorkerAct::Quarantine => records::Quarantine { worker_id, reason }.into(),
-        WorkerAct::Reverify => records::Reverify { worker_id, reason }.into(),
-        WorkerAct::Release => records::Release { worker_id, reason }.into(),
-        WorkerAct::Drain { deadline, force } => {
-            let deadline_ms = millis(deadline);
-            records::Drain {
-                worker_id,
-                reason,
-                deadline_ms,
-                force,
-            }
-            .into()
-        }
-        WorkerAct::Cleanup { force } => records::Cleanup {
-            worker_id,
-            reason,
-            force,
-        }
-        .into(),
     }
 }
 
@@ -220,21 +241,103 @@ fn bad_lifecycle(text: &str) -> Error {
     )
 }
 
-fn worker_view(view: &dyn Read, id: Id) -> Result<WorkerView, Error> {
+fn whole_worker(view: &dyn Read, id: Id) -> Result<wire::WorkerInfo, Error> {
     let record = records::worker(view, id).ok_or_else(|| Reject::new(Code::NoSuchWorker, [&id]))?;
     let leases = leases::live_of(view, id);
-    Ok(WorkerView {
-        leases: leases.into_iter().map(|lease| with_names(view, lease)).collect(),
-        ..bare(view, record)
+    Ok(wire::WorkerInfo {
+        leases: leases.into_iter().map(|lease| lease_info(view, lease)).collect(),
+        ..worker_info(view, record, true)
     })
 }
 
-fn bare(view: &dyn Read, record: Worker) -> WorkerView {
-    let session = nodes::node(view, record.id).and_then(|node| node.session);
-    WorkerView {
-        name: device_name(view, record.id),
-        session: session.map_or((0, 0), |session| (session.epoch, session.replica_id)),
+/// A worker; `whole` with its statement as it was signed.
+pub(crate) fn worker_info(view: &dyn Read, worker: Worker, whole: bool) -> wire::WorkerInfo {
+    let session = nodes::node(view, worker.id).and_then(|node| node.session);
+    let lifecycle = worker.lifecycle().as_str().to_owned();
+    let good = worker
+        .attested
+        .as_ref()
+        .filter(|attested| attested.policy_version != 0);
+    let (slots, evidence) = good.map_or((0, ""), |attested| (attested.slots, attested.evidence().as_str()));
+    let evidence = evidence.to_owned();
+    let (session_epoch, session_replica) =
+        session.map_or((0, 0), |session| (session.epoch, session.replica_id));
+    wire::WorkerInfo {
+        id: worker.id.to_string(),
+        name: device_name(view, worker.id),
+        lifecycle,
+        lifecycle_since_ms: worker.lifecycle_since,
+        lifecycle_reason: worker.lifecycle_reason,
+        lifecycle_actor: worker.lifecycle_actor,
+        registered_at_ms: worker.registered_at,
+        slots,
+        slots_used: worker.slots_used,
+        evidence,
+        attestation: worker.attested.map(|attested| attestation_info(attested, whole)),
+        quarantine: worker.quarantine.map(hold_info),
+        drain: worker.drain.map(hold_info),
+        failure: worker.failure.map(hold_info),
+        session_epoch,
+        session_replica,
+        reconciled: session_epoch != 0 && worker.reconciled_epoch == session_epoch,
+        unclean: worker.unclean.iter().map(ToString::to_string).collect(),
         leases: Vec::new(),
-        record,
+        due_at_ms: worker.due_at,
+        reverify_asked: worker.reverify_at != 0,
+        refusal: worker.refusal.map(refusal_info),
+    }
+}
+
+fn attestation_info(attested: Attested, whole: bool) -> wire::AttestationInfo {
+    // It was decoded when it was accepted.
+    let statement = Statement::decode(attested.statement.clone()).unwrap_or_default();
+    let hex = |bytes: &[u8]| Digest::from_slice(bytes).map_or_else(String::new, |digest| digest.to_string());
+    let kept = |bytes: bytes::Bytes| if whole { bytes } else { bytes::Bytes::new() };
+    let capability = |claimed: palyra_state::fleet::ClaimedCapability| wire::ClaimedCapability {
+        name: claimed.name,
+        authority: claimed.authority,
+    };
+    wire::AttestationInfo {
+        image: hex(&statement.image),
+        build: hex(&statement.build),
+        artifact: hex(&statement.artifact),
+        supervisor: hex(&statement.supervisor),
+        egress_proxy: statement.egress.map(|binding| binding.proxy).unwrap_or_default(),
+        capabilities: statement.capabilities.into_iter().map(capability).collect(),
+        sdk_protocol: statement.sdk_protocol,
+        wit_abi: statement.wit_abi,
+        issued_at_ms: statement.issued_at,
+        expires_at_ms: attested.expires_at,
+        accepted_at_ms: attested.accepted_at,
+        policy_version: attested.policy_version,
+        evidence: attested.evidence().as_str().to_owned(),
+        hardware_provider: statement.quote.map(|quote| quote.provider).unwrap_or_default(),
+        index: attested.index,
+        statement: kept(attested.statement),
+        public_key: kept(attested.public_key),
+        signature: kept(attested.signature),
+    }
+}
+
+fn hold_info(hold: Hold) -> wire::HoldInfo {
+    wire::HoldInfo {
+        at_ms: hold.at,
+        by: hold.by,
+        cause: hold.cause,
+        reason: hold.reason,
+        until_ms: hold.until,
+        subject: hold.lease_id.map(|id| id.to_string()).unwrap_or_default(),
+        forced: hold.forced,
+    }
+}
+
+fn refusal_info(refusal: Refusal) -> wire::RefusalInfo {
+    let severity = refusal.severity().as_str().to_owned();
+    let reject = refusal.reject;
+    wire::RefusalInfo {
+        at_ms: refusal.at,
+        code: reject.as_ref().map(|reject| reject.code()).unwrap_or_default(),
+        message: reject.map(|reject| reject.message()).unwrap_or_default(),
+        severity,
     }
 }

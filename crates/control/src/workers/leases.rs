@@ -1,48 +1,34 @@
 //! Leases, for operators: look, and revoke.
 
-use palyra_state::leases::{self as records, Lease, LeaseState, RevokeLease, Scope};
+use palyra_proto::common::v1::PageInfo;
+use palyra_proto::run::v1 as wire;
+use palyra_state::leases::{self as records, Cleanup, Lease, LeaseState, RevokeLease};
 use palyra_state::{Code, Id, Read, Reject};
 
-use super::runs::device_name;
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo};
-use crate::dispatch::{Page, next_page, page_size};
-use crate::error::Error;
-use crate::selector;
-
-/// A lease with what lies beside it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct LeaseView {
-    /// The record.
-    pub record: Lease,
-    /// The name of its worker.
-    pub worker_name: String,
-    /// Where its run may read and write.
-    pub scope: Option<Scope>,
-}
-
-/// Which leases to list.
-#[derive(Debug, Clone, Default)]
-pub struct LeaseFilter {
-    /// Of this worker, by id, prefix or name; empty: all.
-    pub worker: String,
-    /// `granted`, `active`, `ending`, `ended`, `live` or `all`; empty: live.
-    pub state: String,
-    /// From the one after this id on.
-    pub after: String,
-    /// How many; 0: 500.
-    pub limit: u32,
-}
+use crate::base::caller::Caller;
+use crate::base::convert::run::scope;
+use crate::base::error::Error;
+use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::selector;
+use crate::base::selector::device_name;
+use crate::control::Control;
 
 impl Control {
     /// One lease, by id or prefix.
     ///
     /// # Errors
     /// [`Error::Rejected`] when there is no such lease, and what a read can say.
-    pub async fn get_lease(&self, read: ReadOptions, id: &str) -> Result<(LeaseView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::lease_id(&view, id)?;
-        Ok((lease_view(&view, id)?, info))
+    pub async fn get_lease(
+        &self,
+        _caller: &Caller,
+        request: wire::GetLeaseRequest,
+    ) -> Result<wire::GetLeaseResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::lease_id(&view, &request.id)?;
+        Ok(wire::GetLeaseResponse {
+            lease: Some(lease_of(&view, id)?),
+            read: Some(info),
+        })
     }
 
     /// Leases by id.
@@ -51,18 +37,18 @@ impl Control {
     /// [`Error::Invalid`] for a bad filter, and what a read can say.
     pub async fn list_leases(
         &self,
-        read: ReadOptions,
-        filter: &LeaseFilter,
-    ) -> Result<Page<LeaseView>, Error> {
-        let (view, info) = self.read(read).await?;
-        let wanted = wanted(&filter.state)?;
-        let worker = if filter.worker.is_empty() {
+        _caller: &Caller,
+        request: wire::ListLeasesRequest,
+    ) -> Result<wire::ListLeasesResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let wanted = wanted(&request.state)?;
+        let worker = if request.worker_id.is_empty() {
             None
         } else {
-            Some(selector::node(&view, &filter.worker)?)
+            Some(selector::node(&view, &request.worker_id)?)
         };
-        let limit = page_size(filter.limit);
-        let mut after = crate::dispatch::page_start(&filter.after)?;
+        let limit = page_size(request.page.as_ref());
+        let mut after = page_start(request.page.as_ref())?;
         let mut items: Vec<Lease> = Vec::new();
         while items.len() <= limit {
             let page = records::leases(&view, after, limit + 1);
@@ -73,13 +59,13 @@ impl Control {
             }));
         }
         let next = next_page(&mut items, limit, |lease| lease.id.to_string());
-        Ok(Page {
-            items: items
+        Ok(wire::ListLeasesResponse {
+            leases: items
                 .into_iter()
-                .map(|record| with_names(&view, record))
+                .map(|record| lease_info(&view, record))
                 .collect(),
-            next,
-            read: info,
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -90,25 +76,26 @@ impl Control {
     pub async fn revoke_lease(
         &self,
         caller: &Caller,
-        request_id: &str,
-        id: &str,
-        reason: &str,
-    ) -> Result<(LeaseView, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
-        let lease_id = match Id::parse(id) {
+        request: wire::RevokeLeaseRequest,
+    ) -> Result<wire::RevokeLeaseResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let lease_id = match Id::parse(&request.id) {
             Some(id) => id,
             None => {
                 self.barrier().await?;
-                selector::lease_id(&self.replica().view(), id)?
+                selector::lease_id(&self.replica().view(), &request.id)?
             }
         };
         let revoke = RevokeLease {
             lease_id,
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), revoke).await?;
         self.applied(written.receipt).await?;
-        Ok((lease_view(&self.replica().view(), lease_id)?, written.info))
+        Ok(wire::RevokeLeaseResponse {
+            lease: Some(lease_of(&self.replica().view(), lease_id)?),
+            write: Some(written.info),
+        })
     }
 }
 
@@ -129,15 +116,46 @@ fn wanted(state: &str) -> Result<Vec<LeaseState>, Error> {
     }
 }
 
-pub(super) fn lease_view(view: &dyn Read, id: Id) -> Result<LeaseView, Error> {
+fn lease_of(view: &dyn Read, id: Id) -> Result<wire::LeaseInfo, Error> {
     let record = records::lease(view, id).ok_or_else(|| Reject::new(Code::NoSuchLease, [&id]))?;
-    Ok(with_names(view, record))
+    Ok(lease_info(view, record))
 }
 
-pub(super) fn with_names(view: &dyn Read, record: Lease) -> LeaseView {
-    LeaseView {
-        worker_name: device_name(view, record.worker_id),
-        scope: records::run(view, record.run_id).and_then(|run| run.scope),
-        record,
+/// A lease as operators see it.
+pub(crate) fn lease_info(view: &dyn Read, lease: Lease) -> wire::LeaseInfo {
+    wire::LeaseInfo {
+        id: lease.id.to_string(),
+        run_id: lease.run_id.to_string(),
+        attempt: lease.attempt,
+        worker_id: lease.worker_id.to_string(),
+        worker_name: device_name(view, lease.worker_id),
+        slot: lease.slot,
+        fence: lease.fence,
+        state: lease.state().as_str().to_owned(),
+        granted_at_ms: lease.granted_at,
+        deadline_at_ms: lease.deadline_at,
+        ttl_ms: lease.ttl,
+        renewals: lease.renewals,
+        renewed_at_ms: lease.renewed_at,
+        ended_at_ms: lease.ended_at,
+        end_reason: lease.end_reason().as_str().to_owned(),
+        epoch: lease.epoch,
+        scope: records::run(view, lease.run_id)
+            .and_then(|run| run.scope)
+            .map(scope),
+        tool: lease.tool,
+        ended_by: lease.ended_by,
+        cleanup: lease.cleanup.map(cleanup_info),
+    }
+}
+
+fn cleanup_info(cleanup: Cleanup) -> wire::CleanupInfo {
+    wire::CleanupInfo {
+        at_ms: cleanup.at,
+        ok: cleanup.ok,
+        message: cleanup.message,
+        removed_files: cleanup.removed_files,
+        removed_bytes: cleanup.removed_bytes,
+        by: cleanup.by,
     }
 }

@@ -8,32 +8,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_platform as platform;
+use palyra_proto::run::v1 as wire;
 use palyra_state::Id;
 use palyra_state::leases::{self, Run};
 
 use super::delivery::own_lease;
-use super::messages::LeaseName;
-use super::runs::{RunView, run_view};
+use super::runs::{run_of, whole_run};
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::limits::LOGS_WAIT_MAX;
+use crate::base::selector;
+use crate::components::outputs::{AskOutput, Output, Piece, Position, RELAY_PAUSE, RELAY_WAIT};
+use crate::components::peer_messages::{Answer, Call};
+use crate::components::registry::Entry;
+use crate::components::worker_messages::LeaseName;
 use crate::control::{Control, bounded_wait};
-use crate::error::Error;
-use crate::limits::LOGS_WAIT_MAX;
-use crate::outputs::{AskOutput, Line, Output, Piece, Position, Progress, RELAY_PAUSE, RELAY_WAIT};
-use crate::peers::{Answer, Call};
-use crate::registry::Entry;
-use crate::selector;
-
-/// What an operator sees of a running run.
-#[derive(Debug, Clone, PartialEq)]
-pub struct RunLogs {
-    /// The run, as this replica has it.
-    pub run: RunView,
-    /// Lines after the position that was asked for, in order.
-    pub lines: Vec<Line>,
-    /// The newest word of the program about itself.
-    pub progress: Option<Progress>,
-    /// The replica that has them; 0 when none does.
-    pub replica_id: u64,
-}
 
 impl Control {
     /// Takes what a worker sent of a run that it has leased; of any other it is nobody's business.
@@ -63,20 +52,25 @@ impl Control {
         Ok(())
     }
 
-    /// What the program of a run wrote after `after`, wherever its worker is connected; waits for something new,
+    /// What the program of a run wrote after a line, wherever its worker is connected; waits for something new,
     /// or for another state of the run, `wait_ms` at most (30,000).
     ///
     /// # Errors
     /// [`Error::Rejected`] when there is no such run; [`Error::Busy`].
-    pub async fn run_logs(&self, id: &str, after: Position, wait_ms: u64) -> Result<RunLogs, Error> {
-        let id = self.find_run(id).await?;
-        let wait = bounded_wait(wait_ms, Duration::ZERO, LOGS_WAIT_MAX);
+    pub async fn run_logs(
+        &self,
+        _caller: &Caller,
+        request: wire::RunLogsRequest,
+    ) -> Result<wire::RunLogsResponse, Error> {
+        let after = (request.attempt, request.line);
+        let id = self.find_run(&request.id).await?;
+        let wait = bounded_wait(request.wait_ms.into(), Duration::ZERO, LOGS_WAIT_MAX);
         let until = platform::now() + wait;
-        let first = self.run_of(id)?;
+        let first = run_of(&self.replica().view(), id)?;
         let mut held_by = self.holder(&first);
         loop {
             let left = until.saturating_duration_since(platform::now());
-            let now = self.run_of(id)?;
+            let now = run_of(&self.replica().view(), id)?;
             // Of what has ended, the last that held it may have something still.
             held_by = self.holder(&now).or(held_by);
             let changed = now.state != first.state || now.fence != first.fence;
@@ -97,18 +91,16 @@ impl Control {
                 }
             };
             if !piece.lines.is_empty() || over || left.is_zero() {
-                return Ok(RunLogs {
-                    run: run_view(&self.replica().view(), id)?,
-                    lines: piece.lines,
-                    progress: piece.progress,
+                let mut run = whole_run(&self.replica().view(), id)?;
+                run.params.clear();
+                return Ok(wire::RunLogsResponse {
+                    run: Some(run),
+                    lines: piece.lines.into_iter().map(Into::into).collect(),
+                    progress: piece.progress.map(Into::into),
                     replica_id: held_by.unwrap_or_default(),
                 });
             }
         }
-    }
-
-    fn run_of(&self, id: Id) -> Result<Run, Error> {
-        run_view(&self.replica().view(), id).map(|seen| seen.record)
     }
 
     /// The replica that holds the session of the worker that has, or had, a run.
@@ -152,7 +144,7 @@ impl Control {
             dispatch_id: id,
             attempt: after.0,
             line: after.1,
-            wait_ms: crate::caller::millis(wait),
+            wait_ms: crate::base::convert::millis(wait),
         };
         let answered = self.call_peer(replica, Call::RunOutput(ask), wait + self.timings().call_timeout);
         match answered.await {

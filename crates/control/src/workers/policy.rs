@@ -1,60 +1,41 @@
 //! What workers are held to, for operators: look, and change with the difference shown.
 
-use palyra_state::fleet::{self as records, Policy};
-use palyra_state::{Code, Reject, Reply};
+use palyra_proto::worker::v1 as wire;
+use palyra_state::fleet::{self as records, Change, Evidence, Policy, TrustedCapability, TrustedKey};
+use palyra_state::{Code, Digest, Reject, Reply};
 
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo};
-use crate::error::Error;
-
-/// A field that differs.
-pub use palyra_state::fleet::Change as PolicyChange;
-
-/// A policy that an operator wants.
-#[derive(Debug, Clone, Default)]
-pub struct SetPolicy {
-    /// A ULID, the same for each try; empty for a fresh one.
-    pub request_id: String,
-    /// The policy.
-    pub policy: Policy,
-    /// The version that it replaces.
-    pub expected_version: u64,
-    /// Why.
-    pub reason: String,
-    /// Only look what it would change.
-    pub dry_run: bool,
-}
-
-/// What became of it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct PolicySet {
-    /// The policy as it is, or would be.
-    pub policy: Policy,
-    /// What differs from the one before.
-    pub changes: Vec<PolicyChange>,
-    /// Admitted workers that it does not allow.
-    pub affected: u64,
-    /// The entry; nothing of a dry run.
-    pub write: Option<WriteInfo>,
-}
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::control::Control;
 
 impl Control {
     /// What workers are held to; version 0 when nothing was set.
     ///
     /// # Errors
     /// What a read can say.
-    pub async fn fleet_policy(&self, read: ReadOptions) -> Result<(Policy, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        Ok((records::policy(&view).unwrap_or_default(), info))
+    pub async fn fleet_policy(
+        &self,
+        _caller: &Caller,
+        request: wire::GetPolicyRequest,
+    ) -> Result<wire::GetPolicyResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        Ok(wire::GetPolicyResponse {
+            policy: Some(policy_info(records::policy(&view).unwrap_or_default())),
+            read: Some(info),
+        })
     }
 
     /// Sets what workers are held to, or says what that would change. The caller has been admitted as admin.
     ///
     /// # Errors
     /// What the state machine refuses: another version is in force, the policy is no policy.
-    pub async fn set_fleet_policy(&self, caller: &Caller, set: SetPolicy) -> Result<PolicySet, Error> {
-        let request_id = self.request_id(&set.request_id)?;
-        let wanted = records::normal(&set.policy)?;
+    pub async fn set_fleet_policy(
+        &self,
+        caller: &Caller,
+        request: wire::SetPolicyRequest,
+    ) -> Result<wire::SetPolicyResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let wanted = records::normal(&policy_of(request.policy.unwrap_or_default())?)?;
         // Looked at before the change: afterwards the one before is gone.
         self.barrier().await?;
         let (changes, affected, before) = {
@@ -63,21 +44,21 @@ impl Control {
             let version = before.as_ref().map_or(0, |policy| policy.version);
             let changes = records::diff(before.as_ref(), &wanted);
             (
-                changes,
+                changes.into_iter().map(change_info).collect(),
                 records::unmet(&view, self.now_ms(&view), &wanted),
                 version,
             )
         };
-        if set.dry_run {
-            if before != set.expected_version {
-                return Err(Reject::new(Code::PolicyConflict, [&set.expected_version, &before]).into());
+        if request.dry_run {
+            if before != request.expected_version {
+                return Err(Reject::new(Code::PolicyConflict, [&request.expected_version, &before]).into());
             }
             let policy = Policy {
                 version: before + 1,
                 ..wanted
             };
-            return Ok(PolicySet {
-                policy,
+            return Ok(wire::SetPolicyResponse {
+                policy: Some(policy_info(policy)),
                 changes,
                 affected,
                 write: None,
@@ -85,8 +66,8 @@ impl Control {
         }
         let command = records::SetPolicy {
             policy: wanted.clone(),
-            expected_version: set.expected_version,
-            reason: set.reason,
+            expected_version: request.expected_version,
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::PolicySet(done) = written.reply else {
@@ -94,14 +75,112 @@ impl Control {
         };
         self.applied(written.receipt).await?;
         let stored = records::policy(&self.replica().view()).filter(|policy| policy.version == done.version);
-        Ok(PolicySet {
-            policy: stored.unwrap_or(Policy {
-                version: done.version,
-                ..wanted
-            }),
+        let policy = stored.unwrap_or(Policy {
+            version: done.version,
+            ..wanted
+        });
+        Ok(wire::SetPolicyResponse {
+            policy: Some(policy_info(policy)),
             changes,
             affected,
             write: Some(written.info),
         })
     }
+}
+
+fn change_info(Change { field, before, after }: Change) -> wire::PolicyChange {
+    wire::PolicyChange { field, before, after }
+}
+
+fn policy_info(policy: Policy) -> wire::FleetPolicy {
+    let hex = |digests: &[Digest]| digests.iter().map(ToString::to_string).collect();
+    let keys = |keys: Vec<TrustedKey>| {
+        let key = |key: TrustedKey| wire::TrustedKey {
+            name: key.name,
+            public_key: key.public_key,
+        };
+        keys.into_iter().map(key).collect()
+    };
+    let capability = |trusted: TrustedCapability| wire::TrustedCapability {
+        min_evidence: trusted.min_evidence().as_str().to_owned(),
+        name: trusted.name,
+        authorities: trusted.authorities,
+    };
+    wire::FleetPolicy {
+        version: policy.version,
+        set_at_ms: policy.set_at,
+        set_by: policy.set_by,
+        images: hex(&policy.images),
+        builds: hex(&policy.builds),
+        artifacts: hex(&policy.artifacts),
+        supervisors: hex(&policy.supervisors),
+        required_egress: policy.required_egress,
+        egress_proxies: keys(policy.egress_proxies),
+        sdk_protocol_min: policy.sdk_protocol_min,
+        sdk_protocol_max: policy.sdk_protocol_max,
+        wit_abis: policy.wit_abis,
+        capabilities: policy.capabilities.into_iter().map(capability).collect(),
+        max_lease_ttl_ms: policy.max_lease_ttl,
+        heartbeat_timeout_ms: policy.heartbeat_timeout,
+        max_workers: policy.max_workers,
+        leases_per_worker: policy.leases_per_worker,
+        hardware_providers: keys(policy.hardware_providers),
+        max_attestation_life_ms: policy.max_attestation_life,
+    }
+}
+
+fn policy_of(policy: wire::FleetPolicy) -> Result<Policy, Error> {
+    let digests = |field: &'static str, texts: Vec<String>| -> Result<Vec<Digest>, Error> {
+        let digest = |text: String| {
+            Digest::parse(&text).ok_or_else(|| {
+                let shown: String = text.chars().take(80).collect();
+                let cause = format!("{shown:?} is no SHA-256");
+                Error::invalid(field, cause, "send 64 hexadecimal digits")
+            })
+        };
+        texts.into_iter().map(digest).collect()
+    };
+    let keys = |keys: Vec<wire::TrustedKey>| {
+        let key = |key: wire::TrustedKey| TrustedKey {
+            name: key.name,
+            public_key: key.public_key,
+        };
+        keys.into_iter().map(key).collect()
+    };
+    let capability = |trusted: wire::TrustedCapability| {
+        let evidence = Evidence::parse(&trusted.min_evidence).ok_or_else(|| {
+            let shown: String = trusted.min_evidence.chars().take(32).collect();
+            Error::invalid(
+                "capabilities.min_evidence",
+                format!("{shown:?} is no level of evidence"),
+                "use self-reported, supervisor or hardware",
+            )
+        })?;
+        Ok(TrustedCapability {
+            name: trusted.name,
+            authorities: trusted.authorities,
+            min_evidence: evidence as i32,
+        })
+    };
+    let capabilities: Result<Vec<TrustedCapability>, Error> =
+        policy.capabilities.into_iter().map(capability).collect();
+    Ok(Policy {
+        images: digests("images", policy.images)?,
+        builds: digests("builds", policy.builds)?,
+        artifacts: digests("artifacts", policy.artifacts)?,
+        supervisors: digests("supervisors", policy.supervisors)?,
+        required_egress: policy.required_egress,
+        egress_proxies: keys(policy.egress_proxies),
+        sdk_protocol_min: policy.sdk_protocol_min,
+        sdk_protocol_max: policy.sdk_protocol_max,
+        wit_abis: policy.wit_abis,
+        capabilities: capabilities?,
+        max_lease_ttl: policy.max_lease_ttl_ms,
+        heartbeat_timeout: policy.heartbeat_timeout_ms,
+        max_workers: policy.max_workers,
+        leases_per_worker: policy.leases_per_worker,
+        hardware_providers: keys(policy.hardware_providers),
+        max_attestation_life: policy.max_attestation_life_ms,
+        ..Policy::default()
+    })
 }

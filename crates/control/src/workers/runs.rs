@@ -4,131 +4,25 @@
 //! committed; a wait is answered from the state; parameters are JSON before they reach the log; a piece of a
 //! file is bounded.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
+use palyra_proto::common::v1::PageInfo;
+use palyra_proto::run::v1 as wire;
 use palyra_state::dispatch::Effect;
 use palyra_state::fleet::Evidence;
-use palyra_state::leases::{
-    self, CancelRun, Limits, Manifest, PutArtifact, Run, RunState, Scope, StartRun, Waits,
-};
-use palyra_state::{Code, Digest, Id, Read, Reject, Reply, identity, limits};
+use palyra_state::leases::{self, Attempt, CancelRun, PutArtifact, Run, RunState, StartRun, Waits};
+use palyra_state::{Code, Id, Read, Reject, Reply, limits};
 
 use super::delivery::piece;
 use super::session::digest_of;
-use crate::caller::Caller;
-use crate::control::{Control, ReadInfo, ReadOptions, WriteInfo, bounded_wait};
-use crate::dispatch::{Page, next_page, page_size, page_start};
-use crate::error::Error;
-use crate::limits::DISPATCH_WAIT_MAX;
-use crate::selector;
-
-/// What an operator wants run.
-#[derive(Debug, Clone, Default)]
-pub struct Start {
-    /// A ULID, the same for each try; empty for a fresh one.
-    pub request_id: String,
-    /// The run, as its grant names it.
-    pub run_id: String,
-    /// The tool.
-    pub tool: String,
-    /// Its input, JSON.
-    pub params: Bytes,
-    /// Input files.
-    pub inputs: Option<Manifest>,
-    /// Where it may read and write.
-    pub scope: Option<Scope>,
-    /// What it may use.
-    pub limits: Option<Limits>,
-    /// `once` or `idempotent`; empty: once.
-    pub effect: String,
-    /// Attempts in all; 0: as the effect has it.
-    pub max_attempts: u32,
-    /// Of its leases; 0: 30 s.
-    pub ttl_ms: u64,
-    /// Of the run; 0: 10 min.
-    pub timeout_ms: u64,
-    /// `self-reported`, `supervisor` or `hardware`; empty: as the policy has it.
-    pub min_evidence: String,
-    /// Of the worker's node.
-    pub labels: BTreeMap<String, String>,
-}
-
-/// A run with what lies beside it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct RunView {
-    /// The record.
-    pub record: Run,
-    /// Its input; empty in lists.
-    pub params: Bytes,
-    /// Its result; empty in lists and while there is none.
-    pub result: Bytes,
-    /// What its program wrote last; empty in lists and until it has ended.
-    pub log_tail: Bytes,
-    /// The name of its worker.
-    pub worker_name: String,
-    /// Input files that have not arrived.
-    pub missing: Vec<Digest>,
-    /// What it waits for, in words; empty when it does not wait.
-    pub waits_for: String,
-    /// While a lease of it must run out: when it has.
-    pub fence_past_at: u64,
-}
-
-/// Which runs to list.
-#[derive(Debug, Clone, Default)]
-pub struct RunFilter {
-    /// In this state; empty: all.
-    pub state: String,
-    /// Of this worker, by id, prefix or name; empty: all.
-    pub worker: String,
-    /// From the one after this id on.
-    pub after: String,
-    /// How many; 0: 500.
-    pub limit: u32,
-}
-
-/// A piece of an input file.
-#[derive(Debug, Clone, Default)]
-pub struct Put {
-    /// A ULID, the same for each try; empty for a fresh one.
-    pub request_id: String,
-    /// The run.
-    pub run_id: String,
-    /// SHA-256 of the whole file.
-    pub digest: Bytes,
-    /// Its size.
-    pub size: u64,
-    /// Where the piece begins.
-    pub offset: u64,
-    /// The piece.
-    pub chunk: Bytes,
-}
-
-/// What became of it.
-#[derive(Debug, Clone, PartialEq)]
-pub struct PieceTaken {
-    /// Bytes of the file that have arrived.
-    pub received: u64,
-    /// All of it.
-    pub complete: bool,
-    /// The run, as it is then.
-    pub run: RunView,
-    /// The entry.
-    pub write: WriteInfo,
-}
-
-/// A piece of a file that is read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FilePiece {
-    /// Of the whole file.
-    pub size: u64,
-    /// Where it begins.
-    pub offset: u64,
-    /// The piece.
-    pub chunk: Bytes,
-}
+use crate::base::caller::{Answers, Caller, Origin};
+use crate::base::convert::run as convert;
+use crate::base::error::Error;
+use crate::base::limits::DISPATCH_WAIT_MAX;
+use crate::base::pages::{next_page, page_size, page_start};
+use crate::base::selector;
+use crate::base::selector::device_name;
+use crate::control::{Control, bounded_wait};
 
 impl Control {
     /// Starts the run of a grant. The caller has been admitted as operator.
@@ -136,69 +30,82 @@ impl Control {
     /// # Errors
     /// [`Error::Invalid`] for what is no JSON, no id or no word; what the state machine refuses: no grant, another's,
     /// used.
-    pub async fn start_run(&self, caller: &Caller, start: Start) -> Result<(RunView, WriteInfo), Error> {
-        let request_id = self.request_id(&start.request_id)?;
-        if start.params.len() > limits::RUN_PARAMS {
-            return Err(
-                Reject::new(Code::PayloadTooLarge, [&start.params.len(), &limits::RUN_PARAMS]).into(),
-            );
+    pub async fn start_run(
+        &self,
+        caller: &Caller,
+        request: wire::StartRequest,
+    ) -> Result<wire::StartResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        if request.params.len() > limits::RUN_PARAMS {
+            return Err(Reject::new(
+                Code::PayloadTooLarge,
+                [&request.params.len(), &limits::RUN_PARAMS],
+            )
+            .into());
         }
-        if !start.params.is_empty() {
-            crate::json::check("params", &start.params)?;
+        if !request.params.is_empty() {
+            crate::base::json::check("params", &request.params)?;
         }
-        let effect = match start.effect.as_str() {
+        let effect = match request.effect.as_str() {
             "" => Effect::Once,
             text => Effect::parse(text)
                 .ok_or_else(|| bad_word("effect", text, "use once or idempotent".to_owned()))?,
         };
-        let min_evidence = Evidence::parse(&start.min_evidence).ok_or_else(|| {
+        let min_evidence = Evidence::parse(&request.min_evidence).ok_or_else(|| {
             let next = "use self-reported, supervisor or hardware".to_owned();
-            bad_word("min_evidence", &start.min_evidence, next)
+            bad_word("min_evidence", &request.min_evidence, next)
         })?;
-        let run_id = selector::parse_id("run_id", &start.run_id)?;
+        let run_id = selector::parse_id("run_id", &request.run_id)?;
         let command = StartRun {
             run_id,
-            tool: start.tool,
-            params: start.params,
-            inputs: start.inputs,
-            scope: start.scope,
-            limits: start.limits,
+            tool: request.tool,
+            params: request.params,
+            inputs: request.inputs.map(convert::manifest).transpose()?,
+            scope: request.scope.map(convert::scope_of),
+            limits: request.limits.map(convert::limits_of),
             effect: effect as i32,
-            max_attempts: start.max_attempts,
-            ttl_ms: start.ttl_ms,
-            timeout_ms: start.timeout_ms,
+            max_attempts: request.max_attempts,
+            ttl_ms: request.ttl_ms,
+            timeout_ms: request.timeout_ms,
             min_evidence: min_evidence as i32,
-            labels: start.labels,
+            labels: request.labels,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::RunStarted(started) = written.reply else {
             return Err(self.odd_reply("leases.start_run"));
         };
         self.applied(written.receipt).await?;
-        Ok((run_view(&self.replica().view(), started.run_id)?, written.info))
+        Ok(wire::StartResponse {
+            run: Some(whole_run(&self.replica().view(), started.run_id)?),
+            write: Some(written.info),
+        })
     }
 
     /// Takes a piece of an input file. The caller has been admitted as operator.
     ///
     /// # Errors
     /// What the state machine refuses: no such file, out of order, another's run, a file that has another digest.
-    pub async fn put_artifact(&self, caller: &Caller, put: Put) -> Result<PieceTaken, Error> {
-        let request_id = self.request_id(&put.request_id)?;
-        if put.chunk.len() > limits::ARTIFACT_CHUNK {
+    pub async fn put_artifact(
+        &self,
+        caller: &Caller,
+        request: wire::PutArtifactRequest,
+    ) -> Result<wire::PutArtifactResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        if request.chunk.len() > limits::ARTIFACT_CHUNK {
             let next = format!("send pieces of {} bytes", limits::ARTIFACT_CHUNK);
             return Err(Error::invalid(
                 "chunk",
-                format!("it has {} bytes", put.chunk.len()),
+                format!("it has {} bytes", request.chunk.len()),
                 next,
             ));
         }
-        let run_id = self.find_run(&put.run_id).await?;
+        let run_id = self.find_run(&request.run_id).await?;
         let command = PutArtifact {
             run_id,
-            digest: digest_of(&put.digest)?,
-            size: put.size,
-            offset: put.offset,
-            chunk: put.chunk,
+            digest: digest_of(&request.digest)?,
+            size: request.size,
+            offset: request.offset,
+            chunk: request.chunk,
             lease_id: None,
             fence: 0,
         };
@@ -210,69 +117,80 @@ impl Control {
             return Err(refusal.into());
         }
         self.applied(written.receipt).await?;
-        Ok(PieceTaken {
+        let view = self.replica().view();
+        Ok(wire::PutArtifactResponse {
             received: received.received,
             complete: received.complete,
-            run: run_view(&self.replica().view(), run_id)?,
-            write: written.info,
+            run: Some(run_info(&view, run_of(&view, run_id)?)),
+            write: Some(written.info),
         })
     }
 
-    /// Which run and file a reader means, and how large the file is: what [`Control::read_artifact`] takes.
+    /// A file of a run. Each piece is read when the one before was taken.
     ///
     /// # Errors
     /// [`Error::Rejected`] when there is no such run or file, or it has not arrived; what a read can say.
-    pub async fn find_artifact(
+    pub async fn get_artifact(
         &self,
-        read: ReadOptions,
-        run: &str,
-        digest: &[u8],
-    ) -> Result<(Id, Digest, u64), Error> {
-        let (view, _) = self.read(read).await?;
-        let run_id = selector::run_id(&view, run)?;
-        let digest = digest_of(digest)?;
-        let (size, _) = piece(&view, run_id, digest, 0)?;
-        Ok((run_id, digest, size))
-    }
-
-    /// One piece of a file of a run, as this replica has it.
-    ///
-    /// # Errors
-    /// [`Error::Rejected`] when the run was forgotten meanwhile.
-    pub fn read_artifact(&self, run_id: Id, digest: Digest, offset: u64) -> Result<FilePiece, Error> {
-        let (size, chunk) = piece(&self.replica().view(), run_id, digest, offset)?;
-        Ok(FilePiece { size, offset, chunk })
+        _origin: Origin,
+        request: wire::GetArtifactRequest,
+    ) -> Result<Answers<wire::GetArtifactResponse>, Error> {
+        let (view, _) = self.read(request.read).await?;
+        let run_id = selector::run_id(&view, &request.run_id)?;
+        let digest = digest_of(&request.digest)?;
+        piece(&view, run_id, digest, 0)?;
+        let (control, mut next) = (self.clone(), Some(0));
+        let pieces = std::iter::from_fn(move || {
+            let offset = next.take()?;
+            let found = piece(&control.replica().view(), run_id, digest, offset);
+            Some(found.map(|(size, chunk)| {
+                next = Some(offset + chunk.len() as u64).filter(|end| *end < size && !chunk.is_empty());
+                wire::GetArtifactResponse { size, offset, chunk }
+            }))
+        });
+        Ok(Box::pin(futures::stream::iter(pieces)))
     }
 
     /// One run, by id or prefix.
     ///
     /// # Errors
     /// [`Error::Rejected`] when there is no such run, and what a read can say.
-    pub async fn get_run(&self, read: ReadOptions, id: &str) -> Result<(RunView, ReadInfo), Error> {
-        let (view, info) = self.read(read).await?;
-        let id = selector::run_id(&view, id)?;
-        Ok((run_view(&view, id)?, info))
+    pub async fn get_run(
+        &self,
+        _caller: &Caller,
+        request: wire::GetRunRequest,
+    ) -> Result<wire::GetRunResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::run_id(&view, &request.id)?;
+        Ok(wire::GetRunResponse {
+            run: Some(whole_run(&view, id)?),
+            read: Some(info),
+        })
     }
 
     /// Runs by id, without parameters and results.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad filter, and what a read can say.
-    pub async fn list_runs(&self, read: ReadOptions, filter: &RunFilter) -> Result<Page<RunView>, Error> {
-        let (view, info) = self.read(read).await?;
-        let state = match filter.state.as_str() {
+    pub async fn list_runs(
+        &self,
+        _caller: &Caller,
+        request: wire::ListRunsRequest,
+    ) -> Result<wire::ListRunsResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let state = match request.state.as_str() {
             "" => None,
             text => Some(RunState::parse(text).ok_or_else(|| bad_state(text))?),
         };
-        let limit = page_size(filter.limit);
-        let after = page_start(&filter.after)?;
-        let mut items = if filter.worker.is_empty() {
+        let limit = page_size(request.page.as_ref());
+        let after = page_start(request.page.as_ref())?;
+        let mut items = if request.worker_id.is_empty() {
             match state {
                 Some(state) => leases::runs_in_state(&view, state, after, limit + 1),
                 None => leases::runs(&view, after, limit + 1),
             }
         } else {
-            let worker = selector::node(&view, &filter.worker)?;
+            let worker = selector::node(&view, &request.worker_id)?;
             let kept = limits::RUNS_ENDED as usize;
             let mut found = leases::runs_of_worker(&view, worker, kept);
             found.retain(|run| after.is_none_or(|after| run.id > after));
@@ -281,10 +199,10 @@ impl Control {
             found
         };
         let next = next_page(&mut items, limit, |run| run.id.to_string());
-        Ok(Page {
-            items: items.into_iter().map(|record| bare(&view, record)).collect(),
-            next,
-            read: info,
+        Ok(wire::ListRunsResponse {
+            runs: items.into_iter().map(|record| run_info(&view, record)).collect(),
+            page: Some(PageInfo { next }),
+            read: Some(info),
         })
     }
 
@@ -294,29 +212,35 @@ impl Control {
     /// # Errors
     /// [`Error::Rejected`] when there is no such run; [`Error::Busy`]; [`Error::Stale`] as soon as this replica is cut
     /// off.
-    pub async fn wait_run(&self, id: &str, wait_ms: u64, known: &str) -> Result<(RunView, ReadInfo), Error> {
-        let known = match known {
+    pub async fn wait_run(
+        &self,
+        _caller: &Caller,
+        request: wire::WaitRunRequest,
+    ) -> Result<wire::GetRunResponse, Error> {
+        let known = match request.known_state.as_str() {
             "" => None,
             text => Some(RunState::parse(text).ok_or_else(|| bad_state(text))?),
         };
         self.barrier().await?;
-        let id = selector::run_id(&self.replica().view(), id)?;
+        let id = selector::run_id(&self.replica().view(), &request.id)?;
         let moved = |state: RunState| match known {
             Some(known) => known != state || state.is_terminal(),
             None => state.is_terminal(),
         };
-        let wait = bounded_wait(wait_ms, Duration::ZERO, DISPATCH_WAIT_MAX);
+        let wait = bounded_wait(request.wait_ms.into(), Duration::ZERO, DISPATCH_WAIT_MAX);
         let seen = self.waiters().until(id, wait, || {
             let view = self.replica().view();
             let over = leases::run(&view, id).is_none_or(|run| moved(run.state()));
             (view, over || self.check_fresh().is_err())
         });
         let view = seen.await?;
-        let seen = run_view(&view, id)?;
-        if !moved(seen.record.state()) {
+        if !moved(run_of(&view, id)?.state()) {
             self.check_fresh()?;
         }
-        Ok((seen, self.read_info(view.index())))
+        Ok(wire::GetRunResponse {
+            run: Some(whole_run(&view, id)?),
+            read: Some(self.read_info(view.index())),
+        })
     }
 
     /// Takes a run back. One that is leased is not over with this answer: wait for its end.
@@ -326,19 +250,20 @@ impl Control {
     pub async fn cancel_run(
         &self,
         caller: &Caller,
-        request_id: &str,
-        id: &str,
-        reason: &str,
-    ) -> Result<(RunView, WriteInfo), Error> {
-        let request_id = self.request_id(request_id)?;
-        let run_id = self.find_run(id).await?;
+        request: wire::CancelRunRequest,
+    ) -> Result<wire::StartResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let run_id = self.find_run(&request.id).await?;
         let cancel = CancelRun {
             run_id,
-            reason: reason.to_owned(),
+            reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), cancel).await?;
         self.applied(written.receipt).await?;
-        Ok((run_view(&self.replica().view(), run_id)?, written.info))
+        Ok(wire::StartResponse {
+            run: Some(whole_run(&self.replica().view(), run_id)?),
+            write: Some(written.info),
+        })
     }
 
     /// The run that a selector names. What is no full id, or is not known here, is looked up in a linearizable
@@ -363,18 +288,23 @@ fn bad_state(text: &str) -> Error {
     bad_word("state", text, format!("use one of {}", names.join(", ")))
 }
 
-pub(super) fn run_view(view: &dyn Read, id: Id) -> Result<RunView, Error> {
-    let record = leases::run(view, id).ok_or_else(|| Reject::new(Code::NoSuchRun, [&id]))?;
-    Ok(RunView {
+pub(super) fn run_of(view: &dyn Read, id: Id) -> Result<Run, Error> {
+    leases::run(view, id).ok_or_else(|| Reject::new(Code::NoSuchRun, [&id]).into())
+}
+
+/// A run with its parameters, result and last lines.
+pub(super) fn whole_run(view: &dyn Read, id: Id) -> Result<wire::RunInfo, Error> {
+    Ok(wire::RunInfo {
         params: leases::params(view, id).unwrap_or_default(),
         result: leases::result(view, id).unwrap_or_default(),
         log_tail: leases::log_tail(view, id).unwrap_or_default(),
-        ..bare(view, record)
+        ..run_info(view, run_of(view, id)?)
     })
 }
 
-fn bare(view: &dyn Read, record: Run) -> RunView {
-    let waits = leases::waits_for(view, &record);
+/// The part of a run that says what it waits for.
+fn wait_info(view: &dyn Read, record: &Run) -> wire::RunInfo {
+    let waits = leases::waits_for(view, record);
     let (mut missing, mut fence_past_at) = (Vec::new(), 0);
     let waits_for = match waits {
         Waits::Nothing => String::new(),
@@ -402,24 +332,64 @@ fn bare(view: &dyn Read, record: Run) -> RunView {
             "its last worker, which is to clean up; at the latest until its lease has run out".to_owned()
         }
     };
-    RunView {
-        params: Bytes::new(),
-        result: Bytes::new(),
-        log_tail: Bytes::new(),
-        worker_name: record
-            .worker_id
-            .map(|id| device_name(view, id))
-            .unwrap_or_default(),
-        missing,
+    wire::RunInfo {
+        missing: missing.iter().map(ToString::to_string).collect(),
         waits_for,
-        fence_past_at,
-        record,
+        fence_past_at_ms: fence_past_at,
+        ..wire::RunInfo::default()
     }
 }
 
-/// The name of a worker's device; empty when it was removed.
-pub(super) fn device_name(view: &dyn Read, id: Id) -> String {
-    identity::device(view, id)
-        .map(|device| device.name)
-        .unwrap_or_default()
+/// A run as lists show it: without parameters, result and last lines.
+pub(crate) fn run_info(view: &dyn Read, run: Run) -> wire::RunInfo {
+    let waits = wait_info(view, &run);
+    let (state, effect) = (run.state().as_str().to_owned(), run.effect().as_str().to_owned());
+    let min_evidence = run.min_evidence().as_str().to_owned();
+    let failure = run.error.clone().unwrap_or_default();
+    let id = |id: Option<Id>| id.map(|id| id.to_string()).unwrap_or_default();
+    wire::RunInfo {
+        id: run.id.to_string(),
+        tool: run.tool,
+        grant_id: run.grant_id.to_string(),
+        state,
+        requested_by: run.requested_by,
+        effect,
+        attempt: run.attempt,
+        max_attempts: run.max_attempts,
+        submitted_at_ms: run.submitted_at,
+        deadline_at_ms: run.deadline_at,
+        ended_at_ms: run.ended_at,
+        ttl_ms: run.ttl,
+        lease_id: id(run.lease_id),
+        worker_id: id(run.worker_id),
+        worker_name: run.worker_id.map(|id| device_name(view, id)).unwrap_or_default(),
+        fence: run.fence,
+        inputs: run.inputs.map(convert::manifest_wire),
+        outputs: run.outputs.map(convert::manifest_wire),
+        scope: run.scope.map(convert::scope),
+        limits: run.limits.map(convert::limits),
+        has_exit_code: run.exit_code.is_some(),
+        exit_code: run.exit_code.unwrap_or_default(),
+        error_code: failure.code,
+        error_message: failure.message,
+        attempts: run.attempts.into_iter().map(attempt_info).collect(),
+        min_evidence,
+        labels: run.labels.into_iter().collect(),
+        usage: run.usage.into_iter().collect(),
+        sandbox: run.sandbox,
+        reason: run.reason,
+        ..waits
+    }
+}
+
+fn attempt_info(attempt: Attempt) -> wire::RunAttempt {
+    wire::RunAttempt {
+        number: attempt.number,
+        lease_id: attempt.lease_id.to_string(),
+        worker_id: attempt.worker_id.to_string(),
+        fence: attempt.fence,
+        leased_at_ms: attempt.leased_at,
+        ended_at_ms: attempt.ended_at,
+        why: attempt.why,
+    }
 }

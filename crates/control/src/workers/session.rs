@@ -11,18 +11,18 @@ use palyra_state::dispatch::Failure;
 use palyra_state::leases::{self, Held, HeldState, Outcome};
 use palyra_state::{Code, Digest, Id, Reject, Reply, fleet, limits};
 
-use super::care::Why;
-use super::messages::{
+use crate::base::caller::Caller;
+use crate::base::error::worker::WorkerRefusal;
+use crate::base::error::{Error, Refusal};
+use crate::base::selector::parse_id;
+use crate::components::outbox::{End, Waiting};
+use crate::components::registry::{Entry, Transport};
+use crate::components::seat::Why;
+use crate::components::worker_messages::{
     Answer, AttestAnswer, CleanedUp, Finished, FromWorker, HeldLease, LeaseName, Statement, ToWorker,
 };
-use crate::caller::Caller;
 use crate::control::Control;
-use crate::error::{Error, Refusal};
-use crate::outbox::{End, Waiting};
-use crate::registry::{Entry, Transport};
-use crate::selector::parse_id;
 use crate::sessions::Session;
-use crate::workers::WorkerRefusal;
 
 impl Session {
     /// Takes in what a worker says.
@@ -372,7 +372,7 @@ fn finish(lease: &LeaseName, finished: Finished) -> Result<leases::Finish, Error
         )
     })?;
     if outcome == Outcome::Succeeded || !finished.result.is_empty() {
-        crate::json::check("result", &finished.result)?;
+        crate::base::json::check("result", &finished.result)?;
     }
     let error = (outcome != Outcome::Succeeded).then_some(Failure {
         code: finished.error_code,

@@ -1,12 +1,18 @@
 //! Approvals and grants: asked by one operator, decided by another, ended by time.
 
-use palyra_control::{AskGrant, Caller, Error, ReadOptions, Verdict};
+use palyra_control::{Caller, Error};
 use palyra_platform as platform;
+use palyra_proto::access::v1::RemoveOperatorRequest;
+use palyra_proto::approval::v1::{
+    ApprovalPolicy, CreateGrantRequest, DecideRequest, GetGrantRequest, ListApprovalsRequest,
+    ListGrantsRequest, SetApprovalPolicyRequest, WaitApprovalRequest,
+};
 use palyra_state::Code;
 use palyra_state::access::Role;
-use palyra_state::approvals::{ApprovalState, GrantState, Policy, Subject};
+use palyra_state::approvals::{ApprovalState, GrantState};
 
 use crate::operators::add;
+use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, Machine, soon};
 
 fn code(error: &Error) -> Option<Code> {
@@ -22,35 +28,35 @@ async fn operator(cluster: &Cluster, name: &str) -> Caller {
     cluster.control.admit_operator(&peer, Role::Operator).unwrap()
 }
 
-fn ask(tool: &str) -> AskGrant {
-    AskGrant {
+fn ask(tool: &str) -> CreateGrantRequest {
+    CreateGrantRequest {
         tool: tool.to_owned(),
-        ..AskGrant::default()
+        ..CreateGrantRequest::default()
     }
 }
 
-fn verdict(id: &str, decision: &str) -> Verdict {
-    Verdict {
+fn verdict(id: &str, decision: &str) -> DecideRequest {
+    DecideRequest {
         id: id.to_owned(),
         decision: decision.to_owned(),
-        ..Verdict::default()
+        ..DecideRequest::default()
     }
 }
 
-fn policy(four_eyes: bool, timeout: u64) -> Policy {
-    Policy {
+fn policy(four_eyes: bool, timeout: u64) -> ApprovalPolicy {
+    ApprovalPolicy {
         four_eyes,
-        timeout,
-        max_timebox: 3_600_000,
-        ..Policy::default()
+        timeout_ms: timeout,
+        max_timebox_ms: 3_600_000,
+        ..ApprovalPolicy::default()
     }
 }
 
-async fn set(cluster: &Cluster, policy: Policy) {
+async fn set(cluster: &Cluster, policy: ApprovalPolicy) {
     let caller = cluster.operator();
     cluster
         .control
-        .set_approval_policy(&caller, "", policy)
+        .set_approval_policy(&caller, request!(SetApprovalPolicyRequest, policy = policy))
         .await
         .unwrap();
 }
@@ -61,35 +67,68 @@ async fn who_waits_hears_of_the_decision_of_another() {
     set(&cluster, policy(true, 60_000)).await;
     let (anna, bob) = (operator(&cluster, "anna").await, operator(&cluster, "bob").await);
     let control = &cluster.control;
-    let (asked, _) = control.create_grant(&anna, ask("resize")).await.unwrap();
-    assert_eq!(asked.status, GrantState::Pending);
-    let id = asked.record.approval_id.to_string();
+    let asked = control
+        .create_grant(&anna, ask("resize"))
+        .await
+        .unwrap()
+        .grant
+        .unwrap();
+    assert_eq!(asked.state, GrantState::Pending.as_str());
+    let id = asked.approval_id.clone();
     let waiting = {
         let (control, id) = (control.clone(), id.clone());
-        platform::spawn(async move { control.wait_approval(&id, 20_000).await })
+        platform::spawn(async move {
+            control
+                .wait_approval(&VIEWER, request!(WaitApprovalRequest, id = &id, wait_ms = 20_000))
+                .await
+        })
     };
     let own = control.decide_approval(&anna, verdict(&id, "allow")).await;
     assert_eq!(code(&own.unwrap_err()), Some(Code::FourEyes));
     // By the beginning of its id, as people name it, and twice under one request id.
-    let decide = Verdict {
+    let decide = DecideRequest {
         request_id: crate::support::fresh_id().to_string(),
         scope: "timeboxed".to_owned(),
         ..verdict(&id[..20], "allow")
     };
-    let (decided, _) = control.decide_approval(&bob, decide.clone()).await.unwrap();
-    assert_eq!(decided.status, ApprovalState::Allowed);
-    let (again, _) = control.decide_approval(&bob, decide).await.unwrap();
+    let decided = control
+        .decide_approval(&bob, decide.clone())
+        .await
+        .unwrap()
+        .approval
+        .unwrap();
+    assert_eq!(decided.state, ApprovalState::Allowed.as_str());
+    let again = control
+        .decide_approval(&bob, decide)
+        .await
+        .unwrap()
+        .approval
+        .unwrap();
     assert_eq!(again, decided);
-    let (heard, _) = soon(waiting).await.unwrap().unwrap();
-    assert_eq!(heard.status, ApprovalState::Allowed);
+    let heard = soon(waiting).await.unwrap().unwrap().approval.unwrap();
+    assert_eq!(heard.state, ApprovalState::Allowed.as_str());
 
-    let (next, _) = control.create_grant(&anna, ask("resize")).await.unwrap();
-    assert_eq!((next.status, next.record.covered), (GrantState::Active, true));
-    let (other, _) = control.create_grant(&anna, ask("other")).await.unwrap();
-    assert_eq!(other.status, GrantState::Pending);
-    let listed = |state: &'static str| control.list_grants(ReadOptions::default(), state, "", 0);
-    assert_eq!(listed("active").await.unwrap().items.len(), 2);
-    assert_eq!(listed("pending").await.unwrap().items, [other]);
+    let next = control
+        .create_grant(&anna, ask("resize"))
+        .await
+        .unwrap()
+        .grant
+        .unwrap();
+    assert_eq!(
+        (next.state.as_str(), next.covered),
+        (GrantState::Active.as_str(), true)
+    );
+    let other = control
+        .create_grant(&anna, ask("other"))
+        .await
+        .unwrap()
+        .grant
+        .unwrap();
+    assert_eq!(other.state, GrantState::Pending.as_str());
+    let listed =
+        |state: &'static str| control.list_grants(&VIEWER, request!(ListGrantsRequest, state = state));
+    assert_eq!(listed("active").await.unwrap().grants.len(), 2);
+    assert_eq!(listed("pending").await.unwrap().grants, [other]);
     assert!(matches!(listed("odd").await.unwrap_err(), Error::Invalid { .. }));
 }
 
@@ -99,13 +138,28 @@ async fn what_nobody_decides_ends_by_itself() {
     set(&cluster, policy(false, 1_000)).await;
     let control = &cluster.control;
     let root = cluster.operator();
-    let (asked, _) = control.create_grant(&root, ask("resize")).await.unwrap();
-    let id = asked.record.approval_id.to_string();
-    let (ended, _) = soon(control.wait_approval(&id, 20_000)).await.unwrap();
-    assert_eq!(ended.status, ApprovalState::Expired);
-    let grant = asked.record.id.to_string();
-    let (grant, _) = control.get_grant(ReadOptions::default(), &grant).await.unwrap();
-    assert_eq!(grant.status, GrantState::Expired);
+    let asked = control
+        .create_grant(&root, ask("resize"))
+        .await
+        .unwrap()
+        .grant
+        .unwrap();
+    let id = asked.approval_id.clone();
+    let ended =
+        soon(control.wait_approval(&VIEWER, request!(WaitApprovalRequest, id = &id, wait_ms = 20_000)))
+            .await
+            .unwrap()
+            .approval
+            .unwrap();
+    assert_eq!(ended.state, ApprovalState::Expired.as_str());
+    let grant = asked.id.clone();
+    let grant = control
+        .get_grant(&VIEWER, request!(GetGrantRequest, id = &grant))
+        .await
+        .unwrap()
+        .grant
+        .unwrap();
+    assert_eq!(grant.state, GrantState::Expired.as_str());
     let late = control.decide_approval(&root, verdict(&id, "allow")).await;
     let late = code(&late.unwrap_err());
     assert!(
@@ -119,26 +173,44 @@ async fn what_a_removed_operator_had_allowed_counts_no_more() {
     let cluster = Cluster::found().await;
     let (anna, bob) = (operator(&cluster, "anna").await, operator(&cluster, "bob").await);
     let control = &cluster.control;
-    let (asked, _) = control.create_grant(&anna, ask("resize")).await.unwrap();
-    let id = asked.record.approval_id.to_string();
+    let asked = control
+        .create_grant(&anna, ask("resize"))
+        .await
+        .unwrap()
+        .grant
+        .unwrap();
+    let id = asked.approval_id.clone();
     control
         .decide_approval(&bob, verdict(&id, "allow"))
         .await
         .unwrap();
-    soon(control.remove_operator(&cluster.operator(), "", "bob", "left"))
-        .await
-        .unwrap();
+    soon(control.remove_operator(
+        &cluster.operator(),
+        request!(RemoveOperatorRequest, name = "bob", reason = "left"),
+    ))
+    .await
+    .unwrap();
     let page = control
-        .list_grants(ReadOptions::default(), "revoked", "", 0)
+        .list_grants(&VIEWER, request!(ListGrantsRequest, state = "revoked"))
         .await;
-    assert_eq!(page.unwrap().items.len(), 1, "nobody vouches for it any more");
-    soon(control.remove_operator(&cluster.operator(), "", "anna", "left"))
+    assert_eq!(page.unwrap().grants.len(), 1, "nobody vouches for it any more");
+    soon(control.remove_operator(
+        &cluster.operator(),
+        request!(RemoveOperatorRequest, name = "anna", reason = "left"),
+    ))
+    .await
+    .unwrap();
+    let grant = asked.id.clone();
+    let grant = control
+        .get_grant(&VIEWER, request!(GetGrantRequest, id = &grant))
         .await
+        .unwrap()
+        .grant
         .unwrap();
-    let grant = asked.record.id.to_string();
-    let (grant, _) = control.get_grant(ReadOptions::default(), &grant).await.unwrap();
     assert_eq!(
-        grant.record.state(),
+        palyra_state::approvals::grant(&cluster.replica.view(), id_of(&grant.id))
+            .unwrap()
+            .state(),
         GrantState::Revoked,
         "written down with the removal"
     );
@@ -152,13 +224,13 @@ async fn a_pairing_is_decided_as_an_approval() {
     let mut machine = Machine::new("edge-1");
     let accepted = machine.pair_by_ticket(&cluster, 1).await.unwrap();
     let page = control
-        .list_approvals(ReadOptions::default(), "", "pairing", "", 0)
+        .list_approvals(&VIEWER, request!(ListApprovalsRequest, subject = "pairing"))
         .await;
-    let page = page.unwrap().items;
+    let page = page.unwrap().approvals;
     assert_eq!(page.len(), 1);
-    assert_eq!(page[0].record.subject(), Subject::Pairing);
-    assert!(page[0].record.prompt.summary.contains(&accepted.sas));
-    let id = page[0].record.id.to_string();
+    assert_eq!(page[0].subject, "pairing");
+    assert!(page[0].prompt.as_ref().unwrap().summary.contains(&accepted.sas));
+    let id = page[0].id.clone();
     let own = control
         .decide_approval(&cluster.operator(), verdict(&id, "allow"))
         .await;
@@ -168,24 +240,29 @@ async fn a_pairing_is_decided_as_an_approval() {
         "it minted the code"
     );
     let bob = operator(&cluster, "bob").await;
-    let wide = Verdict {
+    let wide = DecideRequest {
         scope: "timeboxed".to_owned(),
         ..verdict(&id, "allow")
     };
     let wide = control.decide_approval(&bob, wide).await;
     assert!(matches!(wide.unwrap_err(), Error::Invalid { field: "scope", .. }));
-    let wrong = Verdict {
+    let wrong = DecideRequest {
         sas: "000 000 0".to_owned(),
         ..verdict(&id, "allow")
     };
     let wrong = control.decide_approval(&bob, wrong).await;
     assert_eq!(code(&wrong.unwrap_err()), Some(Code::SasMismatch));
-    let right = Verdict {
+    let right = DecideRequest {
         sas: accepted.sas.clone(),
         ..verdict(&id, "allow")
     };
-    let (decided, _) = control.decide_approval(&bob, right).await.unwrap();
-    assert_eq!(decided.status, ApprovalState::Allowed);
+    let decided = control
+        .decide_approval(&bob, right)
+        .await
+        .unwrap()
+        .approval
+        .unwrap();
+    assert_eq!(decided.state, ApprovalState::Allowed.as_str());
     let fetched = control.fetch(&id, &machine.fetch_token, 0).await.unwrap();
     assert!(
         !fetched.chain.is_empty(),

@@ -1,14 +1,21 @@
 //! Roots and authorities that are replaced while nodes come and go.
 
-use palyra_control::{Error, Outbound, ReadOptions, Renewal, Session};
+use palyra_control::{Error, Outbound, Renewal, Session};
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::credential::to_rustls;
 use palyra_pki::{KeyPair, Role, TrustBundle};
 use palyra_platform as platform;
+use palyra_proto::access::v1::AddOperatorRequest;
+use palyra_proto::ca::v1::{
+    AdvanceRootRequest, BeginRootRequest, RevertRootRequest, RotateAuthorityRequest, StatusRequest,
+    TrustRequest,
+};
+use palyra_proto::node::v1::{GetDeviceRequest, RevokeDeviceRequest};
 use palyra_replica::Replica;
 use palyra_state::ca::{self, AuthorityStatus, Phase};
 use palyra_state::{Code, cluster, limits};
 
+use crate::requests::{LOCAL, VIEWER, request};
 use crate::support::{Cluster, Machine, Member, next, quick, soon, until};
 
 fn code(error: &Error) -> Option<Code> {
@@ -39,13 +46,18 @@ async fn settled(replica: &Replica) {
 
 async fn begin(one: &Cluster) {
     let operator = one.operator();
-    one.control.begin_root(&operator, "", None, "due").await.unwrap();
+    one.control
+        .begin_root(&operator, request!(BeginRootRequest, reason = "due"))
+        .await
+        .unwrap();
     settled(&one.replica).await;
 }
 
 async fn advance(one: &Cluster) -> Result<(), Error> {
     let operator = one.operator();
-    one.control.advance_root(&operator, "", "", false, "").await?;
+    one.control
+        .advance_root(&operator, request!(AdvanceRootRequest))
+        .await?;
     settled(&one.replica).await;
     Ok(())
 }
@@ -53,7 +65,7 @@ async fn advance(one: &Cluster) -> Result<(), Error> {
 async fn revert(one: &Cluster) {
     let operator = one.operator();
     one.control
-        .revert_root(&operator, "", "", "not yet")
+        .revert_root(&operator, request!(RevertRootRequest, reason = "not yet"))
         .await
         .unwrap();
     settled(&one.replica).await;
@@ -61,9 +73,17 @@ async fn revert(one: &Cluster) {
 
 /// The admin's command line does what it does with each command.
 async fn admin_follows(one: &Cluster) {
-    let answer = one.control.operator_trusts(&one.operator(), 0).unwrap();
+    let answer = one
+        .control
+        .operator_trusts(&one.operator(), request!(TrustRequest))
+        .await
+        .unwrap();
     one.control
-        .operator_trusts(&one.operator(), answer.generation)
+        .operator_trusts(
+            &one.operator(),
+            request!(TrustRequest, generation = answer.generation),
+        )
+        .await
         .unwrap();
     until(&one.replica, |view| {
         ca::operator_ack(view, "root").is_some_and(|ack| ack.number == answer.generation)
@@ -80,14 +100,20 @@ fn bundle(one: &Cluster, roots: Vec<Vec<u8>>) -> TrustBundle {
 async fn renewed(one: &Cluster, node: &Machine) -> Vec<Vec<u8>> {
     let caller = one.control.admit_node(node.peer()).unwrap();
     let device = node.device_id.to_string();
-    let local = ReadOptions {
-        local: true,
-        min_index: 0,
-    };
-    let (seen, _) = one.control.get_device(local, &device).await.unwrap();
+    let local = LOCAL;
+    let seen = one
+        .control
+        .get_device(
+            &VIEWER,
+            request!(GetDeviceRequest, read = local, device_id = &device),
+        )
+        .await
+        .unwrap()
+        .device
+        .unwrap();
     let renewal = Renewal {
         csr: csr().into(),
-        counter: seen.record.counter + 1,
+        counter: seen.counter + 1,
         ..Renewal::default()
     };
     one.control.renew(&caller, renewal).await.unwrap().chain
@@ -200,11 +226,15 @@ async fn nodes_that_are_away_hold_up_the_last_step_only() {
     told(&one, &early, &session).await;
     // Whoever is offline does not hold up this step.
     advance(&one).await.unwrap();
-    let status = one.control.ca_status(ReadOptions::default(), 10).await.unwrap();
+    let status = one
+        .control
+        .ca_status(&VIEWER, request!(StatusRequest))
+        .await
+        .unwrap();
     let mut missing: Vec<&str> = status.nodes_missing.iter().map(|one| one.name.as_str()).collect();
     missing.sort_unstable();
     assert_eq!(missing, ["late", "never"]);
-    assert_eq!((status.ca.devices, status.ca.devices_acked), (3, 1));
+    assert_eq!((status.nodes, status.nodes_acknowledged), (3, 1));
     let error = advance(&one).await.unwrap_err();
     assert_eq!(code(&error), Some(Code::NotAcknowledged), "{error}");
 
@@ -220,14 +250,28 @@ async fn nodes_that_are_away_hold_up_the_last_step_only() {
         "one is away still: {error}"
     );
     let operator = one.operator();
-    let without = one.control.advance_root(&operator, "", "issue", true, " ").await;
+    let without = one
+        .control
+        .advance_root(
+            &operator,
+            request!(AdvanceRootRequest, from = "issue", force = true, reason = " "),
+        )
+        .await;
     assert_eq!(
         code(&without.unwrap_err()),
         Some(Code::FieldInvalid),
         "a reason is required"
     );
     one.control
-        .advance_root(&operator, "", "issue", true, "never is scrapped")
+        .advance_root(
+            &operator,
+            request!(
+                AdvanceRootRequest,
+                from = "issue",
+                force = true,
+                reason = "never is scrapped"
+            ),
+        )
         .await
         .unwrap();
     settled(&one.replica).await;
@@ -307,7 +351,10 @@ async fn machines_and_replicas_come_in_every_phase() {
 /// Revokes a node, and waits until the first authority's list has it.
 async fn revoked_and_listed(one: &Cluster, node: &Machine) {
     let (operator, device) = (one.operator(), node.device_id.to_string());
-    let revoked = one.control.revoke_device(&operator, "", &device, "lost", 0);
+    let revoked = one.control.revoke_device(
+        &operator,
+        request!(RevokeDeviceRequest, device_id = &device, reason = "lost"),
+    );
     let index = revoked.await.unwrap().index;
     until(&one.replica, |view| {
         ca::crl(view, 1, 1).is_some_and(|crl| crl.crl_number >= index)
@@ -321,12 +368,15 @@ async fn an_authority_is_replaced_and_lists_what_it_revoked() {
     let (stays, goes) = (one.node("stays").await, one.node("goes").await);
     let before = renewed(&one, &stays).await;
     let operator = one.operator();
-    let (asked, _) = one
+    let rotated = one
         .control
-        .rotate_authorities(&operator, "", 0, "its disk was copied")
+        .rotate_authorities(
+            &operator,
+            request!(RotateAuthorityRequest, reason = "its disk was copied"),
+        )
         .await
         .unwrap();
-    assert_eq!(asked, 1);
+    assert_eq!(rotated.asked, 1);
     until(&one.replica, |view| {
         let status = |number| ca::authority(view, 1, number).map(|one| one.status());
         status(1) == Some(AuthorityStatus::Retiring) && status(2) == Some(AuthorityStatus::Active)
@@ -338,7 +388,10 @@ async fn an_authority_is_replaced_and_lists_what_it_revoked() {
             let name = format!("op-{number}");
             let added = one
                 .control
-                .add_operator(&operator, "", &name, "viewer", &csr(), 0)
+                .add_operator(
+                    &operator,
+                    request!(AddOperatorRequest, name = &name, role = "viewer", csr = &csr()),
+                )
                 .await
                 .unwrap();
             if added.chain[1] != before[1] {
@@ -367,7 +420,10 @@ async fn who_may_have_no_more_authorities_still_lists_what_is_revoked() {
     let one = Cluster::found().await;
     let goes = one.node("goes").await;
     let operator = one.operator();
-    let ask = || one.control.rotate_authorities(&operator, "", 0, "again");
+    let ask = || {
+        one.control
+            .rotate_authorities(&operator, request!(RotateAuthorityRequest, reason = "again"))
+    };
     let most = u32::try_from(limits::AUTHORITIES).unwrap();
     for number in 2..=most {
         ask().await.unwrap();

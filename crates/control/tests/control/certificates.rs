@@ -1,17 +1,20 @@
 //! The life of certificates, at one replica: first use, copies, recovery, rotation, operators' own.
 
 use bytes::Bytes;
-use futures::FutureExt as _;
-use palyra_control::{Caller, ConnectionGuard, End, Error, Outbound, ReadOptions, RecoverRequest, Renewal};
+use futures::{FutureExt as _, StreamExt as _};
+use palyra_control::{Caller, ConnectionGuard, End, Error, Outbound, RecoverRequest, Renewal};
 use palyra_pki::{KeyPair, PeerIdentity, Recovery, sha256};
+use palyra_proto::access::v1::{
+    AddOperatorRequest, ConfirmCertificateRequest, RenewCertificateRequest, RevokeCertificateRequest,
+};
+use palyra_proto::node::v1::{
+    ClearCloneRequest, GetCertificatePolicyRequest, GetDeviceRequest, RevokeDeviceRequest,
+    RotateDeviceRequest, SetCertificatePolicyRequest, WatchRevocationRequest,
+};
 use palyra_state::access::Role;
 
+use crate::requests::{LOCAL, VIEWER, origin, request};
 use crate::support::{Cluster, Machine, next, soon, source};
-
-const LOCAL: ReadOptions = ReadOptions {
-    local: true,
-    min_index: 0,
-};
 
 fn key() -> KeyPair {
     let mut rng = palyra_platform::fill_random;
@@ -84,19 +87,30 @@ async fn a_refused_connection_stays_entered_and_a_revocation_closes_it() {
     assert_eq!(cluster.control.connection_count(), 1);
     assert!(stays.closed().now_or_never().is_none(), "it is told why");
 
-    let revoked = soon(cluster.control.revoke_device(&cluster.operator(), "", "m", "", 1)).await;
+    let revoked = soon(cluster.control.revoke_device(
+        &cluster.operator(),
+        request!(RevokeDeviceRequest, device_id = "m", wait_ms = 1),
+    ))
+    .await;
     let revoked = revoked.unwrap();
     until_enforced(&cluster, revoked.index).await;
     assert_eq!(stays.closed().now_or_never(), Some(End::Revoked));
     // Whoever comes now is refused, and keeps no revocation waiting by coming again.
     let late = cluster.control.accept(old.peer(), "192.0.2.7:2").unwrap_err();
-    let mut progress = cluster.control.watch_revocation("m", 20_000).await.unwrap();
+    let mut progress = cluster
+        .control
+        .watch_revocation(
+            origin(&cluster.admin),
+            request!(WatchRevocationRequest, device_id = "m", wait_ms = 20_000),
+        )
+        .await
+        .unwrap();
     drop((stays, session));
     let mut last = soon(progress.next()).await;
     while let Some(next) = soon(progress.next()).await {
         last = Some(next);
     }
-    assert!(last.unwrap().complete);
+    assert!(last.unwrap().unwrap().complete);
     drop(late);
 }
 
@@ -141,12 +155,21 @@ async fn two_machines_with_one_folder_are_found_and_the_first_goes_on() {
     let again = renew(&cluster, &first, key_of(&lost), 1).await.unwrap();
     let suspected = renew(&cluster, &first, key(), 1).await.err().unwrap();
     assert_eq!(code(&suspected), "E0314");
-    let (seen, _) = cluster
+    let seen = cluster
         .control
-        .get_device(LOCAL, &first.device_id.to_string())
+        .get_device(
+            &VIEWER,
+            request!(
+                GetDeviceRequest,
+                read = LOCAL,
+                device_id = &first.device_id.to_string()
+            ),
+        )
         .await
+        .unwrap()
+        .device
         .unwrap();
-    let suspicion = seen.record.suspicion.unwrap();
+    let suspicion = seen.suspicion.unwrap();
     assert_eq!((suspicion.shown_counter, suspicion.counter), (1, 1));
     // The one that was first keeps its session and goes on renewing.
     let session = again.attach(&cluster, &[]).await.unwrap();
@@ -161,7 +184,10 @@ async fn two_machines_with_one_folder_are_found_and_the_first_goes_on() {
     let operator = cluster.operator();
     cluster
         .control
-        .clear_clone(&operator, "", &device, "one")
+        .clear_clone(
+            &operator,
+            request!(ClearCloneRequest, device_id = &device, reason = "one"),
+        )
         .await
         .unwrap();
     let taken = recover(&cluster, &third, key(), 1, |_| {}).await.unwrap();
@@ -242,7 +268,15 @@ async fn only_the_key_of_the_newest_certificate_recovers() {
     let device = old.device_id.to_string();
     cluster
         .control
-        .revoke_device(&operator, "", &device, "lost", 1)
+        .revoke_device(
+            &operator,
+            request!(
+                RevokeDeviceRequest,
+                device_id = &device,
+                reason = "lost",
+                wait_ms = 1
+            ),
+        )
         .await
         .unwrap();
     let revoked = recover(&cluster, &new, key(), 3, |_| {}).await.unwrap_err();
@@ -256,10 +290,16 @@ async fn a_window_of_nothing_closes_recovery() {
     let operator = cluster.operator();
     cluster
         .control
-        .set_certificate_policy(&operator, "", 0)
+        .set_certificate_policy(&operator, request!(SetCertificatePolicyRequest))
         .await
         .unwrap();
-    let (policy, _) = cluster.control.certificate_policy(LOCAL).await.unwrap();
+    let policy = cluster
+        .control
+        .certificate_policy(&VIEWER, request!(GetCertificatePolicyRequest, read = LOCAL))
+        .await
+        .unwrap()
+        .policy
+        .unwrap();
     assert_eq!((policy.recovery_ms, policy.set_by.as_str()), (0, "operator/root"));
     let refused = recover(&cluster, &node, key(), 1, |_| {}).await.unwrap_err();
     assert_eq!(code(&refused), "E0315");
@@ -274,10 +314,13 @@ async fn a_rotation_is_told_in_the_session_and_at_the_next_attach() {
     let device = node.device_id.to_string();
     let asked = cluster
         .control
-        .rotate_device(&operator, "", &device, ("spring", 0), 0)
+        .rotate_device(
+            &operator,
+            request!(RotateDeviceRequest, device_id = &device, reason = "spring"),
+        )
         .await
         .unwrap();
-    let index = asked.device.record.rotation.unwrap().index;
+    let index = asked.device.unwrap().rotation.unwrap().index;
     let is_it = |message: Option<Outbound>| match message {
         Some(Outbound::Rotate {
             index: told, reason, ..
@@ -291,16 +334,24 @@ async fn a_rotation_is_told_in_the_session_and_at_the_next_attach() {
         let (control, operator, device) = (cluster.control.clone(), operator.clone(), device.clone());
         palyra_platform::spawn(async move {
             control
-                .rotate_device(&operator, "", &device, ("again", 0), 30_000)
+                .rotate_device(
+                    &operator,
+                    request!(
+                        RotateDeviceRequest,
+                        device_id = &device,
+                        reason = "again",
+                        wait_ms = 30_000
+                    ),
+                )
                 .await
         })
     };
     let new = renew(&cluster, &node, key(), 1).await.unwrap();
     let _session = new.attach(&cluster, &[]).await.unwrap();
     let done = soon(waiting).await.unwrap().unwrap();
-    let rotation = done.device.record.rotation.unwrap();
+    let rotation = done.device.unwrap().rotation.unwrap();
     assert!(
-        rotation.used_at >= rotation.fetched_at && rotation.fetched_at > 0,
+        rotation.used_at_ms >= rotation.fetched_at_ms && rotation.fetched_at_ms > 0,
         "{rotation:?}"
     );
 }
@@ -314,11 +365,13 @@ async fn an_operator_renews_itself_and_the_old_certificate_ends_when_the_new_is_
         .control
         .add_operator(
             &admin,
-            "",
-            "vera",
-            "viewer",
-            &first.make_csr().unwrap(),
-            3_600_000,
+            request!(
+                AddOperatorRequest,
+                name = "vera",
+                role = "viewer",
+                csr = &first.make_csr().unwrap(),
+                ttl_ms = 3_600_000
+            ),
         )
         .await
         .unwrap();
@@ -326,7 +379,10 @@ async fn an_operator_renews_itself_and_the_old_certificate_ends_when_the_new_is_
     let caller = cluster.control.admit_operator(&old, Role::Viewer).unwrap();
     let renewed = cluster
         .control
-        .renew_operator(&caller, "", &second.make_csr().unwrap(), 0)
+        .renew_operator(
+            &caller,
+            request!(RenewCertificateRequest, csr = &second.make_csr().unwrap()),
+        )
         .await
         .unwrap();
     let new = PeerIdentity::from_der(&renewed.chain[0]).unwrap();
@@ -337,19 +393,33 @@ async fn an_operator_renews_itself_and_the_old_certificate_ends_when_the_new_is_
     );
     assert!(cluster.control.admit_operator(&old, Role::Viewer).is_ok());
     let caller = cluster.control.admit_operator(&new, Role::Viewer).unwrap();
-    cluster.control.confirm_certificate(&caller, "").await.unwrap();
+    cluster
+        .control
+        .confirm_certificate(&caller, request!(ConfirmCertificateRequest))
+        .await
+        .unwrap();
     let refused = cluster.control.admit_operator(&old, Role::Viewer).unwrap_err();
     assert_eq!(code(&refused), "E0312");
     let missing = cluster
         .control
-        .revoke_operator_certificate(&admin, "", &"0".repeat(16), "")
+        .revoke_operator_certificate(
+            &admin,
+            request!(RevokeCertificateRequest, fingerprint = &"0".repeat(16)),
+        )
         .await
         .unwrap_err();
     assert_eq!(code(&missing), "E1016");
     let hex: String = new.fingerprint.iter().map(|byte| format!("{byte:02x}")).collect();
     cluster
         .control
-        .revoke_operator_certificate(&admin, "", &hex[..12], "lost")
+        .revoke_operator_certificate(
+            &admin,
+            request!(
+                RevokeCertificateRequest,
+                fingerprint = &hex[..12],
+                reason = "lost"
+            ),
+        )
         .await
         .unwrap();
     let refused = cluster.control.admit_operator(&new, Role::Viewer).unwrap_err();

@@ -1,10 +1,12 @@
 //! Dispatches at depth: slots, priorities, attempts, what programs write, and what comes too late.
 
 use bytes::Bytes;
-use palyra_control::{Completion, Inbound, Invoke, Outbound, Output, ReadOptions};
+use palyra_control::{Completion, Inbound, Outbound, Output};
+use palyra_proto::dispatch::v1::{CancelRequest, GetRequest, InvokeRequest, LogsRequest, WaitRequest};
 use palyra_state::dispatch::State;
 use palyra_state::nodes::{Capability, Effect};
 
+use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, fresh_id, next, soon, succeeded};
 
 /// One slot, and three attempts.
@@ -29,12 +31,18 @@ async fn slots_are_filled_in_order_and_a_cancel_of_what_waits_is_immediate() {
     let operator = cluster.operator();
     let mut ids = Vec::new();
     for priority in ["normal", "low", "normal", "high"] {
-        let invoke = Invoke {
+        let invoke = InvokeRequest {
             priority: priority.to_owned(),
             ..node.invoke("echo", "{}")
         };
-        let (sent, _) = cluster.control.invoke(&operator, invoke).await.unwrap();
-        ids.push(sent.record.id);
+        let sent = cluster
+            .control
+            .invoke(&operator, invoke)
+            .await
+            .unwrap()
+            .dispatch
+            .unwrap();
+        ids.push(id_of(&sent.id));
         let waits = sent.waits_for;
         assert!(
             waits.is_empty() || waits.contains("one of 1 slots of echo"),
@@ -42,12 +50,14 @@ async fn slots_are_filled_in_order_and_a_cancel_of_what_waits_is_immediate() {
         );
     }
     let cancelled = ids.remove(2);
-    let (taken, _) = cluster
+    let taken = cluster
         .control
-        .cancel_dispatch(&operator, "", &cancelled.to_string(), "")
+        .cancel_dispatch(&operator, request!(CancelRequest, id = &cancelled.to_string()))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    assert_eq!(taken.record.state(), State::Cancelled);
+    assert_eq!(taken.state, State::Cancelled.as_str());
     let device = node.device_id.to_string();
     for expected in [ids[0], ids[2], ids[1]] {
         let Some(Outbound::Assignment(assignment)) = next(&outgoing).await else {
@@ -67,10 +77,12 @@ async fn a_failure_that_may_pass_is_tried_again_in_the_same_session() {
     node.register_with(&cluster, vec![patient_echo()]).await;
     let session = node.attach(&cluster, &[]).await.unwrap();
     let outgoing = session.outgoing();
-    let (sent, _) = cluster
+    let sent = cluster
         .control
         .invoke(&cluster.operator(), node.invoke("echo", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
     let device = node.device_id.to_string();
     for attempt in 1..=3 {
@@ -79,14 +91,14 @@ async fn a_failure_that_may_pass_is_tried_again_in_the_same_session() {
         };
         assert_eq!(
             (assignment.dispatch_id, assignment.attempt),
-            (sent.record.id, attempt)
+            (id_of(&sent.id), attempt)
         );
         let failed = Completion {
             outcome: "failed".to_owned(),
             payload: Bytes::new(),
             error_code: "temporary_failure".to_owned(),
             attempt,
-            ..succeeded(sent.record.id, assignment.epoch)
+            ..succeeded(id_of(&sent.id), assignment.epoch)
         };
         let answer = cluster.control.report(node.peer(), &device, failed.clone()).await;
         assert!(answer.unwrap().accepted);
@@ -98,12 +110,18 @@ async fn a_failure_that_may_pass_is_tried_again_in_the_same_session() {
         let answer = cluster.control.report(node.peer(), &device, again).await.unwrap();
         assert!(!answer.accepted, "{answer:?}");
     }
-    let id = sent.record.id.to_string();
-    let (ended, _) = soon(cluster.control.wait_dispatch(&id, 20_000, ""))
-        .await
-        .unwrap();
-    assert_eq!(ended.record.state(), State::Failed);
-    let whys: Vec<&str> = ended.record.attempts.iter().map(|one| one.why.as_str()).collect();
+    let id = sent.id.clone();
+    let ended = soon(
+        cluster
+            .control
+            .wait_dispatch(&VIEWER, request!(WaitRequest, id = &id, wait_ms = 20_000)),
+    )
+    .await
+    .unwrap()
+    .dispatch
+    .unwrap();
+    assert_eq!(ended.state, State::Failed.as_str());
+    let whys: Vec<&str> = ended.attempts.iter().map(|one| one.why.as_str()).collect();
     assert_eq!(whys, ["temporary_failure", "temporary_failure"]);
 }
 
@@ -112,12 +130,14 @@ async fn what_a_program_writes_reaches_who_asks_and_survives_the_session() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let first = node.attach(&cluster, &[]).await.unwrap();
-    let (sent, _) = cluster
+    let sent = cluster
         .control
         .invoke(&cluster.operator(), node.invoke("echo", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    let id = sent.record.id;
+    let id = id_of(&sent.id);
     let device = node.device_id.to_string();
     let written = |epoch, first, lines: &[&str]| {
         Inbound::Output(Output {
@@ -130,7 +150,14 @@ async fn what_a_program_writes_reaches_who_asks_and_survives_the_session() {
         })
     };
     let control = cluster.control.clone();
-    let waiting = palyra_platform::spawn(async move { control.logs(&id.to_string(), (0, 0), 20_000).await });
+    let waiting = palyra_platform::spawn(async move {
+        control
+            .logs(
+                &VIEWER,
+                request!(LogsRequest, id = &id.to_string(), wait_ms = 20_000),
+            )
+            .await
+    });
     let epoch = first.attached().epoch;
     first
         .receive(node.peer(), &device, written(epoch, 1, &["one", "two"]))
@@ -154,9 +181,12 @@ async fn what_a_program_writes_reaches_who_asks_and_survives_the_session() {
         .receive(node.peer(), &device, written(epoch - 1, 6, &["nobody's"]))
         .await
         .unwrap();
-    let logs = soon(cluster.control.logs(&id.to_string(), (1, 2), 0))
-        .await
-        .unwrap();
+    let logs = soon(cluster.control.logs(
+        &VIEWER,
+        request!(LogsRequest, id = &id.to_string(), attempt = 1, line = 2),
+    ))
+    .await
+    .unwrap();
     let numbers: Vec<u64> = logs.lines.iter().map(|line| line.line).collect();
     assert_eq!(numbers, [3, 5]);
 }
@@ -166,16 +196,27 @@ async fn a_result_after_the_end_is_noted_once() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
-    let invoke = Invoke {
+    let invoke = InvokeRequest {
         timeout_ms: 50,
         ..node.invoke("pay", "{}")
     };
-    let (sent, _) = cluster.control.invoke(&cluster.operator(), invoke).await.unwrap();
-    let id = sent.record.id;
-    let (ended, _) = soon(cluster.control.wait_dispatch(&id.to_string(), 20_000, ""))
+    let sent = cluster
+        .control
+        .invoke(&cluster.operator(), invoke)
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    assert_eq!(ended.record.state(), State::TimedOut);
+    let id = id_of(&sent.id);
+    let ended = soon(cluster.control.wait_dispatch(
+        &VIEWER,
+        request!(WaitRequest, id = &id.to_string(), wait_ms = 20_000),
+    ))
+    .await
+    .unwrap()
+    .dispatch
+    .unwrap();
+    assert_eq!(ended.state, State::TimedOut.as_str());
     let device = node.device_id.to_string();
     let epoch = session.attached().epoch;
     let late = cluster
@@ -190,11 +231,13 @@ async fn a_result_after_the_end_is_noted_once() {
         .await
         .unwrap();
     assert!(!again.accepted && !again.retry, "{again:?}");
-    let (seen, _) = cluster
+    let seen = cluster
         .control
-        .get_dispatch(ReadOptions::default(), &id.to_string())
+        .get_dispatch(&VIEWER, request!(GetRequest, id = &id.to_string()))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    assert_eq!(seen.record.state(), State::TimedOut, "the end stays");
-    assert!(seen.record.late.is_some() && seen.result.is_empty());
+    assert_eq!(seen.state, State::TimedOut.as_str(), "the end stays");
+    assert!(seen.late.is_some() && seen.result.is_empty());
 }

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use palyra_control::{Completion, End, Error, Inbound, Invoke, Outbound, ReadOptions};
+use palyra_control::{Completion, End, Error, Inbound, Outbound};
+use palyra_proto::dispatch::v1::{CancelRequest, GetRequest, InvokeRequest, WaitRequest};
 use palyra_state::dispatch::{self, State};
 use palyra_state::{Code, limits};
 
+use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, fresh_id, next, soon, succeeded};
 
 fn code(error: &Error) -> Option<Code> {
@@ -27,16 +29,28 @@ async fn a_dispatch_is_delivered_answered_and_awaited() {
     let operator = cluster.operator();
 
     // By name, and waited for by somebody who came before the result.
-    let invoke = Invoke {
-        device: "edge-1".to_owned(),
+    let invoke = InvokeRequest {
+        device_id: "edge-1".to_owned(),
         ..node.invoke("echo", "{\"a\":1}")
     };
-    let (submitted, _) = cluster.control.invoke(&operator, invoke).await.unwrap();
-    assert_eq!(submitted.record.state(), State::Dispatched);
-    let id = submitted.record.id;
+    let submitted = cluster
+        .control
+        .invoke(&operator, invoke)
+        .await
+        .unwrap()
+        .dispatch
+        .unwrap();
+    assert_eq!(submitted.state, State::Dispatched.as_str());
+    let id = id_of(&submitted.id);
     let control = cluster.control.clone();
-    let waiting =
-        palyra_platform::spawn(async move { control.wait_dispatch(&id.to_string(), 20_000, "").await });
+    let waiting = palyra_platform::spawn(async move {
+        control
+            .wait_dispatch(
+                &VIEWER,
+                request!(WaitRequest, id = &id.to_string(), wait_ms = 20_000),
+            )
+            .await
+    });
 
     let Some(Outbound::Assignment(assignment)) = next(&outgoing).await else {
         panic!("no assignment")
@@ -54,8 +68,8 @@ async fn a_dispatch_is_delivered_answered_and_awaited() {
         panic!("no answer")
     };
     assert!(answer.accepted, "{answer:?}");
-    let (ended, _) = soon(waiting).await.unwrap().unwrap();
-    assert_eq!(ended.record.state(), State::Succeeded);
+    let ended = soon(waiting).await.unwrap().unwrap().dispatch.unwrap();
+    assert_eq!(ended.state, State::Succeeded.as_str());
     assert_eq!(&ended.result[..], b"{\"ok\":true}");
 
     // The same report again is the same report; another one is too late.
@@ -80,13 +94,15 @@ async fn what_was_queued_before_the_session_is_delivered_once() {
     let operator = cluster.operator();
     let mut ids = Vec::new();
     for _ in 0..3 {
-        let (queued, _) = cluster
+        let queued = cluster
             .control
             .invoke(&operator, node.invoke("pay", "{}"))
             .await
+            .unwrap()
+            .dispatch
             .unwrap();
-        assert_eq!(queued.record.state(), State::Queued);
-        ids.push(queued.record.id);
+        assert_eq!(queued.state, State::Queued.as_str());
+        ids.push(id_of(&queued.id));
     }
     let session = node.attach(&cluster, &[]).await.unwrap();
     let outgoing = session.outgoing();
@@ -101,16 +117,19 @@ async fn what_was_queued_before_the_session_is_delivered_once() {
     ids.sort();
     assert_eq!(seen, ids);
     // Whatever else the attach caused has been carried out by the time the next dispatch arrives.
-    let (last, _) = cluster
+    let last = cluster
         .control
         .invoke(&operator, node.invoke("pay", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
     let Some(Outbound::Assignment(assignment)) = next(&outgoing).await else {
         panic!("no assignment")
     };
     assert_eq!(
-        assignment.dispatch_id, last.record.id,
+        assignment.dispatch_id,
+        id_of(&last.id),
         "nothing is delivered twice"
     );
 }
@@ -159,12 +178,14 @@ async fn foreign_and_stale_results_are_refused() {
     let session = node.attach(&cluster, &[]).await.unwrap();
     let epoch = session.attached().epoch;
     let operator = cluster.operator();
-    let (submitted, _) = cluster
+    let submitted = cluster
         .control
         .invoke(&operator, node.invoke("pay", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    let id = submitted.record.id;
+    let id = id_of(&submitted.id);
     let control = &cluster.control;
     let foreign = control
         .report(other.peer(), &other.device_id.to_string(), succeeded(id, epoch))
@@ -203,7 +224,7 @@ async fn bad_requests_leave_no_trace() {
     let operator = cluster.operator();
     let before = cluster.last_log();
     let control = &cluster.control;
-    let big = Invoke {
+    let big = InvokeRequest {
         payload: Bytes::from(vec![b' '; 512 * 1024 + 1]),
         ..node.invoke("echo", "")
     };
@@ -221,8 +242,8 @@ async fn bad_requests_leave_no_trace() {
             "{payload:?}: {error:?}"
         );
     }
-    let nobody = Invoke {
-        device: "nobody".to_owned(),
+    let nobody = InvokeRequest {
+        device_id: "nobody".to_owned(),
         ..node.invoke("echo", "{}")
     };
     assert_eq!(
@@ -244,19 +265,26 @@ async fn a_cancelled_dispatch_is_called_off_at_the_node() {
     let session = node.attach(&cluster, &[]).await.unwrap();
     let outgoing = session.outgoing();
     let operator = cluster.operator();
-    let (submitted, _) = cluster
+    let submitted = cluster
         .control
         .invoke(&operator, node.invoke("echo", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
     assert!(matches!(next(&outgoing).await, Some(Outbound::Assignment(_))));
-    let id = submitted.record.id.to_string();
-    let (ended, _) = cluster
+    let id = submitted.id.clone();
+    let ended = cluster
         .control
-        .cancel_dispatch(&operator, "", &id, "changed my mind")
+        .cancel_dispatch(
+            &operator,
+            request!(CancelRequest, id = &id, reason = "changed my mind"),
+        )
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    assert_eq!(ended.record.state(), State::Cancelling, "its program may run");
+    assert_eq!(ended.state, State::Cancelling.as_str(), "its program may run");
     let Some(Outbound::Cancel {
         dispatch_id,
         reason,
@@ -268,7 +296,7 @@ async fn a_cancelled_dispatch_is_called_off_at_the_node() {
     assert_eq!(
         (dispatch_id, reason.as_str(), confirm),
         (
-            submitted.record.id,
+            id_of(&submitted.id),
             "changed my mind",
             Some((session.attached().epoch, 1))
         )
@@ -287,15 +315,18 @@ async fn a_cancelled_dispatch_is_called_off_at_the_node() {
         .await
         .unwrap();
     assert!(answer.accepted && !answer.late, "{answer:?}");
-    let (ended, _) = soon(cluster.control.wait_dispatch(&id, 20_000, ""))
-        .await
-        .unwrap();
-    assert_eq!(ended.record.state(), State::Cancelled);
-    assert_eq!(ended.record.reason, "changed my mind");
-    assert_eq!(
-        ended.record.error.map(|error| error.message).unwrap_or_default(),
-        "ended by SIGTERM after 0.3 s"
-    );
+    let ended = soon(
+        cluster
+            .control
+            .wait_dispatch(&VIEWER, request!(WaitRequest, id = &id, wait_ms = 20_000)),
+    )
+    .await
+    .unwrap()
+    .dispatch
+    .unwrap();
+    assert_eq!(ended.state, State::Cancelled.as_str());
+    assert_eq!(ended.cancel_reason, "changed my mind");
+    assert_eq!(ended.error_message, "ended by SIGTERM after 0.3 s");
 }
 
 #[tokio::test]
@@ -306,16 +337,18 @@ async fn what_ended_while_its_node_was_away_is_called_off_when_it_comes_back() {
     let first = node.attach(&cluster, &[]).await.unwrap();
     let mut ids = Vec::new();
     for _ in 0..2 {
-        let (sent, _) = cluster
+        let sent = cluster
             .control
             .invoke(&operator, node.invoke("pay", "{}"))
             .await
+            .unwrap()
+            .dispatch
             .unwrap();
         assert!(matches!(
             next(&first.outgoing()).await,
             Some(Outbound::Assignment(_))
         ));
-        ids.push(sent.record.id);
+        ids.push(id_of(&sent.id));
     }
     drop(first);
     let [cancelled, open] = ids.as_slice() else {
@@ -323,10 +356,17 @@ async fn what_ended_while_its_node_was_away_is_called_off_when_it_comes_back() {
     };
     let asked = cluster
         .control
-        .cancel_dispatch(&operator, "", &cancelled.to_string(), "too late")
+        .cancel_dispatch(
+            &operator,
+            request!(CancelRequest, id = &cancelled.to_string(), reason = "too late"),
+        )
         .await
         .unwrap();
-    assert_eq!(asked.0.record.state(), State::Cancelling, "its node is away");
+    assert_eq!(
+        asked.dispatch.unwrap().state,
+        State::Cancelling.as_str(),
+        "its node is away"
+    );
     let second = node
         .attach(&cluster, &[*open, *cancelled, fresh_id()])
         .await
@@ -341,10 +381,15 @@ async fn what_ended_while_its_node_was_away_is_called_off_when_it_comes_back() {
     drop(second);
     // It comes back and has it no more: that is what was wanted.
     let _third = node.attach(&cluster, &[*open]).await.unwrap();
-    let (ended, _) = soon(cluster.control.wait_dispatch(&cancelled.to_string(), 20_000, ""))
-        .await
-        .unwrap();
-    assert_eq!(ended.record.state(), State::Cancelled);
+    let ended = soon(cluster.control.wait_dispatch(
+        &VIEWER,
+        request!(WaitRequest, id = &cancelled.to_string(), wait_ms = 20_000),
+    ))
+    .await
+    .unwrap()
+    .dispatch
+    .unwrap();
+    assert_eq!(ended.state, State::Cancelled.as_str());
 }
 
 #[tokio::test]
@@ -352,16 +397,28 @@ async fn the_deadline_ends_what_nobody_answers() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
-    let invoke = Invoke {
+    let invoke = InvokeRequest {
         timeout_ms: 50,
         ..node.invoke("echo", "{}")
     };
-    let (submitted, _) = cluster.control.invoke(&operator, invoke).await.unwrap();
-    let id = submitted.record.id.to_string();
-    let (ended, _) = soon(cluster.control.wait_dispatch(&id, 20_000, ""))
+    let submitted = cluster
+        .control
+        .invoke(&operator, invoke)
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    assert_eq!(ended.record.state(), State::TimedOut);
+    let id = submitted.id.clone();
+    let ended = soon(
+        cluster
+            .control
+            .wait_dispatch(&VIEWER, request!(WaitRequest, id = &id, wait_ms = 20_000)),
+    )
+    .await
+    .unwrap()
+    .dispatch
+    .unwrap();
+    assert_eq!(ended.state, State::TimedOut.as_str());
 }
 
 #[tokio::test]
@@ -369,37 +426,51 @@ async fn a_request_id_submits_once() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
-    let invoke = Invoke {
+    let invoke = InvokeRequest {
         request_id: fresh_id().to_string(),
         ..node.invoke("pay", "{}")
     };
-    let (first, write) = cluster.control.invoke(&operator, invoke.clone()).await.unwrap();
-    assert!(!write.duplicate);
-    let (again, write) = cluster.control.invoke(&operator, invoke).await.unwrap();
-    assert!(write.duplicate);
-    assert_eq!(first.record.id, again.record.id);
+    let first = cluster.control.invoke(&operator, invoke.clone()).await.unwrap();
+    assert!(!first.write.unwrap().duplicate);
+    let again = cluster.control.invoke(&operator, invoke).await.unwrap();
+    assert!(again.write.unwrap().duplicate);
+    assert_eq!(first.dispatch.unwrap().id, again.dispatch.unwrap().id);
 }
 
 #[tokio::test]
 async fn a_wait_that_ends_first_answers_what_there_is() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
-    let (queued, _) = cluster
+    let queued = cluster
         .control
         .invoke(&cluster.operator(), node.invoke("echo", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    let id = queued.record.id.to_string();
-    let (seen, _) = soon(cluster.control.wait_dispatch(&id, 1, "")).await.unwrap();
-    assert_eq!(seen.record.state(), State::Queued);
-    let (seen, _) = palyra_platform::timeout(
-        Duration::from_secs(10),
-        cluster.control.wait_dispatch(&id[..15], 0, ""),
+    let id = queued.id.clone();
+    let seen = soon(
+        cluster
+            .control
+            .wait_dispatch(&VIEWER, request!(WaitRequest, id = &id, wait_ms = 1)),
     )
     .await
     .unwrap()
+    .dispatch
     .unwrap();
-    assert_eq!(seen.record.id, queued.record.id, "a prefix will do");
+    assert_eq!(seen.state, State::Queued.as_str());
+    let seen = palyra_platform::timeout(
+        Duration::from_secs(10),
+        cluster
+            .control
+            .wait_dispatch(&VIEWER, request!(WaitRequest, id = &id[..15])),
+    )
+    .await
+    .unwrap()
+    .unwrap()
+    .dispatch
+    .unwrap();
+    assert_eq!(id_of(&seen.id), id_of(&queued.id), "a prefix will do");
 }
 
 #[tokio::test]
@@ -411,13 +482,15 @@ async fn what_a_node_holds_survives_its_session_and_other_once_work_is_lost() {
     let outgoing = first.outgoing();
     let mut ids = Vec::new();
     for capability in ["pay", "pay", "echo"] {
-        let (sent, _) = cluster
+        let sent = cluster
             .control
             .invoke(&operator, node.invoke(capability, "{}"))
             .await
+            .unwrap()
+            .dispatch
             .unwrap();
         assert!(matches!(next(&outgoing).await, Some(Outbound::Assignment(_))));
-        ids.push(sent.record.id);
+        ids.push(id_of(&sent.id));
     }
     let [held, lost, again] = ids.as_slice() else {
         unreachable!()
@@ -440,10 +513,15 @@ async fn what_a_node_holds_survives_its_session_and_other_once_work_is_lost() {
         .await
         .unwrap();
     assert!(kept.accepted, "{kept:?}");
-    let (gone, _) = soon(cluster.control.wait_dispatch(&lost.to_string(), 20_000, ""))
-        .await
-        .unwrap();
-    assert_eq!(gone.record.state(), State::SessionLost);
+    let gone = soon(cluster.control.wait_dispatch(
+        &VIEWER,
+        request!(WaitRequest, id = &lost.to_string(), wait_ms = 20_000),
+    ))
+    .await
+    .unwrap()
+    .dispatch
+    .unwrap();
+    assert_eq!(gone.state, State::SessionLost.as_str());
 }
 
 #[tokio::test]
@@ -453,40 +531,52 @@ async fn a_dispatch_that_is_forgotten_is_not_done_again_by_the_same_request() {
     let operator = cluster.operator();
     // Ended ones are forgotten by their number, or by their size: that takes fewer.
     let payload = Bytes::from(" ".repeat(limits::PAYLOAD - 1) + "1");
-    let invoke = |request_id: &str| Invoke {
+    let invoke = |request_id: &str| InvokeRequest {
         request_id: request_id.to_owned(),
         payload: payload.clone(),
         ..node.invoke("pay", "")
     };
     let request_id = fresh_id().to_string();
-    let (first, _) = cluster
+    let first = cluster
         .control
         .invoke(&operator, invoke(&request_id))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    let id = first.record.id.to_string();
+    let id = first.id.clone();
     let cancel = async |id: &str| {
         cluster
             .control
-            .cancel_dispatch(&operator, "", id, "")
+            .cancel_dispatch(&operator, request!(CancelRequest, id = id))
             .await
             .unwrap()
     };
     cancel(&id).await;
     let most = limits::FINISHED_BYTES / limits::PAYLOAD as u64;
     for _ in 0..most {
-        let (other, _) = cluster.control.invoke(&operator, invoke("")).await.unwrap();
-        cancel(&other.record.id.to_string()).await;
+        let other = cluster
+            .control
+            .invoke(&operator, invoke(""))
+            .await
+            .unwrap()
+            .dispatch
+            .unwrap();
+        cancel(&other.id.clone()).await;
     }
-    let gone = cluster.control.get_dispatch(ReadOptions::default(), &id).await;
+    let gone = cluster
+        .control
+        .get_dispatch(&VIEWER, request!(GetRequest, id = &id))
+        .await;
     assert_eq!(code(&gone.unwrap_err()), Some(Code::NoSuchDispatch));
 
-    let (again, info) = cluster
+    let again = cluster
         .control
         .invoke(&operator, invoke(&request_id))
         .await
         .unwrap();
-    assert!(info.duplicate, "{info:?}");
-    assert_eq!(again.record.id, first.record.id);
-    assert_eq!(again.record.state(), State::Queued, "as it was answered then");
+    assert!(again.write.unwrap().duplicate);
+    let again = again.dispatch.unwrap();
+    assert_eq!(id_of(&again.id), id_of(&first.id));
+    assert_eq!(again.state, State::Queued.as_str(), "as it was answered then");
 }

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use palyra_control::{End, Error, Event, Events, EventsRequest, Limits, Timings};
+use palyra_proto::access::v1::RemoveOperatorRequest;
+use palyra_proto::node::v1::RevokeDeviceRequest;
 use palyra_state::{Cursor, Row};
 
+use crate::requests::request;
 use crate::support::{Cluster, Machine, quick, soon, until};
 
 async fn next(events: &mut Events) -> Event {
@@ -240,9 +243,12 @@ async fn a_revoked_reader_is_put_out() {
     let node = cluster.node("m").await;
     let mut events = of_node(&cluster, &node, EventsRequest::default()).await.unwrap();
     caught_up(&mut events).await;
-    soon(cluster.control.revoke_device(&cluster.operator(), "", "m", "", 0))
-        .await
-        .unwrap();
+    soon(cluster.control.revoke_device(
+        &cluster.operator(),
+        request!(RevokeDeviceRequest, device_id = "m"),
+    ))
+    .await
+    .unwrap();
     let error = soon(events.next()).await.unwrap().unwrap_err();
     assert_eq!(error.code(), "E0302", "not even the row that says so");
     assert_eq!(cluster.control.reader_count(), 1);
@@ -309,11 +315,10 @@ async fn a_viewer_sees_every_row_but_no_addresses_and_reads_until_it_is_removed(
         palyra_state::Digest::ZERO,
         "it would not match"
     );
-    soon(
-        cluster
-            .control
-            .remove_operator(&cluster.operator(), "", "vera", "left"),
-    )
+    soon(cluster.control.remove_operator(
+        &cluster.operator(),
+        request!(RemoveOperatorRequest, name = "vera", reason = "left"),
+    ))
     .await
     .unwrap();
     let error = soon(seen.next()).await.unwrap().unwrap_err();

@@ -3,19 +3,23 @@
 use bytes::Bytes;
 use palyra_control::{
     Challenge, CleanedUp, Control, Error, Finished, FromWorker, HeldLease, Inbound, LeaseName, LeaseRenewed,
-    Offer, Outbound, Outgoing, RunView, Session, SetPolicy, Start, Statement, ToWorker,
-    WorkerAnswer as Answer,
+    Offer, Outbound, Outgoing, Session, Statement, ToWorker, WorkerAnswer as Answer,
 };
 use palyra_pki::attestation::{public_key, sign_statement};
+use palyra_proto::run::v1::{RunInfo, StartRequest};
+use palyra_proto::worker::v1::{
+    FleetPolicy, GetPolicyRequest, SetPolicyRequest, SetPolicyResponse, TrustedCapability,
+};
 use palyra_replica::Replica;
 use palyra_state::access::Role;
 use palyra_state::approvals::{CreateGrant, Decide, Risk, Scope};
-use palyra_state::fleet::{self, Evidence, Policy, TrustedCapability};
+use palyra_state::fleet::{self, Evidence};
 use palyra_state::leases::{self, Lease};
 use palyra_state::reply::MustEnd;
 use palyra_state::{Actor, Command, Digest, Envelope, Fingerprint, Id, Reply};
 use prost::Message as _;
 
+use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, Machine, fresh_id, soon};
 
 /// The tool that workers of tests offer.
@@ -32,25 +36,25 @@ fn bytes(digest: Digest) -> Bytes {
 }
 
 /// What workers of tests meet.
-pub(crate) fn policy() -> Policy {
-    Policy {
-        images: vec![digest("image")],
-        builds: vec![digest("build")],
-        artifacts: vec![digest("artifact")],
+pub(crate) fn policy() -> FleetPolicy {
+    FleetPolicy {
+        images: vec![digest("image").to_string()],
+        builds: vec![digest("build").to_string()],
+        artifacts: vec![digest("artifact").to_string()],
         sdk_protocol_min: 1,
         sdk_protocol_max: 1,
         wit_abis: vec!["0.2.0".to_owned()],
         capabilities: vec![TrustedCapability {
             name: TOOL.to_owned(),
             authorities: vec![AUTHORITY.to_owned()],
-            min_evidence: Evidence::SelfReported as i32,
+            min_evidence: "self-reported".to_owned(),
         }],
-        max_lease_ttl: 60_000,
-        heartbeat_timeout: 15_000,
+        max_lease_ttl_ms: 60_000,
+        heartbeat_timeout_ms: 15_000,
         max_workers: 1_000,
         leases_per_worker: 64,
-        max_attestation_life: 3_600_000,
-        ..Policy::default()
+        max_attestation_life_ms: 3_600_000,
+        ..FleetPolicy::default()
     }
 }
 
@@ -69,13 +73,19 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn hold_workers_to(&self, policy: Policy) -> palyra_control::PolicySet {
-        let (now, _) = self.control.fleet_policy(Default::default()).await.unwrap();
-        let set = SetPolicy {
-            policy,
+    pub(crate) async fn hold_workers_to(&self, policy: FleetPolicy) -> SetPolicyResponse {
+        let now = self
+            .control
+            .fleet_policy(&VIEWER, request!(GetPolicyRequest))
+            .await
+            .unwrap()
+            .policy
+            .unwrap();
+        let set = SetPolicyRequest {
+            policy: Some(policy),
             expected_version: now.version,
             reason: "a test".to_owned(),
-            ..SetPolicy::default()
+            ..SetPolicyRequest::default()
         };
         self.control
             .set_fleet_policy(&self.operator(), set)
@@ -113,20 +123,20 @@ impl Cluster {
     }
 
     /// A run of the tool, with a grant of its own.
-    pub(crate) async fn run(&self, start: Start) -> RunView {
-        let start = Start {
+    pub(crate) async fn run(&self, start: StartRequest) -> RunInfo {
+        let start = StartRequest {
             run_id: self.grant().await.to_string(),
             tool: TOOL.to_owned(),
             params: Bytes::from_static(b"{\"n\":1}"),
             ..start
         };
         let caller = self.control.admit_operator(&self.admin, Role::Operator).unwrap();
-        self.control.start_run(&caller, start).await.unwrap().0
+        self.control.start_run(&caller, start).await.unwrap().run.unwrap()
     }
 
-    pub(crate) fn lease_of(&self, run: &RunView) -> Lease {
+    pub(crate) fn lease_of(&self, run: &RunInfo) -> Lease {
         let view = self.replica.view();
-        let id = leases::run(&view, run.record.id).and_then(|run| run.lease_id);
+        let id = leases::run(&view, id_of(&run.id)).and_then(|run| run.lease_id);
         leases::lease(&view, id.unwrap()).unwrap()
     }
 }

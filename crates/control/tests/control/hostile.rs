@@ -2,11 +2,14 @@
 //! enters the log, and the honest message behind it is still good.
 
 use bytes::Bytes;
-use palyra_control::{BeginPin, Control, Error, Join, Limits, Mint, Refusal};
+use palyra_control::{BeginPin, Control, Error, Join, Limits, Refusal};
 use palyra_pki::{KeyPair, Ticket, sha256};
 use palyra_platform as platform;
+use palyra_proto::cluster::v1::MintJoinTokenRequest;
+use palyra_proto::pairing::v1::{ListRequestsRequest, MintPinRequest, MintTicketRequest, RevokeCodeRequest};
 use palyra_state::{Code, cluster};
 
+use crate::requests::{VIEWER, request};
 use crate::support::{Cluster, Joining, Machine, fresh_id, quick, source};
 
 /// The same bends in each run, so that a failure names its case.
@@ -74,19 +77,19 @@ fn is_invalid(error: &Error) -> bool {
 async fn ticket(cluster: &Cluster) -> Ticket {
     let minted = cluster
         .control
-        .mint_ticket(&cluster.operator(), Mint::default())
+        .mint_ticket(&cluster.operator(), MintTicketRequest::default())
         .await
         .unwrap();
-    Ticket::parse(&minted.secret).unwrap()
+    Ticket::parse(&minted.ticket).unwrap()
 }
 
 async fn pin(cluster: &Cluster) -> String {
     let minted = cluster
         .control
-        .mint_pin(&cluster.operator(), Mint::default())
+        .mint_pin(&cluster.operator(), MintPinRequest::default())
         .await
         .unwrap();
-    minted.secret.to_string()
+    minted.pin
 }
 
 #[tokio::test]
@@ -253,10 +256,10 @@ async fn wrong_proofs_of_an_open_exchange_end_it_and_no_more() {
     assert!(is_invalid(&error), "{error:?}");
     let waiting = cluster
         .control
-        .list_pairings(Default::default(), "", "", 0)
+        .list_pairings(&VIEWER, request!(ListRequestsRequest))
         .await
         .unwrap();
-    assert!(waiting.items.is_empty(), "{waiting:?}");
+    assert!(waiting.requests.is_empty(), "{waiting:?}");
 }
 
 #[tokio::test]
@@ -290,7 +293,10 @@ async fn a_code_that_is_not_open_answers_right_and_wrong_proofs_alike() {
     let revoked = ticket(&cluster).await;
     cluster
         .control
-        .revoke_code(&cluster.operator(), "", &revoked.id, "")
+        .revoke_code(
+            &cluster.operator(),
+            request!(RevokeCodeRequest, code = &revoked.id),
+        )
         .await
         .unwrap();
     let before = cluster.last_log();
@@ -320,7 +326,7 @@ async fn bent_joins() {
     let cluster = Cluster::found().await;
     let minted = cluster
         .control
-        .mint_join_token(&cluster.operator(), "", "r2", 0)
+        .mint_join_token(&cluster.operator(), request!(MintJoinTokenRequest, name = "r2"))
         .await
         .unwrap();
     let asked = Joining::new(&minted.token);

@@ -4,11 +4,12 @@
 use palyra_control::Error;
 use palyra_pki::{KeyPair, PeerIdentity};
 use palyra_platform as platform;
+use palyra_proto::ca::v1::RotateAuthorityRequest;
 use palyra_state::access::Role;
-use palyra_state::ca;
 use palyra_state::cluster::{self, UpdateReplicaAddresses};
-use palyra_state::{Actor, Code, Envelope, limits};
+use palyra_state::{Actor, Code, Envelope, ca, limits};
 
+use crate::requests::request;
 use crate::support::{Cluster, addresses, fresh_id, until};
 
 /// Has replica 1 say what this build understands; the leader raises the cluster's level.
@@ -62,7 +63,9 @@ async fn authorities_have_names_of_their_own_once_every_replica_keeps_them() {
     let one = Cluster::found().await;
     let next = async |number: u32| {
         let operator = one.operator();
-        let asked = one.control.rotate_authorities(&operator, "", 0, "due");
+        let asked = one
+            .control
+            .rotate_authorities(&operator, request!(RotateAuthorityRequest, reason = "due"));
         asked.await.unwrap();
         until(&one.replica, |view| {
             ca::active_authority(view, 1).is_some_and(|active| active.number == number)

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use palyra_control::{End, Inbound, LastSeen, Limits, ReadOptions, Session, Timings};
+use palyra_control::{End, Inbound, Limits, Session, Timings};
 use palyra_platform as platform;
+use palyra_proto::cluster::v1::TransferLeaderRequest;
+use palyra_proto::node::v1::GetNodeRequest;
 use palyra_replica::Replica;
 use palyra_state::cluster::UpdateReplicaAddresses;
 use palyra_state::nodes::{self, ConditionKind, NodeStatus, Truth};
 use palyra_state::{Actor, Code, Envelope, Row, journal};
 
+use crate::requests::{LOCAL, VIEWER, id_of, request};
 use crate::support::{Cluster, Machine, addresses, fresh_id, goodbye, next, quick, soon, until};
 
 fn hasty() -> Timings {
@@ -38,10 +41,12 @@ async fn a_lost_node_is_suspect_then_offline_then_gone_and_comes_back() {
     let cluster = Cluster::found_with(hasty(), Limits::default()).await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
-    let (bound, _) = cluster
+    let bound = cluster
         .control
         .invoke(&cluster.operator(), node.invoke("pay", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
     drop(session);
     becomes(&cluster.replica, &node, NodeStatus::Gone).await;
@@ -61,7 +66,7 @@ async fn a_lost_node_is_suspect_then_offline_then_gone_and_comes_back() {
     assert_eq!(rows[0].detail("status"), "suspect");
     let record = nodes::node(&cluster.replica.view(), node.device_id).unwrap();
     assert!(record.last_seen_at != 0 && record.due_at == 0);
-    let dispatch = palyra_state::dispatch::dispatch(&cluster.replica.view(), bound.record.id).unwrap();
+    let dispatch = palyra_state::dispatch::dispatch(&cluster.replica.view(), id_of(&bound.id)).unwrap();
     assert_eq!(dispatch.state().as_str(), "session_lost");
     let refused = cluster
         .control
@@ -138,7 +143,7 @@ async fn no_node_is_given_up_because_the_leader_changed() {
         let to = round % 3 + 1;
         let control = [&one.control, &two.control, &three.control][usize::try_from(to - 1).unwrap()];
         // It may lead already.
-        drop(soon(control.transfer_leader(to)).await);
+        drop(soon(control.transfer_leader(&VIEWER, request!(TransferLeaderRequest, to = to))).await);
         // A leader acts in passes: give each a few of them.
         let mut applied = one.replica.applied();
         drop(platform::timeout(Duration::from_millis(700), applied.wait_for(|_| false)).await);
@@ -160,26 +165,39 @@ async fn a_lost_replica_costs_one_entry_and_its_nodes_are_suspect_first() {
         ..quick()
     };
     let (one, two, three) = Cluster::of_three(timings).await;
-    soon(one.control.transfer_leader(1)).await.ok();
+    soon(
+        one.control
+            .transfer_leader(&VIEWER, request!(TransferLeaderRequest, to = 1)),
+    )
+    .await
+    .ok();
     let held = spread(&one, [&two, &three]).await;
-    let read = ReadOptions {
-        local: true,
-        min_index: 0,
-    };
+    let read = LOCAL;
     let last = &held[5].0;
     let id = last.device_id.to_string();
-    let (seen, _) = one.control.get_node(read, &id).await.unwrap();
+    let seen = one
+        .control
+        .get_node(&VIEWER, request!(GetNodeRequest, read = read, device_id = &id))
+        .await
+        .unwrap()
+        .node
+        .unwrap();
     assert!(
-        matches!(seen.last_seen, LastSeen::Live { replica: 3, .. }),
-        "asked at another replica: {:?}",
-        seen.last_seen
+        seen.last_seen_source == "live" && seen.last_seen_replica == 3,
+        "asked at another replica: {seen:?}"
     );
     one.bus.isolate(3);
-    let (seen, _) = soon(one.control.get_node(read, &id)).await.unwrap();
+    let seen = soon(
+        one.control
+            .get_node(&VIEWER, request!(GetNodeRequest, read = read, device_id = &id)),
+    )
+    .await
+    .unwrap()
+    .node
+    .unwrap();
     assert!(
-        matches!(seen.last_seen, LastSeen::Unknown { replica: 3, .. }),
-        "{:?}",
-        seen.last_seen
+        seen.last_seen_source == "unknown" && seen.last_seen_replica == 3,
+        "{seen:?}"
     );
     becomes(&one.replica, last, NodeStatus::Suspect).await;
     becomes(&one.replica, &held[4].0, NodeStatus::Suspect).await;
@@ -189,12 +207,15 @@ async fn a_lost_replica_costs_one_entry_and_its_nodes_are_suspect_first() {
     let indexes: std::collections::BTreeSet<u64> = rows.iter().map(|row| row.index).collect();
     assert_eq!((rows.len(), indexes.len()), (2, 1), "{rows:#?}");
     assert_eq!(rows[0].detail("reason"), "replica_lost");
-    let (seen, _) = soon(one.control.get_node(read, &id)).await.unwrap();
-    assert!(
-        matches!(seen.last_seen, LastSeen::Recorded { .. }),
-        "{:?}",
-        seen.last_seen
-    );
+    let seen = soon(
+        one.control
+            .get_node(&VIEWER, request!(GetNodeRequest, read = read, device_id = &id)),
+    )
+    .await
+    .unwrap()
+    .node
+    .unwrap();
+    assert!(seen.last_seen_source == "record", "{seen:?}");
     // It comes back elsewhere, and is online at once.
     let _again = last.attach_at(&two.control, &[]).await.unwrap();
     becomes(&one.replica, last, NodeStatus::Online).await;
@@ -207,7 +228,11 @@ async fn a_longer_staleness_counts_once_it_is_on_record_and_differences_are_said
         ..quick()
     };
     let (one, _two, _three) = Cluster::of_three(timings).await;
-    let status = one.control.cluster_status().await.unwrap();
+    let status = one
+        .control
+        .cluster_status(&one.admin, Default::default())
+        .await
+        .unwrap();
     let values: Vec<u64> = status
         .replicas
         .iter()
@@ -227,7 +252,11 @@ async fn a_longer_staleness_counts_once_it_is_on_record_and_differences_are_said
     }
     let status = soon(async {
         loop {
-            let status = one.control.cluster_status().await.unwrap();
+            let status = one
+                .control
+                .cluster_status(&one.admin, Default::default())
+                .await
+                .unwrap();
             if status
                 .replicas
                 .iter()
@@ -275,6 +304,10 @@ async fn attaches_wait_for_their_turn_and_hold_up_nobody() {
         .map(|session| session.as_ref().unwrap().attached().epoch)
         .collect();
     assert!(epochs.is_sorted(), "in the order in which they came: {epochs:?}");
-    let status = cluster.control.cluster_status().await.unwrap();
+    let status = cluster
+        .control
+        .cluster_status(&cluster.admin, Default::default())
+        .await
+        .unwrap();
     assert_eq!(status.replicas[0].attaches_waiting, 0);
 }

@@ -4,11 +4,15 @@ use std::time::Duration;
 
 use palyra_control::{End, Error, Inbound, Outbound, Refusal, Timings};
 use palyra_platform as platform;
+use palyra_proto::cluster::v1::{MintJoinTokenRequest, RemoveReplicaRequest, TransferLeaderRequest};
+use palyra_proto::dispatch::v1::WaitRequest;
+use palyra_proto::node::v1::RevokeDeviceRequest;
 use palyra_replica::Role;
 use palyra_state::dispatch::State;
 use palyra_state::nodes::{self, NodeStatus};
 use palyra_state::{Code, cluster};
 
+use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, Joining, goodbye, next, quick, soon, source, succeeded, until};
 
 fn code(error: &Error) -> Option<Code> {
@@ -31,7 +35,11 @@ fn hasty() -> Timings {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_replica_serves_any_node_and_any_operator() {
     let (one, two, three) = Cluster::of_three(quick()).await;
-    let status = three.control.cluster_status().await.unwrap();
+    let status = three
+        .control
+        .cluster_status(&one.admin, Default::default())
+        .await
+        .unwrap();
     assert_eq!((status.voters, status.failures_tolerated), (3, 1));
     assert!(
         status.replicas.iter().all(|replica| replica.reachable),
@@ -48,18 +56,24 @@ async fn any_replica_serves_any_node_and_any_operator() {
         .control
         .admit_operator(&one.admin, palyra_state::access::Role::Admin)
         .unwrap();
-    let (submitted, _) = three
+    let submitted = three
         .control
         .invoke(&operator, node.invoke("pay", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    assert_eq!(
-        (submitted.record.state(), submitted.record.replica_id),
-        (State::Dispatched, 2)
-    );
-    let id = submitted.record.id;
+    assert_eq!((&*submitted.state, submitted.replica_id), ("dispatched", 2));
+    let id = id_of(&submitted.id);
     let control = three.control.clone();
-    let waiting = platform::spawn(async move { control.wait_dispatch(&id.to_string(), 20_000, "").await });
+    let waiting = platform::spawn(async move {
+        control
+            .wait_dispatch(
+                &VIEWER,
+                request!(WaitRequest, id = &id.to_string(), wait_ms = 20_000),
+            )
+            .await
+    });
     let Some(Outbound::Assignment(assignment)) = next(&outgoing).await else {
         panic!("no assignment")
     };
@@ -72,8 +86,8 @@ async fn any_replica_serves_any_node_and_any_operator() {
         )
         .await
         .unwrap();
-    let (ended, _) = soon(waiting).await.unwrap().unwrap();
-    assert_eq!(ended.record.state(), State::Succeeded);
+    let ended = soon(waiting).await.unwrap().unwrap().dispatch.unwrap();
+    assert_eq!(ended.state, State::Succeeded.as_str());
 
     // Revoked at one, while two holds the session and three an idle connection.
     let idle = three.control.accept(node.peer(), "192.0.2.1").unwrap();
@@ -90,9 +104,12 @@ async fn any_replica_serves_any_node_and_any_operator() {
         drop(session);
         last
     });
-    let revoked = soon(one.control.revoke_device(&one.operator(), "", "edge-1", "", 0))
-        .await
-        .unwrap();
+    let revoked = soon(one.control.revoke_device(
+        &one.operator(),
+        request!(RevokeDeviceRequest, device_id = "edge-1"),
+    ))
+    .await
+    .unwrap();
     assert_eq!((revoked.enforced, revoked.pending), (vec![1, 2, 3], vec![]));
     assert_eq!(soon(reader).await.unwrap(), Some(goodbye(End::Revoked)));
     for control in [&one.control, &two.control, &three.control] {
@@ -109,18 +126,24 @@ async fn a_replica_that_is_cut_off_serves_nobody_and_loses_its_sessions() {
     let node = one.node("m").await;
     until(&three.replica, |view| nodes::node(view, node.device_id).is_some()).await;
     let session = node.attach_at(&three.control, &[]).await.unwrap();
-    let (queued, _) = one
+    let queued = one
         .control
         .invoke(&one.operator(), node.invoke("pay", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    let id = queued.record.id.to_string();
+    let id = queued.id.clone();
     assert!(matches!(
         next(&session.outgoing()).await,
         Some(Outbound::Assignment(_))
     ));
     let control = three.control.clone();
-    let waiting = platform::spawn(async move { control.wait_dispatch(&id, 300_000, "").await });
+    let waiting = platform::spawn(async move {
+        control
+            .wait_dispatch(&VIEWER, request!(WaitRequest, id = &id, wait_ms = 300_000))
+            .await
+    });
     one.bus.isolate(3);
     assert_eq!(next(&session.outgoing()).await, Some(goodbye(End::Stale)));
     assert!(matches!(
@@ -142,9 +165,12 @@ async fn a_replica_that_is_cut_off_serves_nobody_and_loses_its_sessions() {
     assert_eq!(reason, "replica_lost");
 
     // What nobody can serve any more is enforced, also where nobody answers.
-    let revoked = soon(one.control.revoke_device(&one.operator(), "", "m", "", 15_000))
-        .await
-        .unwrap();
+    let revoked = soon(one.control.revoke_device(
+        &one.operator(),
+        request!(RevokeDeviceRequest, device_id = "m", wait_ms = 15_000),
+    ))
+    .await
+    .unwrap();
     assert_eq!((revoked.enforced, revoked.pending), (vec![1, 2, 3], vec![]));
     drop(session);
     one.bus.heal();
@@ -158,13 +184,28 @@ async fn a_replica_that_is_cut_off_serves_nobody_and_loses_its_sessions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_handed_over_from_anywhere() {
     let (one, two, _three) = Cluster::of_three(quick()).await;
-    let leader = soon(one.control.transfer_leader(2)).await.unwrap();
-    assert_eq!(leader, 2);
+    let leader = soon(
+        one.control
+            .transfer_leader(&one.operator(), request!(TransferLeaderRequest, to = 2)),
+    )
+    .await
+    .unwrap();
+    assert_eq!(leader.leader_id, 2);
     assert_eq!(two.replica.status().role, Role::Leader);
-    let error = soon(one.control.transfer_leader(9)).await.unwrap_err();
+    let error = soon(
+        one.control
+            .transfer_leader(&one.operator(), request!(TransferLeaderRequest, to = 9)),
+    )
+    .await
+    .unwrap_err();
     assert!(matches!(error, Error::Invalid { field: "to", .. }), "{error:?}");
-    let leader = soon(two.control.transfer_leader(1)).await.unwrap();
-    assert_eq!(leader, 1);
+    let leader = soon(
+        two.control
+            .transfer_leader(&one.operator(), request!(TransferLeaderRequest, to = 1)),
+    )
+    .await
+    .unwrap();
+    assert_eq!(leader.leader_id, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,12 +214,15 @@ async fn a_replica_is_removed_for_good() {
     let node = one.node("m").await;
     let error = one
         .control
-        .remove_replica(&one.operator(), "", 3, false)
+        .remove_replica(&one.operator(), request!(RemoveReplicaRequest, replica_id = 3))
         .await
         .unwrap_err();
     assert_eq!(error.code(), "E1031", "two voters are left, and none may fail");
     one.control
-        .remove_replica(&one.operator(), "", 3, true)
+        .remove_replica(
+            &one.operator(),
+            request!(RemoveReplicaRequest, replica_id = 3, force = true),
+        )
         .await
         .unwrap();
     let voters = one.replica.status().members.voters;
@@ -186,12 +230,19 @@ async fn a_replica_is_removed_for_good() {
         !voters.contains(&3),
         "when that is answered it may be stopped: {voters:?}"
     );
-    let status = one.control.cluster_status().await.unwrap();
-    assert_eq!((status.voters, status.replicas.len()), (2, 2));
-    // It may still serve nodes until it is stale: a revocation waits for that.
-    let revoked = soon(one.control.revoke_device(&one.operator(), "", "m", "", 15_000))
+    let status = one
+        .control
+        .cluster_status(&one.admin, Default::default())
         .await
         .unwrap();
+    assert_eq!((status.voters, status.replicas.len()), (2, 2));
+    // It may still serve nodes until it is stale: a revocation waits for that.
+    let revoked = soon(one.control.revoke_device(
+        &one.operator(),
+        request!(RevokeDeviceRequest, device_id = "m", wait_ms = 15_000),
+    ))
+    .await
+    .unwrap();
     assert_eq!((revoked.enforced, revoked.pending), (vec![1, 2, 3], vec![]));
     // Because it has carried it out, too, or because it serves nobody any more.
     assert!(three.control.admit_node(node.peer()).is_err());
@@ -204,7 +255,11 @@ async fn a_removal_on_which_the_group_could_not_decide_is_not_begun() {
     let operator = one.operator();
     one.bus.isolate(3);
     // Of the two that would be left, one answers.
-    let refused = soon(one.control.remove_replica(&operator, "", 2, true)).await;
+    let refused = soon(one.control.remove_replica(
+        &operator,
+        request!(RemoveReplicaRequest, replica_id = 2, force = true),
+    ))
+    .await;
     let Error::Refused(refusal) = refused.unwrap_err() else {
         panic!("another error")
     };
@@ -224,9 +279,12 @@ async fn a_removal_on_which_the_group_could_not_decide_is_not_begun() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_removed_hands_over_first() {
     let (one, two, three) = Cluster::of_three(hasty()).await;
-    soon(two.control.remove_replica(&one.operator(), "", 1, true))
-        .await
-        .unwrap();
+    soon(two.control.remove_replica(
+        &one.operator(),
+        request!(RemoveReplicaRequest, replica_id = 1, force = true),
+    ))
+    .await
+    .unwrap();
     let leader = two.replica.leader();
     assert!(leader.is_some_and(|leader| leader != 1), "{leader:?}");
     assert!(!two.replica.status().members.voters.contains(&1));
@@ -238,7 +296,7 @@ async fn a_join_token_is_good_for_one_replica_of_its_name() {
     let cluster = Cluster::found().await;
     let control = &cluster.control;
     let minted = control
-        .mint_join_token(&cluster.operator(), "", "r2", 0)
+        .mint_join_token(&cluster.operator(), request!(MintJoinTokenRequest, name = "r2"))
         .await
         .unwrap();
     let asked = Joining::new(&minted.token);
@@ -273,7 +331,7 @@ async fn a_join_at_two_replicas_at_once_is_one_replica() {
     for name in ["r4", "r5", "r6"] {
         let minted = one
             .control
-            .mint_join_token(&one.operator(), "", name, 0)
+            .mint_join_token(&one.operator(), request!(MintJoinTokenRequest, name = name))
             .await
             .unwrap();
         let asked = Joining::new(&minted.token);
@@ -305,14 +363,23 @@ async fn a_wait_outlives_the_leader() {
         .control
         .admit_operator(&one.admin, palyra_state::access::Role::Admin)
         .unwrap();
-    let (submitted, _) = three
+    let submitted = three
         .control
         .invoke(&operator, node.invoke("pay", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
-    let id = submitted.record.id;
+    let id = id_of(&submitted.id);
     let control = three.control.clone();
-    let waiting = platform::spawn(async move { control.wait_dispatch(&id.to_string(), 60_000, "").await });
+    let waiting = platform::spawn(async move {
+        control
+            .wait_dispatch(
+                &VIEWER,
+                request!(WaitRequest, id = &id.to_string(), wait_ms = 60_000),
+            )
+            .await
+    });
     let Some(Outbound::Assignment(assignment)) = next(&session.outgoing()).await else {
         panic!("nothing")
     };
@@ -330,6 +397,36 @@ async fn a_wait_outlives_the_leader() {
         }
     })
     .await;
-    let (ended, _) = soon(waiting).await.unwrap().unwrap();
-    assert_eq!(ended.record.state(), State::Succeeded);
+    let ended = soon(waiting).await.unwrap().unwrap().dispatch.unwrap();
+    assert_eq!(ended.state, State::Succeeded.as_str());
+}
+
+#[tokio::test]
+async fn a_wait_that_knows_its_write_needs_no_leader_and_gets_no_payload_back() {
+    let timings = Timings {
+        call_timeout: Duration::from_secs(2),
+        ..quick()
+    };
+    let (one, two, _three) = Cluster::of_three(timings).await;
+    let mut invoke = one.node("m").await.invoke("echo", "[1]");
+    (invoke.omit_payload, invoke.timeout_ms, invoke.wait_ms) = (true, 1, 20_000);
+    let accepted = one.control.invoke(&one.operator(), invoke).await.unwrap();
+    let (job, index) = (accepted.dispatch.unwrap(), accepted.write.unwrap().index);
+    assert_eq!(
+        (&*job.state, &*job.device_name, job.payload.len()),
+        ("timed_out", "m", 0)
+    );
+    let ended = one.replica.view().index();
+    until(&two.replica, |view| view.index() >= ended).await;
+
+    one.bus.isolate(2);
+    for (omit, payload) in [(true, ""), (false, "[1]")] {
+        let wait = request!(WaitRequest, id = &job.id, min_index = index, omit_payload = omit);
+        let seen = two.control.wait_dispatch(&VIEWER, wait).await.unwrap();
+        assert_eq!(seen.dispatch.unwrap().payload, payload);
+    }
+    let unsure = two
+        .control
+        .wait_dispatch(&VIEWER, request!(WaitRequest, id = &job.id));
+    assert!(matches!(unsure.await, Err(Error::Unavailable { .. })));
 }

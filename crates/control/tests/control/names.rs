@@ -1,10 +1,12 @@
 //! Machines that share a name, and how long what is asked of one may take.
 
-use palyra_control::{Error, ReadOptions};
+use palyra_control::Error;
+use palyra_proto::node::v1::{GetNodeRequest, RenameDeviceRequest, RevokeDeviceRequest};
 use palyra_state::limits;
 use palyra_state::nodes::{Capability, Effect};
 
 use crate::levels::upgrade;
+use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, Machine};
 
 #[tokio::test]
@@ -14,7 +16,10 @@ async fn a_name_means_the_machine_that_is_in_use() {
     let revoked = cluster.node("web-1").await;
     let id = revoked.device_id.to_string();
     control
-        .revoke_device(&operator, "", &id, "broken", 0)
+        .revoke_device(
+            &operator,
+            request!(RevokeDeviceRequest, device_id = &id, reason = "broken"),
+        )
         .await
         .unwrap();
     let mut never_seen = Machine::new("web-1");
@@ -23,11 +28,11 @@ async fn a_name_means_the_machine_that_is_in_use() {
     let node = cluster.node("web-1").await;
     let named = |name: &str| {
         let mut invoke = node.invoke("echo", "{}");
-        name.clone_into(&mut invoke.device);
+        name.clone_into(&mut invoke.device_id);
         control.invoke(&operator, invoke)
     };
-    let (dispatch, _) = named("web-1").await.unwrap();
-    assert_eq!(dispatch.record.device_id, node.device_id);
+    let dispatch = named("web-1").await.unwrap().dispatch.unwrap();
+    assert_eq!(id_of(&dispatch.device_id), node.device_id);
 
     // Of two in use none is chosen; what is said tells them apart, and so does a new name.
     let other = cluster.node("web-1").await;
@@ -38,11 +43,24 @@ async fn a_name_means_the_machine_that_is_in_use() {
     assert!(said.contains(&format!("{} (offline)", other.device_id)), "{said}");
     upgrade(&cluster).await;
     let id = other.device_id.to_string();
-    let (renamed, _) = control.rename_device(&operator, "", &id, "web-2").await.unwrap();
-    assert_eq!(renamed.record.name, "web-2");
+    let renamed = control
+        .rename_device(
+            &operator,
+            request!(RenameDeviceRequest, device_id = &id, name = "web-2"),
+        )
+        .await
+        .unwrap()
+        .device
+        .unwrap();
+    assert_eq!(renamed.name, "web-2");
     for (name, machine) in [("web-1", &node), ("web-2", &other)] {
-        let (found, _) = control.get_node(ReadOptions::default(), name).await.unwrap();
-        assert_eq!(found.record.device_id, machine.device_id, "{name}");
+        let found = control
+            .get_node(&VIEWER, request!(GetNodeRequest, device_id = name))
+            .await
+            .unwrap()
+            .node
+            .unwrap();
+        assert_eq!(id_of(&found.device_id), machine.device_id, "{name}");
     }
 }
 
@@ -65,8 +83,18 @@ async fn a_capability_has_the_time_that_its_owner_gives_it() {
     ] {
         let mut invoke = node.invoke(capability, "{}");
         invoke.timeout_ms = asked;
-        let (dispatch, _) = cluster.control.invoke(&cluster.operator(), invoke).await.unwrap();
-        let record = dispatch.record;
-        assert_eq!(record.deadline_at - record.submitted_at, allowed, "{capability}");
+        let dispatch = cluster
+            .control
+            .invoke(&cluster.operator(), invoke)
+            .await
+            .unwrap()
+            .dispatch
+            .unwrap();
+
+        assert_eq!(
+            dispatch.deadline_at_ms - dispatch.submitted_at_ms,
+            allowed,
+            "{capability}"
+        );
     }
 }

@@ -1,11 +1,15 @@
 //! Operators, the journal, and renewal.
 
-use palyra_control::{End, Error, ReadOptions, Renewal, TailOptions};
+use futures::StreamExt as _;
+use palyra_control::{End, Error, Renewal};
 use palyra_pki::{KeyPair, PeerIdentity};
 use palyra_platform as platform;
+use palyra_proto::access::v1::{AddOperatorRequest, RemoveOperatorRequest};
+use palyra_proto::journal::v1::{TailRequest, VerifyRequest};
 use palyra_state::Code;
 use palyra_state::access::Role;
 
+use crate::requests::{VIEWER, origin, request};
 use crate::support::{Cluster, soon};
 
 fn code(error: &Error) -> Option<Code> {
@@ -26,7 +30,10 @@ fn csr() -> Vec<u8> {
 pub(crate) async fn add(cluster: &Cluster, name: &str, role: &str) -> PeerIdentity {
     let added = cluster
         .control
-        .add_operator(&cluster.operator(), "", name, role, &csr(), 0)
+        .add_operator(
+            &cluster.operator(),
+            request!(AddOperatorRequest, name = name, role = role, csr = &csr()),
+        )
         .await
         .unwrap();
     assert_eq!(added.chain.len(), 2);
@@ -50,11 +57,10 @@ async fn a_removed_operator_loses_connection_and_access() {
         drop(idle);
         end
     });
-    soon(
-        cluster
-            .control
-            .remove_operator(&cluster.operator(), "", "vera", "left"),
-    )
+    soon(cluster.control.remove_operator(
+        &cluster.operator(),
+        request!(RemoveOperatorRequest, name = "vera", reason = "left"),
+    ))
     .await
     .unwrap();
     assert_eq!(soon(closer).await.unwrap(), End::Revoked);
@@ -73,7 +79,10 @@ async fn a_removed_operator_loses_connection_and_access() {
     );
     let last = cluster
         .control
-        .remove_operator(&cluster.operator(), "", "root", "")
+        .remove_operator(
+            &cluster.operator(),
+            request!(RemoveOperatorRequest, name = "root"),
+        )
         .await
         .unwrap_err();
     assert_eq!(code(&last), Some(Code::LastAdmin));
@@ -87,9 +96,15 @@ async fn a_repeated_removal_is_enforced_like_the_first() {
     for _ in 0..2 {
         // The second entry has no rows of its own. Waiting for one in vain would take ten seconds.
         let operator = cluster.operator();
-        let removed = cluster
-            .control
-            .remove_operator(&operator, &request, "vera", "left");
+        let removed = cluster.control.remove_operator(
+            &operator,
+            request!(
+                RemoveOperatorRequest,
+                request_id = &request,
+                name = "vera",
+                reason = "left"
+            ),
+        );
         platform::timeout(std::time::Duration::from_secs(8), removed)
             .await
             .expect("the follower has carried out all there is")
@@ -110,7 +125,16 @@ async fn bad_operators_are_not_added() {
         ("vera", "viewer", csr(), u64::MAX, "ttl_ms"),
     ] {
         let error = control
-            .add_operator(&operator, "", name, role, &request, ttl)
+            .add_operator(
+                &operator,
+                request!(
+                    AddOperatorRequest,
+                    name = name,
+                    role = role,
+                    csr = &request,
+                    ttl_ms = ttl
+                ),
+            )
             .await
             .unwrap_err();
         assert!(
@@ -146,25 +170,28 @@ async fn a_renewed_certificate_works_beside_the_old_one_until_it_is_used() {
 #[tokio::test]
 async fn the_journal_is_followed_and_verified() {
     let cluster = Cluster::found().await;
-    let options = TailOptions {
+    let options = TailRequest {
         follow: true,
         action_prefix: "access.".to_owned(),
         subject: "vera".to_owned(),
-        ..TailOptions::default()
+        ..TailRequest::default()
     };
-    let mut tail = cluster.control.tail(options).await.unwrap();
+    let mut tail = cluster
+        .control
+        .tail(origin(&cluster.admin), options)
+        .await
+        .unwrap();
     add(&cluster, "vera", "viewer").await;
-    let part = soon(tail.next()).await.unwrap();
+    let part = soon(tail.next()).await.unwrap().unwrap();
     assert_eq!(part.rows[0].action, "access.operator_added");
     let waiting = platform::spawn(async move { tail.next().await });
-    soon(
-        cluster
-            .control
-            .remove_operator(&cluster.operator(), "", "vera", ""),
-    )
+    soon(cluster.control.remove_operator(
+        &cluster.operator(),
+        request!(RemoveOperatorRequest, name = "vera"),
+    ))
     .await
     .unwrap();
-    let part = soon(waiting).await.unwrap().unwrap();
+    let part = soon(waiting).await.unwrap().unwrap().unwrap();
     assert_eq!(
         part.rows[0].action, "access.operator_removed",
         "rows that follow wake the reader"
@@ -172,20 +199,23 @@ async fn the_journal_is_followed_and_verified() {
 
     let mut last = cluster
         .control
-        .tail(TailOptions {
-            last: 1,
-            ..TailOptions::default()
-        })
+        .tail(
+            origin(&cluster.admin),
+            TailRequest {
+                last: 1,
+                ..TailRequest::default()
+            },
+        )
         .await
         .unwrap();
-    assert_eq!(soon(last.next()).await.unwrap().rows.len(), 1);
+    assert_eq!(soon(last.next()).await.unwrap().unwrap().rows.len(), 1);
     assert!(soon(last.next()).await.is_none(), "without follow it ends");
     let verified = cluster
         .control
-        .verify_journal(ReadOptions::default())
+        .verify_journal(&VIEWER, request!(VerifyRequest))
         .await
         .unwrap();
-    assert!(verified.outcome.unwrap().rows >= 3);
+    assert!(verified.intact && verified.rows >= 3);
 }
 
 #[tokio::test]
@@ -200,14 +230,18 @@ async fn the_newest_rows_come_in_parts_that_fit_a_message() {
             .await
             .unwrap();
     }
-    let options = TailOptions {
+    let options = TailRequest {
         last: 290,
-        ..TailOptions::default()
+        ..TailRequest::default()
     };
-    let mut tail = cluster.control.tail(options).await.unwrap();
+    let mut tail = cluster
+        .control
+        .tail(origin(&cluster.admin), options)
+        .await
+        .unwrap();
     let mut parts = Vec::new();
     while let Some(part) = soon(tail.next()).await {
-        parts.push(part.rows.len());
+        parts.push(part.unwrap().rows.len());
     }
     assert_eq!(parts, [256, 34]);
 }

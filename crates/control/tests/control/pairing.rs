@@ -1,10 +1,15 @@
 //! Pairing by PIN and by ticket, with every way to get it wrong.
 
-use palyra_control::{BeginPin, Error, Mint, Refusal};
+use palyra_control::{BeginPin, Error, Refusal};
 use palyra_pki::Ticket;
+use palyra_proto::pairing::v1::{
+    ApproveRequest, GetRequestRequest, ListCodesRequest, MintPinRequest, MintTicketRequest, RejectRequest,
+    RevokeCodeRequest,
+};
 use palyra_state::Code;
-use palyra_state::pairing::{CodeStatus, RequestStatus};
+use palyra_state::pairing::RequestStatus;
 
+use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, Machine, soon, source};
 
 fn code(error: &Error) -> Option<Code> {
@@ -18,10 +23,10 @@ fn code(error: &Error) -> Option<Code> {
 async fn mint_pin(cluster: &Cluster) -> String {
     let minted = cluster
         .control
-        .mint_pin(&cluster.operator(), Mint::default())
+        .mint_pin(&cluster.operator(), MintPinRequest::default())
         .await
         .unwrap();
-    minted.secret.to_string()
+    minted.pin
 }
 
 /// Eight digits that are not these.
@@ -57,15 +62,14 @@ async fn a_pin_pairs_a_machine_end_to_end() {
     };
     let operator = cluster.operator();
     let digits: String = accepted.sas.chars().filter(char::is_ascii_digit).collect();
-    let (approved, _) = cluster
+    let approved = cluster
         .control
-        .approve(&operator, "", &id[..20], &digits, "")
+        .approve(&operator, request!(ApproveRequest, id = &id[..20], sas = &digits))
         .await
+        .unwrap()
+        .request
         .unwrap();
-    assert!(matches!(
-        approved.status,
-        RequestStatus::Approved | RequestStatus::Completed
-    ));
+    assert!(matches!(&*approved.status, "approved" | "completed"));
     let fetched = soon(waiting).await.unwrap().unwrap();
     assert_eq!(fetched.chain.len(), 2, "leaf and authority");
     let peer = palyra_pki::PeerIdentity::from_der(&fetched.chain[0]).unwrap();
@@ -75,12 +79,11 @@ async fn a_pin_pairs_a_machine_end_to_end() {
 
     let codes = cluster
         .control
-        .list_codes(Default::default(), true)
+        .list_codes(&VIEWER, request!(ListCodesRequest, all = true))
         .await
         .unwrap()
-        .0;
-    assert_eq!(codes[0].status, CodeStatus::Used);
-    assert!(codes[0].record.sealed.is_empty(), "the sealed blob stays inside");
+        .codes;
+    assert_eq!(codes[0].status, "used");
 }
 
 #[tokio::test]
@@ -226,10 +229,10 @@ async fn of_two_machines_with_one_ticket_the_first_wins() {
     let cluster = Cluster::found().await;
     let minted = cluster
         .control
-        .mint_ticket(&cluster.operator(), Mint::default())
+        .mint_ticket(&cluster.operator(), MintTicketRequest::default())
         .await
         .unwrap();
-    let ticket = Ticket::parse(&minted.secret).unwrap();
+    let ticket = Ticket::parse(&minted.ticket).unwrap();
     let (mut one, mut two) = (Machine::new("one"), Machine::new("two"));
     let (first, second) = tokio::join!(
         one.prove_ticket(&cluster, 1, &ticket),
@@ -247,10 +250,10 @@ async fn a_wrong_ticket_is_counted_and_its_nonce_is_spent() {
     let cluster = Cluster::found().await;
     let minted = cluster
         .control
-        .mint_ticket(&cluster.operator(), Mint::default())
+        .mint_ticket(&cluster.operator(), MintTicketRequest::default())
         .await
         .unwrap();
-    let mut ticket = Ticket::parse(&minted.secret).unwrap();
+    let mut ticket = Ticket::parse(&minted.ticket).unwrap();
     let mut machine = Machine::new("m");
     let right = machine.ticket_message(&cluster, 1, &ticket);
     ticket.secret = palyra_pki::ticket::Secret::from_bytes(&[0; 16]).unwrap();
@@ -269,11 +272,11 @@ async fn a_wrong_ticket_is_counted_and_its_nonce_is_spent() {
     );
     let codes = cluster
         .control
-        .list_codes(Default::default(), true)
+        .list_codes(&VIEWER, request!(ListCodesRequest, all = true))
         .await
         .unwrap()
-        .0;
-    assert_eq!(codes[0].record.attempts.len(), 1);
+        .codes;
+    assert_eq!(codes[0].attempts, 1);
     let error = cluster
         .control
         .prove_ticket(&source(2), right.clone())
@@ -294,15 +297,15 @@ async fn twenty_unproved_attempts_close_pairing_for_everybody() {
         }
         let codes = cluster
             .control
-            .list_codes(Default::default(), false)
+            .list_codes(&VIEWER, request!(ListCodesRequest))
             .await
             .unwrap()
-            .0;
+            .codes;
         for open in codes {
-            let id = open.record.id.to_string();
+            let id = open.id.clone();
             cluster
                 .control
-                .revoke_code(&cluster.operator(), "", &id, "")
+                .revoke_code(&cluster.operator(), request!(RevokeCodeRequest, code = &id))
                 .await
                 .unwrap();
         }
@@ -325,25 +328,31 @@ async fn a_decision_by_name_is_repeated_under_its_request_id() {
     let (mut cam, mut lamp) = (Machine::new("cam"), Machine::new("lamp"));
     cam.pair_by_ticket(&cluster, 1).await.unwrap();
     let request = crate::support::fresh_id().to_string();
-    let approve = || cluster.control.approve(&operator, &request, "cam", "", "");
-    let (first, _) = approve().await.unwrap();
-    let (again, _) = approve().await.unwrap();
+    let approve = || {
+        cluster.control.approve(
+            &operator,
+            request!(ApproveRequest, request_id = &request, id = "cam"),
+        )
+    };
+    let first = approve().await.unwrap().request.unwrap();
+    let again = approve().await.unwrap().request.unwrap();
     assert_eq!(
-        (first.record.id, first.record.certificate),
-        (again.record.id, again.record.certificate),
+        (id_of(&first.id), first.certificate_fingerprint),
+        (id_of(&again.id), again.certificate_fingerprint),
         "the answer was lost, and the name waits no more"
     );
     let device = cam.device_id.to_string();
     let shown = cluster
         .control
-        .get_pairing(Default::default(), &device)
+        .get_pairing(&VIEWER, request!(GetRequestRequest, id = &device))
         .await
         .unwrap()
-        .0;
-    assert_eq!(shown.record.id, first.record.id, "by the device's id too");
+        .request
+        .unwrap();
+    assert_eq!(id_of(&shown.id), id_of(&first.id), "by the device's id too");
     let error = cluster
         .control
-        .approve(&operator, "", "cam", "", "")
+        .approve(&operator, request!(ApproveRequest, id = "cam"))
         .await
         .unwrap_err();
     assert_eq!(
@@ -355,23 +364,34 @@ async fn a_decision_by_name_is_repeated_under_its_request_id() {
     lamp.pair_by_ticket(&cluster, 1).await.unwrap();
     let request = crate::support::fresh_id().to_string();
     for _ in 0..2 {
-        let (rejected, _) = cluster
+        let rejected = cluster
             .control
-            .reject(&operator, &request, "lamp", "not ours")
+            .reject(
+                &operator,
+                request!(
+                    RejectRequest,
+                    request_id = &request,
+                    id = "lamp",
+                    reason = "not ours"
+                ),
+            )
             .await
+            .unwrap()
+            .request
             .unwrap();
-        assert_eq!(rejected.status, RequestStatus::Rejected);
+        assert_eq!(rejected.status, "rejected");
     }
     // A newer request of the same name is what waits, and is what the name means.
     let mut second = Machine::new("lamp");
     let waiting = second.pair_by_ticket(&cluster, 1).await.unwrap();
     let found = cluster
         .control
-        .get_pairing(Default::default(), "lamp")
+        .get_pairing(&VIEWER, request!(GetRequestRequest, id = "lamp"))
         .await
         .unwrap()
-        .0;
-    assert_eq!(found.record.id, waiting.pairing_id);
+        .request
+        .unwrap();
+    assert_eq!(id_of(&found.id), waiting.pairing_id);
 }
 
 #[tokio::test]
@@ -397,14 +417,14 @@ async fn a_rejected_machine_is_told_why_and_a_stranger_nothing() {
     let operator = cluster.operator();
     let error = cluster
         .control
-        .approve(&operator, "", &id, "000 000", "")
+        .approve(&operator, request!(ApproveRequest, id = &id, sas = "000 000"))
         .await
         .unwrap_err();
     let same = accepted.sas == "000 000";
     assert!(same || code(&error) == Some(Code::SasMismatch), "{error:?}");
     cluster
         .control
-        .reject(&operator, "", &id, "not ours")
+        .reject(&operator, request!(RejectRequest, id = &id, reason = "not ours"))
         .await
         .unwrap();
     let fetched = cluster
@@ -419,7 +439,7 @@ async fn a_rejected_machine_is_told_why_and_a_stranger_nothing() {
     assert!(fetched.chain.is_empty());
     let error = cluster
         .control
-        .approve(&operator, "", &id, "", "")
+        .approve(&operator, request!(ApproveRequest, id = &id))
         .await
         .unwrap_err();
     assert_eq!(code(&error), Some(Code::PairingDecided));
@@ -429,9 +449,9 @@ async fn a_rejected_machine_is_told_why_and_a_stranger_nothing() {
 async fn a_request_id_mints_one_code_and_approves_once() {
     let cluster = Cluster::found().await;
     let operator = cluster.operator();
-    let mint = Mint {
+    let mint = MintPinRequest {
         request_id: crate::support::fresh_id().to_string(),
-        ..Mint::default()
+        ..MintPinRequest::default()
     };
     cluster.control.mint_pin(&operator, mint.clone()).await.unwrap();
     let error = cluster.control.mint_pin(&operator, mint).await.err().unwrap();
@@ -442,10 +462,10 @@ async fn a_request_id_mints_one_code_and_approves_once() {
     assert_eq!(
         cluster
             .control
-            .list_codes(Default::default(), true)
+            .list_codes(&VIEWER, request!(ListCodesRequest, all = true))
             .await
             .unwrap()
-            .0
+            .codes
             .len(),
         1
     );
@@ -456,18 +476,28 @@ async fn a_request_id_mints_one_code_and_approves_once() {
         crate::support::fresh_id().to_string(),
         accepted.pairing_id.to_string(),
     );
-    let (first, _) = cluster
+    let first = cluster
         .control
-        .approve(&operator, &request, &id, "", "")
+        .approve(
+            &operator,
+            request!(ApproveRequest, request_id = &request, id = &id),
+        )
         .await
+        .unwrap()
+        .request
         .unwrap();
-    let (again, _) = cluster
+    let again = cluster
         .control
-        .approve(&operator, &request, &id, "", "")
+        .approve(
+            &operator,
+            request!(ApproveRequest, request_id = &request, id = &id),
+        )
         .await
+        .unwrap()
+        .request
         .unwrap();
     assert_eq!(
-        first.record.certificate, again.record.certificate,
+        first.certificate_fingerprint, again.certificate_fingerprint,
         "one certificate per approval"
     );
 }
@@ -482,10 +512,11 @@ async fn a_request_in_the_name_of_a_known_device_is_marked() {
     let id = accepted.pairing_id.to_string();
     let shown = cluster
         .control
-        .get_pairing(Default::default(), &id)
+        .get_pairing(&VIEWER, request!(GetRequestRequest, id = &id))
         .await
         .unwrap()
-        .0;
+        .request
+        .unwrap();
     assert!(
         shown.replaces_device,
         "the operator must hear of it before approving"
@@ -503,9 +534,10 @@ async fn a_request_in_the_name_of_a_known_device_is_marked() {
     let id = fresh.pairing_id.to_string();
     let shown = cluster
         .control
-        .get_pairing(Default::default(), &id)
+        .get_pairing(&VIEWER, request!(GetRequestRequest, id = &id))
         .await
         .unwrap()
-        .0;
+        .request
+        .unwrap();
     assert!(!shown.replaces_device);
 }

@@ -7,9 +7,11 @@ use palyra_control::{
 };
 use palyra_pki::ca::HostNames;
 use palyra_pki::{KeyPair, PeerIdentity, Role, SpiffeId};
+use palyra_proto::node::v1::RevokeDeviceRequest;
 use palyra_state::Code;
 use palyra_state::nodes::{self, NodeStatus};
 
+use crate::requests::{id_of, request};
 use crate::support::{Cluster, Machine, fresh_id, goodbye, next, quick, soon, succeeded};
 
 fn code(error: &Error) -> Option<Code> {
@@ -156,11 +158,10 @@ async fn a_revoked_device_is_put_out_and_stays_out() {
         drop(session);
         last
     });
-    let revoked = soon(
-        cluster
-            .control
-            .revoke_device(&cluster.operator(), "", "m", "stolen", 0),
-    )
+    let revoked = soon(cluster.control.revoke_device(
+        &cluster.operator(),
+        request!(RevokeDeviceRequest, device_id = "m", reason = "stolen"),
+    ))
     .await
     .unwrap();
     assert_eq!((revoked.enforced, revoked.pending), (vec![1], vec![]));
@@ -190,11 +191,10 @@ async fn a_revoked_device_is_put_out_and_stays_out() {
     ] {
         assert_eq!(code(&refused), Some(Code::DeviceRevoked), "{refused:?}");
     }
-    let again = soon(
-        cluster
-            .control
-            .revoke_device(&cluster.operator(), "", &device, "", 0),
-    )
+    let again = soon(cluster.control.revoke_device(
+        &cluster.operator(),
+        request!(RevokeDeviceRequest, device_id = &device),
+    ))
     .await
     .unwrap();
     assert_eq!(
@@ -208,18 +208,20 @@ async fn a_connection_that_does_not_close_is_named_as_pending() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let stuck = cluster.control.accept(node.peer(), "192.0.2.1").unwrap();
-    let revoked = soon(
-        cluster
-            .control
-            .revoke_device(&cluster.operator(), "", "m", "", 50),
-    )
+    let revoked = soon(cluster.control.revoke_device(
+        &cluster.operator(),
+        request!(RevokeDeviceRequest, device_id = "m", wait_ms = 50),
+    ))
     .await
     .unwrap();
     assert_eq!((revoked.enforced, revoked.pending), (vec![], vec![1]));
     drop(stuck);
-    let later = soon(cluster.control.revoke_device(&cluster.operator(), "", "m", "", 0))
-        .await
-        .unwrap();
+    let later = soon(cluster.control.revoke_device(
+        &cluster.operator(),
+        request!(RevokeDeviceRequest, device_id = "m"),
+    ))
+    .await
+    .unwrap();
     assert_eq!(
         (later.index, later.enforced),
         (revoked.index, vec![1]),
@@ -292,15 +294,17 @@ async fn a_node_can_live_from_poll_to_poll() {
         let (control, peer, device) = (control.clone(), node.peer().clone(), device.clone());
         palyra_platform::spawn(async move { control.poll(&peer, &device, first.epoch, None, 20_000).await })
     };
-    let (submitted, _) = control
+    let submitted = control
         .invoke(&cluster.operator(), node.invoke("echo", "{}"))
         .await
+        .unwrap()
+        .dispatch
         .unwrap();
     let answer = soon(waiting).await.unwrap().unwrap();
     let [Outbound::Assignment(assignment)] = answer.messages.as_slice() else {
         panic!("{answer:?}")
     };
-    assert_eq!(assignment.dispatch_id, submitted.record.id);
+    assert_eq!(assignment.dispatch_id, id_of(&submitted.id));
     let done = control
         .report(
             node.peer(),

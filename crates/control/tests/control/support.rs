@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use palyra_control::{
-    AttachRequest, BeginPin, Caller, Control, ControlConfig, EnrolSource, Error, FinishPin, Invoke, Join,
-    Keys, Limits, Mint, PinBegun, ProofAccepted, ProveTicket, Registration, Session, Timings, Transport,
-    found,
+    AttachRequest, BeginPin, Caller, Control, ControlConfig, EnrolSource, Error, FinishPin, Join, Keys,
+    Limits, PinBegun, ProofAccepted, ProveTicket, Registration, Session, Timings, Transport, found,
 };
 use palyra_pki::ca::HostNames;
 use palyra_pki::join::JoinRequest;
@@ -19,6 +18,9 @@ use palyra_pki::{
     SpiffeId, Ticket, Transcript, TrustDomain, pin, sha256,
 };
 use palyra_platform as platform;
+use palyra_proto::cluster::v1::MintJoinTokenRequest;
+use palyra_proto::dispatch::v1::InvokeRequest;
+use palyra_proto::pairing::v1::{ApproveRequest, MintTicketRequest};
 use palyra_replica::testing::Bus;
 use palyra_replica::{Replica, ReplicaConfig, View};
 use palyra_state::access::Role;
@@ -27,6 +29,8 @@ use palyra_state::identity::NewCertificate;
 use palyra_state::nodes::{Capability, Effect};
 use palyra_state::{Actor, Envelope, Fingerprint, Id};
 use palyra_storage::{Disk, MemEngine};
+
+use crate::requests::request;
 
 pub(crate) use crate::messages::{goodbye, next, succeeded};
 
@@ -277,7 +281,7 @@ impl Cluster {
     pub(crate) async fn join(&self, name: &str) -> Member {
         let minted = self
             .control
-            .mint_join_token(&self.operator(), "", name, 0)
+            .mint_join_token(&self.operator(), request!(MintJoinTokenRequest, name = name))
             .await
             .unwrap();
         let asked = Joining::new(&minted.token);
@@ -421,12 +425,12 @@ impl Machine {
         cluster: &Cluster,
         connection: u64,
     ) -> Result<ProofAccepted, Error> {
-        let mint = Mint {
+        let mint = MintTicketRequest {
             device_name: self.name.clone(),
-            ..Mint::default()
+            ..MintTicketRequest::default()
         };
         let minted = cluster.control.mint_ticket(&cluster.operator(), mint).await?;
-        let ticket = Ticket::parse(&minted.secret).unwrap();
+        let ticket = Ticket::parse(&minted.ticket).unwrap();
         self.prove_ticket(cluster, connection, &ticket).await
     }
 
@@ -514,7 +518,7 @@ impl Machine {
         let operator = cluster.operator();
         cluster
             .control
-            .approve(&operator, "", &id, &accepted.sas, "")
+            .approve(&operator, request!(ApproveRequest, id = &id, sas = &accepted.sas))
             .await
             .unwrap();
         let fetched = cluster.control.fetch(&id, &self.fetch_token, 0).await.unwrap();
@@ -562,15 +566,13 @@ impl Machine {
         soon(control.attach(self.peer(), request)).await
     }
 
-    pub(crate) fn invoke(&self, capability: &str, payload: &'static str) -> Invoke {
-        Invoke {
-            request_id: String::new(),
-            device: self.device_id.to_string(),
+    pub(crate) fn invoke(&self, capability: &str, payload: &'static str) -> InvokeRequest {
+        InvokeRequest {
+            device_id: self.device_id.to_string(),
             capability: capability.to_owned(),
             payload: Bytes::from_static(payload.as_bytes()),
             timeout_ms: 60_000,
-            priority: String::new(),
-            max_attempts: 0,
+            ..InvokeRequest::default()
         }
     }
 }

@@ -3,12 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use palyra_control::{Control, FromWorker, LeaseName, Limits, Outbound, Start, Statement, Timings, ToWorker};
+use futures::StreamExt as _;
+use palyra_control::{Control, FromWorker, LeaseName, Limits, Outbound, Statement, Timings, ToWorker};
+use palyra_proto::node::v1::RevokeDeviceRequest;
+use palyra_proto::run::v1::{
+    GetArtifactRequest, GetRunRequest, PutArtifactRequest, RunLogsRequest, StartRequest, WaitRunRequest,
+};
+use palyra_proto::worker::v1::{SetPolicyRequest, WorkerRequest};
 use palyra_state::fleet::{self, Lifecycle};
 use palyra_state::leases::{self, LeaseState, RunState};
 use palyra_state::{Id, Read};
 
 use crate::hands::{Hand, cleaned, finish, held, policy};
+use crate::requests::{VIEWER, id_of, origin, request};
 use crate::support::{Cluster, quick, soon, until};
 
 fn lifecycle(view: &dyn Read, id: Id) -> Lifecycle {
@@ -16,8 +23,9 @@ fn lifecycle(view: &dyn Read, id: Id) -> Lifecycle {
 }
 
 async fn run_ends(control: &Control, id: Id) -> RunState {
-    let waited = soon(control.wait_run(&id.to_string(), 20_000, "")).await.unwrap();
-    waited.0.record.state()
+    let wait = request!(WaitRunRequest, id = id.to_string(), wait_ms = 20_000);
+    let waited = soon(control.wait_run(&VIEWER, wait)).await.unwrap();
+    RunState::parse(&waited.run.unwrap().state).unwrap()
 }
 
 #[tokio::test]
@@ -29,11 +37,11 @@ async fn from_report_to_cleanup() {
         lifecycle(&cluster.replica.view(), hand.id()),
         Lifecycle::Available
     );
-    let run = cluster.run(Start::default()).await;
+    let run = cluster.run(StartRequest::default()).await;
     let offer = hand.offered().await;
     assert_eq!(
         (offer.run_id, offer.attempt, &offer.params[..]),
-        (run.record.id, 1, &b"{\"n\":1}"[..])
+        (id_of(&run.id), 1, &b"{\"n\":1}"[..])
     );
     assert!(offer.remaining_ms <= offer.ttl_ms && offer.ttl_ms == 30_000);
     let lease = crate::hands::named(&offer);
@@ -55,8 +63,10 @@ async fn from_report_to_cleanup() {
         progress: Some((Some(50), "half".to_owned())),
     };
     hand.send(output).await.unwrap();
-    let id = run.record.id.to_string();
-    let logs = cluster.control.run_logs(&id, (0, 0), 20_000);
+    let id = run.id.clone();
+    let logs = cluster
+        .control
+        .run_logs(&VIEWER, request!(RunLogsRequest, id = &id, wait_ms = 20_000));
     let logs = soon(logs).await.unwrap();
     assert_eq!(logs.lines.len(), 2);
     assert_eq!((logs.progress.unwrap().percent, logs.replica_id), (Some(50), 1));
@@ -64,17 +74,19 @@ async fn from_report_to_cleanup() {
 
     hand.finishes(&lease).await;
     assert_eq!(
-        run_ends(&cluster.control, run.record.id).await,
+        run_ends(&cluster.control, id_of(&run.id)).await,
         RunState::Succeeded
     );
     let view = cluster.replica.view();
     let ended = leases::lease(&view, Id::parse(&lease.id).unwrap()).unwrap();
     assert_eq!(ended.state(), LeaseState::Ended);
     assert_eq!(lifecycle(&view, hand.id()), Lifecycle::Available);
-    let (seen, _) = cluster
+    let seen = cluster
         .control
-        .get_run(Default::default(), &run.record.id.to_string()[..12])
+        .get_run(&VIEWER, request!(GetRunRequest, id = &run.id.clone()[..12]))
         .await
+        .unwrap()
+        .run
         .unwrap();
     assert_eq!(
         (&seen.result[..], seen.worker_name.as_str()),
@@ -86,11 +98,11 @@ async fn from_report_to_cleanup() {
 async fn nothing_is_given_or_taken_before_the_report_and_the_statement() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
-    let run = cluster.run(Start::default()).await;
+    let run = cluster.run(StartRequest::default()).await;
     let machine = cluster.node("w").await;
     let mut hand = Hand::attach(machine, &cluster.control).await;
     let lease = LeaseName {
-        id: run.record.id.to_string(),
+        id: run.id.clone(),
         fence: 1,
     };
     hand.says(Statement::Accept(lease.clone())).await.unwrap();
@@ -113,7 +125,7 @@ async fn nothing_is_given_or_taken_before_the_report_and_the_statement() {
     assert_eq!(cluster.lease_count(), 0);
     hand.says(Statement::AskChallenge).await.unwrap();
     hand.attest(1).await;
-    assert_eq!(hand.offered().await.run_id, run.record.id);
+    assert_eq!(hand.offered().await.run_id, id_of(&run.id));
 }
 
 #[tokio::test]
@@ -121,7 +133,7 @@ async fn a_stale_fence_is_refused_on_every_message() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let mut hand = Hand::ready(&cluster, "w", 1).await;
-    cluster.run(Start::default()).await;
+    cluster.run(StartRequest::default()).await;
     let lease = hand.takes().await;
     let stale = LeaseName {
         fence: lease.fence - 1,
@@ -170,12 +182,13 @@ async fn a_stale_fence_is_refused_on_every_message() {
     };
     hand.send(output).await.unwrap();
     hand.finishes(&lease).await;
-    let run = cluster
+    let run = cluster.control.list_runs(&VIEWER, Default::default()).await;
+    let run = run.unwrap().runs[0].id.clone();
+    let logs = cluster
         .control
-        .list_runs(Default::default(), &Default::default())
-        .await;
-    let run = run.unwrap().items[0].record.id.to_string();
-    let logs = cluster.control.run_logs(&run, (0, 0), 0).await.unwrap();
+        .run_logs(&VIEWER, request!(RunLogsRequest, id = &run))
+        .await
+        .unwrap();
     assert!(logs.lines.is_empty(), "{logs:?}");
 }
 
@@ -198,17 +211,17 @@ async fn files_go_in_and_out_in_pieces() {
     };
     let digest: Bytes = inputs.entries[0].digest.to_bytes().to_vec().into();
     let run = cluster
-        .run(Start {
-            inputs: Some(inputs),
-            ..Start::default()
+        .run(StartRequest {
+            inputs: Some(palyra_control::convert::run::manifest_wire(inputs)),
+            ..StartRequest::default()
         })
         .await;
-    assert_eq!(run.record.state(), RunState::AwaitingInput);
+    assert_eq!(run.state, RunState::AwaitingInput.as_str());
     assert_eq!(run.missing.len(), 1);
     let chunk = palyra_state::limits::ARTIFACT_CHUNK;
     for (number, piece) in input.chunks(chunk).enumerate() {
-        let put = palyra_control::Put {
-            run_id: run.record.id.to_string(),
+        let put = PutArtifactRequest {
+            run_id: run.id.clone(),
             digest: digest.clone(),
             size: input.len() as u64,
             offset: (number * chunk) as u64,
@@ -269,12 +282,11 @@ async fn files_go_in_and_out_in_pieces() {
     hand.accepted(Statement::Finish(lease.clone(), finished)).await;
     let control = &cluster.control;
     let output = palyra_state::Digest::of(out).to_bytes();
-    let (id, digest, size) = control
-        .find_artifact(Default::default(), &run.record.id.to_string(), &output)
-        .await
-        .unwrap();
-    assert_eq!(size, 2);
-    assert_eq!(&control.read_artifact(id, digest, 0).unwrap().chunk[..], out);
+    let file = request!(GetArtifactRequest, run_id = &run.id, digest = &output);
+    let mut pieces = control.get_artifact(origin(&cluster.admin), file).await.unwrap();
+    let piece = pieces.next().await.unwrap().unwrap();
+    assert_eq!((piece.size, &piece.chunk[..]), (2, &out[..]));
+    assert!(pieces.next().await.is_none());
 }
 
 #[tokio::test]
@@ -282,10 +294,10 @@ async fn a_silent_worker_loses_its_lease_and_gets_nothing_until_it_is_clean() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
-    let start = Start {
+    let start = StartRequest {
         ttl_ms: 1_000,
         effect: "idempotent".to_owned(),
-        ..Start::default()
+        ..StartRequest::default()
     };
     let run = cluster.run(start).await;
     let lease = hand.takes().await;
@@ -308,7 +320,7 @@ async fn a_silent_worker_loses_its_lease_and_gets_nothing_until_it_is_clean() {
     assert_eq!(lifecycle(&cluster.replica.view(), hand.id()), Lifecycle::Degraded);
     hand.accepted(cleaned(&lease, true)).await;
     let again = hand.offered().await;
-    assert_eq!((again.run_id, again.attempt), (run.record.id, 2));
+    assert_eq!((again.run_id, again.attempt), (id_of(&run.id), 2));
     assert!(again.fence > lease.fence);
 }
 
@@ -317,11 +329,11 @@ async fn a_returning_worker_is_reconciled_before_it_gets_work() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 3).await;
-    let kept = cluster.run(Start::default()).await;
+    let kept = cluster.run(StartRequest::default()).await;
     let lease = hand.takes().await;
-    let start = Start {
+    let start = StartRequest {
         effect: "idempotent".to_owned(),
-        ..Start::default()
+        ..StartRequest::default()
     };
     let lost = cluster.run(start).await;
     let gone = hand.takes().await;
@@ -334,34 +346,33 @@ async fn a_returning_worker_is_reconciled_before_it_gets_work() {
     // Its statement is good still, so it is asked for nothing; work comes when it has cleaned up.
     hand.accepted(cleaned(&gone, true)).await;
     let again = hand.offered().await;
-    assert_eq!((again.run_id, again.attempt), (lost.record.id, 2));
+    assert_eq!((again.run_id, again.attempt), (id_of(&lost.id), 2));
     hand.finishes(&lease).await;
     assert_eq!(
-        run_ends(&cluster.control, kept.record.id).await,
+        run_ends(&cluster.control, id_of(&kept.id)).await,
         RunState::Succeeded
     );
 }
 
 #[tokio::test]
 async fn operators_decisions_reach_the_worker() {
-    use palyra_control::WorkerAct;
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
     let (control, operator) = (&cluster.control, cluster.operator());
-    cluster.run(Start::default()).await;
+    cluster.run(StartRequest::default()).await;
     let lease = hand.takes().await;
     let decided = control
-        .decide_worker(&operator, "", "w", "strange", WorkerAct::Quarantine)
+        .quarantine_worker(&operator, request!(WorkerRequest, id = "w", reason = "strange"))
         .await;
-    assert_eq!(decided.unwrap().0.record.lifecycle(), Lifecycle::Quarantined);
+    assert_eq!(decided.unwrap().worker.unwrap().lifecycle, "quarantined");
     let ToWorker::End(end) = hand.told().await else {
         panic!("it was not told")
     };
     assert_eq!(end.reason, "quarantined");
     hand.accepted(cleaned(&lease, true)).await;
     let decided = control
-        .decide_worker(&operator, "", "w", "looked", WorkerAct::Reverify)
+        .reverify_worker(&operator, request!(WorkerRequest, id = "w", reason = "looked"))
         .await;
     decided.unwrap();
     let challenge = hand.challenged().await;
@@ -375,14 +386,14 @@ async fn operators_decisions_reach_the_worker() {
     );
 
     // A cleanup that failed, and is asked for again.
-    cluster.run(Start::default()).await;
+    cluster.run(StartRequest::default()).await;
     let lease = hand.takes().await;
     hand.accepted(finish(&lease)).await;
     hand.accepted(cleaned(&lease, false)).await;
     assert_eq!(lifecycle(&cluster.replica.view(), hand.id()), Lifecycle::Failed);
-    let act = WorkerAct::Cleanup { force: false };
+
     control
-        .decide_worker(&operator, "", "w", "again", act)
+        .cleanup_worker(&operator, request!(WorkerRequest, id = "w", reason = "again"))
         .await
         .unwrap();
     assert!(matches!(hand.told().await, ToWorker::Cleanup { .. }));
@@ -394,9 +405,9 @@ async fn operators_decisions_reach_the_worker() {
 
     // Another policy: what it allows no more is quarantined by the leader, and the difference was shown.
     let mut other = policy();
-    other.builds = vec![palyra_state::Digest::of(b"newer")];
-    let dry = palyra_control::SetPolicy {
-        policy: other.clone(),
+    other.builds = vec![palyra_state::Digest::of(b"newer").to_string()];
+    let dry = SetPolicyRequest {
+        policy: Some(other.clone()),
         expected_version: 1,
         dry_run: true,
         reason: "x".to_owned(),
@@ -409,7 +420,7 @@ async fn operators_decisions_reach_the_worker() {
         "{dry:?}"
     );
     let set = cluster.hold_workers_to(other).await;
-    assert_eq!(set.policy.version, 2);
+    assert_eq!(set.policy.unwrap().version, 2);
     until(&cluster.replica, |view| {
         lifecycle(view, hand.id()) == Lifecycle::Quarantined
     })
@@ -421,7 +432,7 @@ async fn a_revoked_worker_is_out_and_its_leases_end() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
-    cluster.run(Start::default()).await;
+    cluster.run(StartRequest::default()).await;
     let lease = hand.takes().await;
     let operator = cluster.operator();
     let outgoing = hand.outgoing.clone();
@@ -433,9 +444,12 @@ async fn a_revoked_worker_is_out_and_its_leases_end() {
         }
         false
     });
-    soon(cluster.control.revoke_device(&operator, "", "w", "", 1))
-        .await
-        .unwrap();
+    soon(cluster.control.revoke_device(
+        &operator,
+        request!(RevokeDeviceRequest, device_id = "w", wait_ms = 1),
+    ))
+    .await
+    .unwrap();
     assert!(soon(reading).await.unwrap(), "it was not told");
     assert!(hand.says(finish(&lease)).await.is_err());
     let found = leases::lease(&cluster.replica.view(), Id::parse(&lease.id).unwrap()).unwrap();
@@ -503,7 +517,7 @@ async fn a_change_of_leader_moves_no_deadline_and_loses_no_answer() {
     let mut hand = Hand::attach(machine, &two.control).await;
     hand.report(Vec::new()).await;
     hand.attest(2).await;
-    let run = one.run(Start::default()).await;
+    let run = one.run(StartRequest::default()).await;
     let lease = hand.takes().await;
     let id = Id::parse(&lease.id).unwrap();
     let before = leases::lease(&two.replica.view(), id).unwrap();
@@ -522,7 +536,7 @@ async fn a_change_of_leader_moves_no_deadline_and_loses_no_answer() {
     let renewed = hand.renew(std::slice::from_ref(&lease)).await;
     assert!(renewed[0].renewed || renewed[0].retry, "{renewed:?}");
     hand.finishes(&lease).await;
-    assert_eq!(run_ends(&two.control, run.record.id).await, RunState::Succeeded);
+    assert_eq!(run_ends(&two.control, id_of(&run.id)).await, RunState::Succeeded);
 }
 
 #[tokio::test]
@@ -536,7 +550,7 @@ async fn what_is_not_decided_is_no_refusal() {
     let mut hand = Hand::ready(&cluster, "w", 8).await;
     let mut leases = Vec::new();
     for _ in 0..8 {
-        cluster.run(Start::default()).await;
+        cluster.run(StartRequest::default()).await;
         leases.push(hand.takes().await);
     }
     // Many wishes of many messages are one entry; the newest of each lease is the one that is answered.

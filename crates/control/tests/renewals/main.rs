@@ -9,6 +9,8 @@ mod beginning;
 mod hands;
 #[path = "../control/messages.rs"]
 mod messages;
+#[path = "../control/requests.rs"]
+mod requests;
 #[path = "../control/support.rs"]
 mod support;
 

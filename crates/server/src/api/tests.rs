@@ -15,7 +15,7 @@ use tower::ServiceExt as _;
 
 use super::*;
 use crate::gate;
-use crate::grpc::tests::Fixture;
+use crate::grpc::tests::{Fixture, removal};
 
 /// A cluster whose replicas all know tokens, and the API in front of it.
 struct Served {
@@ -65,9 +65,17 @@ impl Served {
     async fn token(&self, who: &palyra_pki::PeerIdentity, role: &str) -> String {
         let caller = self.fixture.control.admit_operator_local(who).unwrap();
         loop {
-            let made = self.fixture.control.create_token(&caller, "", role, role, 60_000);
+            let made = self.fixture.control.create_token(
+                &caller,
+                palyra_proto::access::v1::CreateTokenRequest {
+                    name: role.to_owned(),
+                    role: role.to_owned(),
+                    ttl_ms: 60_000,
+                    ..Default::default()
+                },
+            );
             match made.await {
-                Ok(created) => return created.text,
+                Ok(created) => return created.secret,
                 Err(error) if error.code() == "E0115" => tokio::task::yield_now().await,
                 Err(error) => panic!("{error}"),
             }
@@ -287,7 +295,7 @@ async fn a_stream_ends_with_its_token() {
     served
         .fixture
         .control
-        .remove_operator(&gone, "", "vera", "left")
+        .remove_operator(&gone, removal("vera"))
         .await
         .unwrap();
     let told = String::from_utf8(read(stream).await.body).unwrap();

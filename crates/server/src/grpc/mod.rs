@@ -4,50 +4,27 @@
 //! certificate of the connection, and only then looks at the request; every refusal goes through
 //! [`crate::status`].
 
-mod access;
-mod approvals;
-mod ca;
-mod cluster;
-mod dispatch;
+mod encoded;
 mod enrol;
-mod fleet;
 mod join;
-mod journal;
 mod node;
-mod pairing;
-mod runs;
+mod operators;
 #[cfg(test)]
 pub(crate) mod tests;
-mod tokens;
-mod workers;
 
 use std::sync::Arc;
 
-use palyra_control::Control;
-use palyra_control::{Caller, EnrolSource};
-use palyra_control::{Error, Refusal};
+use palyra_control::{Control, EnrolSource, Error, Refusal};
 use palyra_pki::{PeerIdentity, Role as CertificateRole};
-use palyra_proto::access::v1::access_service_server::AccessServiceServer;
-use palyra_proto::access::v1::token_service_server::TokenServiceServer;
-use palyra_proto::approval::v1::approval_service_server::ApprovalServiceServer;
-use palyra_proto::approval::v1::grant_service_server::GrantServiceServer;
-use palyra_proto::ca::v1::ca_service_server::CaServiceServer;
-use palyra_proto::cluster::v1::cluster_service_server::ClusterServiceServer;
 use palyra_proto::cluster::v1::join_service_server::JoinServiceServer;
-use palyra_proto::dispatch::v1::dispatch_service_server::DispatchServiceServer;
-use palyra_proto::journal::v1::journal_service_server::JournalServiceServer;
-use palyra_proto::node::v1::fleet_service_server::FleetServiceServer;
 use palyra_proto::node::v1::node_service_server::NodeServiceServer;
 use palyra_proto::pairing::v1::enrol_service_server::EnrolServiceServer;
-use palyra_proto::pairing::v1::pairing_service_server::PairingServiceServer;
-use palyra_proto::run::v1::lease_service_server::LeaseServiceServer;
-use palyra_proto::run::v1::run_service_server::RunServiceServer;
-use palyra_proto::worker::v1::worker_service_server::WorkerServiceServer;
-use palyra_state::access::Role;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 use tonic::{Request, Status};
 use tonic_health::server::HealthReporter;
+
+pub(crate) use encoded::Encoded;
 
 use crate::convert;
 use crate::listener::Peer;
@@ -79,27 +56,11 @@ impl Gateway {
             .register_encoded_file_descriptor_set(palyra_proto::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .build_v1()?;
-        macro_rules! sized {
-            ($server:ident) => {
-                $server::new(self.clone())
-                    .max_decoding_message_size(message)
-                    .max_encoding_message_size(ANSWER)
-            };
-        }
-        let routes = Routes::new(sized!(NodeServiceServer))
-            .add_service(sized!(FleetServiceServer))
-            .add_service(sized!(PairingServiceServer))
-            .add_service(sized!(DispatchServiceServer))
-            .add_service(sized!(JournalServiceServer))
-            .add_service(sized!(AccessServiceServer))
-            .add_service(sized!(TokenServiceServer))
-            .add_service(sized!(ClusterServiceServer))
-            .add_service(sized!(CaServiceServer))
-            .add_service(sized!(ApprovalServiceServer))
-            .add_service(sized!(GrantServiceServer))
-            .add_service(sized!(WorkerServiceServer))
-            .add_service(sized!(RunServiceServer))
-            .add_service(sized!(LeaseServiceServer))
+        let nodes = NodeServiceServer::new(self.clone())
+            .max_decoding_message_size(message)
+            .max_encoding_message_size(ANSWER);
+        let routes = operators::routes(self.control.clone(), message)
+            .add_service(nodes)
             .add_service(self.for_the_known(health.max_decoding_message_size(message)))
             .add_service(self.for_the_known(reflection.max_decoding_message_size(message)));
         Ok((routes, reporter))
@@ -127,13 +88,6 @@ impl Gateway {
 
     fn fail(&self, error: Error) -> Status {
         status::status(&error, self.control.replica_id())
-    }
-
-    fn operator<T>(&self, request: &Request<T>, needed: Role) -> Result<Caller, Status> {
-        let peer = identity(request)?;
-        self.control
-            .admit_operator(&peer, needed)
-            .map_err(|error| self.fail(error))
     }
 
     fn enrol_source<T>(&self, request: &Request<T>) -> Result<EnrolSource, Status> {

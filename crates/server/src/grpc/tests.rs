@@ -11,6 +11,7 @@ use palyra_pki::seal::Purpose;
 use palyra_pki::{
     Authority, IssuedCert, Kek, KeyPair, PeerIdentity, Role as CertificateRole, Root, SpiffeId, TrustDomain,
 };
+use palyra_proto::access::v1::{AddOperatorRequest, RemoveOperatorRequest};
 use palyra_replica::testing::Bus;
 use palyra_replica::{Replica, ReplicaConfig};
 use palyra_state::access::Role;
@@ -40,97 +41,6 @@ const NODES: &[&str] = &[
     "palyra.node.v1.NodeService/Renew",
     "palyra.node.v1.NodeService/StreamEvents",
 ];
-const VIEWERS: &[&str] = &[
-    "palyra.node.v1.FleetService/ListNodes",
-    "palyra.node.v1.FleetService/GetNode",
-    "palyra.node.v1.FleetService/GetNodes",
-    "palyra.node.v1.FleetService/ListDevices",
-    "palyra.node.v1.FleetService/GetDevice",
-    "palyra.node.v1.FleetService/WatchRevocation",
-    "palyra.node.v1.FleetService/GetCertificatePolicy",
-    "palyra.dispatch.v1.DispatchService/Wait",
-    "palyra.dispatch.v1.DispatchService/Logs",
-    "palyra.dispatch.v1.DispatchService/Get",
-    "palyra.dispatch.v1.DispatchService/List",
-    "palyra.journal.v1.JournalService/Tail",
-    "palyra.journal.v1.JournalService/Verify",
-    "palyra.journal.v1.JournalService/StreamEvents",
-    "palyra.access.v1.AccessService/WhoAmI",
-    "palyra.access.v1.AccessService/ListOperators",
-    "palyra.access.v1.AccessService/RenewCertificate",
-    "palyra.access.v1.AccessService/ConfirmCertificate",
-    "palyra.access.v1.TokenService/CreateToken",
-    "palyra.access.v1.TokenService/ListTokens",
-    "palyra.access.v1.TokenService/RevokeToken",
-    "palyra.cluster.v1.ClusterService/Status",
-    "palyra.ca.v1.CaService/Status",
-    "palyra.ca.v1.CaService/Trust",
-    "palyra.pairing.v1.PairingService/ListCodes",
-    "palyra.pairing.v1.PairingService/ListRequests",
-    "palyra.pairing.v1.PairingService/GetRequest",
-    "palyra.approval.v1.ApprovalService/List",
-    "palyra.approval.v1.ApprovalService/Get",
-    "palyra.approval.v1.ApprovalService/Wait",
-    "palyra.approval.v1.ApprovalService/GetPolicy",
-    "palyra.approval.v1.GrantService/List",
-    "palyra.approval.v1.GrantService/Get",
-    "palyra.worker.v1.WorkerService/ListWorkers",
-    "palyra.worker.v1.WorkerService/GetWorker",
-    "palyra.worker.v1.WorkerService/GetFleet",
-    "palyra.worker.v1.WorkerService/GetPolicy",
-    "palyra.run.v1.RunService/GetArtifact",
-    "palyra.run.v1.RunService/List",
-    "palyra.run.v1.RunService/Get",
-    "palyra.run.v1.RunService/Wait",
-    "palyra.run.v1.RunService/Logs",
-    "palyra.run.v1.LeaseService/ListLeases",
-    "palyra.run.v1.LeaseService/GetLease",
-];
-const OPERATORS: &[&str] = &[
-    "palyra.node.v1.FleetService/RevokeDevice",
-    "palyra.node.v1.FleetService/RemoveDevice",
-    "palyra.node.v1.FleetService/RotateDevice",
-    "palyra.node.v1.FleetService/ClearClone",
-    "palyra.node.v1.FleetService/RenameDevice",
-    "palyra.dispatch.v1.DispatchService/Invoke",
-    "palyra.dispatch.v1.DispatchService/Cancel",
-    "palyra.pairing.v1.PairingService/MintPin",
-    "palyra.pairing.v1.PairingService/MintTicket",
-    "palyra.pairing.v1.PairingService/RevokeCode",
-    "palyra.pairing.v1.PairingService/Approve",
-    "palyra.pairing.v1.PairingService/Reject",
-    "palyra.approval.v1.ApprovalService/Decide",
-    "palyra.approval.v1.ApprovalService/Withdraw",
-    "palyra.approval.v1.GrantService/Create",
-    "palyra.approval.v1.GrantService/Revoke",
-    "palyra.worker.v1.WorkerService/Quarantine",
-    "palyra.worker.v1.WorkerService/Reverify",
-    "palyra.worker.v1.WorkerService/Release",
-    "palyra.worker.v1.WorkerService/Drain",
-    "palyra.worker.v1.WorkerService/Cleanup",
-    "palyra.worker.v1.WorkerService/Reap",
-    "palyra.run.v1.RunService/Start",
-    "palyra.run.v1.RunService/PutArtifact",
-    "palyra.run.v1.RunService/Cancel",
-    "palyra.run.v1.LeaseService/RevokeLease",
-];
-const ADMINS: &[&str] = &[
-    "palyra.access.v1.AccessService/AddOperator",
-    "palyra.access.v1.AccessService/RemoveOperator",
-    "palyra.access.v1.AccessService/RevokeCertificate",
-    "palyra.node.v1.FleetService/PurgeDevice",
-    "palyra.node.v1.FleetService/SetCertificatePolicy",
-    "palyra.cluster.v1.ClusterService/MintJoinToken",
-    "palyra.cluster.v1.ClusterService/TransferLeader",
-    "palyra.cluster.v1.ClusterService/RemoveReplica",
-    "palyra.cluster.v1.ClusterService/TriggerSnapshot",
-    "palyra.worker.v1.WorkerService/SetPolicy",
-    "palyra.ca.v1.CaService/RotateAuthority",
-    "palyra.ca.v1.CaService/BeginRoot",
-    "palyra.ca.v1.CaService/AdvanceRoot",
-    "palyra.ca.v1.CaService/RevertRoot",
-    "palyra.approval.v1.ApprovalService/SetPolicy",
-];
 /// Of gRPC itself.
 const OTHERS: &[&str] = &[
     "grpc.health.v1.Health/Check",
@@ -139,39 +49,25 @@ const OTHERS: &[&str] = &[
 ];
 
 fn methods() -> Vec<(&'static str, For)> {
-    let groups = [
-        (NODES, For::Nodes),
-        (VIEWERS, For::Operators(Role::Viewer)),
-        (OPERATORS, For::Operators(Role::Operator)),
-        (ADMINS, For::Operators(Role::Admin)),
-    ];
-    let each = groups
-        .into_iter()
-        .flat_map(|(paths, who)| paths.iter().map(move |path| (*path, who)));
-    each.collect()
+    let operators = palyra_control::calls::ALL
+        .iter()
+        .map(|(path, role)| (&path[1..], For::Operators(*role)));
+    operators
+        .chain(NODES.iter().map(|path| (*path, For::Nodes)))
+        .collect()
 }
 
 /// The methods that the proto files declare, save those of the two other listeners.
 fn declared() -> BTreeSet<String> {
-    let folder = std::path::Path::new(".").join("../../proto");
+    let pool = prost_reflect::DescriptorPool::decode(palyra_proto::DESCRIPTORS).unwrap();
     let mut found = BTreeSet::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
-        let (mut package, mut service) = (String::new(), String::new());
-        for line in text.lines().map(str::trim) {
-            let word = |prefix: &str, end: char| {
-                let rest = line.strip_prefix(prefix)?;
-                Some(rest.split(end).next()?.trim().to_owned())
-            };
-            if let Some(name) = word("package ", ';') {
-                package = name;
-            } else if let Some(name) = word("service ", '{') {
-                service = name;
-            } else if let Some(name) = word("rpc ", '(')
-                && !["EnrolService", "JoinService", "Peer"].contains(&service.as_str())
-            {
-                found.insert(format!("{package}.{service}/{name}"));
-            }
+    for service in pool.services() {
+        if !["EnrolService", "JoinService", "Peer"].contains(&service.name()) {
+            found.extend(
+                service
+                    .methods()
+                    .map(|method| format!("{}/{}", service.full_name(), method.name())),
+            );
         }
     }
     found
@@ -183,6 +79,22 @@ fn rng(out: &mut [u8]) {
 
 fn csr() -> Vec<u8> {
     KeyPair::generate(&mut rng).unwrap().make_csr().unwrap()
+}
+
+pub(crate) fn addition(name: &str, role: &str, csr: Vec<u8>) -> AddOperatorRequest {
+    AddOperatorRequest {
+        name: name.to_owned(),
+        role: role.to_owned(),
+        csr: csr.into(),
+        ..AddOperatorRequest::default()
+    }
+}
+
+pub(crate) fn removal(name: &str) -> RemoveOperatorRequest {
+    RemoveOperatorRequest {
+        name: name.to_owned(),
+        ..RemoveOperatorRequest::default()
+    }
 }
 
 fn recorded(issued: &IssuedCert, authority: u64) -> NewCertificate {
@@ -278,7 +190,7 @@ impl Fixture {
         let admin = self.control.admit_operator(&self.admin, Role::Admin).unwrap();
         let added = self
             .control
-            .add_operator(&admin, "", name, role, &csr(), 0)
+            .add_operator(&admin, addition(name, role, csr()))
             .await
             .unwrap();
         PeerIdentity::from_der(&added.chain[0]).unwrap()
@@ -391,7 +303,7 @@ async fn who_was_removed_is_refused_by_every_method() {
         .unwrap();
     fixture
         .control
-        .remove_operator(&admin, "", "gone", "left")
+        .remove_operator(&admin, removal("gone"))
         .await
         .unwrap();
     let paths = methods().into_iter().map(|(path, _)| path);

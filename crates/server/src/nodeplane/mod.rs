@@ -18,7 +18,7 @@ use std::pin::Pin;
 use futures::Stream;
 use palyra_control::{
     AttachRequest, Caller, Completion, Control, Error, Event, Outbound, RegisterAnswer, Registration,
-    Renewal, ResultAnswer, Transport,
+    Renewal, ResultAnswer, Transport, events_wire,
 };
 use palyra_pki::{PeerIdentity, Role};
 use palyra_proto::node::v1 as wire;
@@ -26,7 +26,7 @@ use palyra_proto::node::v1::server_message::Body;
 use palyra_proto::quic::v1 as quic;
 use palyra_state::nodes::{Capability, Effect};
 
-use crate::{convert, events};
+use crate::convert;
 
 pub(crate) use session::Broken;
 
@@ -99,7 +99,7 @@ impl NodePlane {
         Ok(wire::RegisterResponse {
             generation: registered.generation,
             endpoints: convert::node_endpoints(registered.endpoints),
-            write: convert::write_info(registered.write),
+            write: Some(registered.write),
         })
     }
 
@@ -170,7 +170,7 @@ impl NodePlane {
         let renewed = self.control.renew(&caller, renewal).await?;
         Ok(wire::RenewResponse {
             chain: convert::chain(renewed.chain),
-            write: convert::write_info(renewed.write),
+            write: Some(renewed.write),
             counter: renewed.counter,
             times: Some(convert::certificate_times(renewed.times)),
         })
@@ -182,13 +182,13 @@ impl NodePlane {
         from: Origin,
         request: wire::NodeEventsRequest,
     ) -> Result<Answers<wire::NodeEventsResponse>, Error> {
-        let ask = events::request(request.events.unwrap_or_default(), from.connection);
+        let ask = events_wire::request(request.events.unwrap_or_default(), from.connection);
         let feed = self
             .control
             .node_events(&from.peer, &request.device_id, ask)
             .await?;
         let control = self.control;
-        Ok(events::stream(feed, move |event| {
+        Ok(events_wire::stream(feed, move |event| {
             let news = match &event {
                 Event::CaughtUp { .. } => true,
                 Event::Rows { rows, .. } => rows.iter().any(|row| row.action.starts_with("cluster.")),
@@ -196,7 +196,7 @@ impl NodePlane {
             };
             let endpoints = if news { control.endpoints() } else { Vec::new() };
             wire::NodeEventsResponse {
-                event: Some(events::event(event, control.cluster_id().to_string())),
+                event: Some(events_wire::event(event, control.cluster_id().to_string())),
                 endpoints: convert::node_endpoints(endpoints),
             }
         }))
@@ -279,7 +279,7 @@ fn register_answer(answer: RegisterAnswer) -> wire::RegisterAnswer {
         Ok((generation, write)) => wire::RegisterAnswer {
             request_id,
             generation,
-            write: convert::write_info(write),
+            write: Some(write),
             ..Default::default()
         },
         Err(failed) => wire::RegisterAnswer {

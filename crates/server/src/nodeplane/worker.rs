@@ -2,6 +2,7 @@
 //!
 //! What never lives here: what a message means (`control::workers`).
 
+use palyra_control::convert::run::{limits, manifest, manifest_wire, scope};
 use palyra_control::{
     CleanedUp, Error, Finished, FromWorker, HeldLease, LeaseName, Offer, Refusal, Statement, ToWorker,
 };
@@ -9,8 +10,6 @@ use palyra_proto::worker::v1 as wire;
 use palyra_proto::worker::v1::worker_message::Body;
 use palyra_proto::worker::v1::worker_order::Body as Order;
 use palyra_state::reply::MustEnd;
-
-use crate::convert::run::{limits, manifest, manifest_wire, scope};
 
 /// What a worker says.
 pub(super) fn inbound(message: wire::WorkerMessage) -> Result<FromWorker, Error> {

@@ -26,6 +26,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, RecvStream, SendStream};
 
 use super::*;
+use crate::grpc::tests::{addition, removal};
 
 /// No test waits longer for what must come. Only a failing one takes it.
 const SOON: Duration = Duration::from_secs(60);
@@ -455,7 +456,7 @@ async fn who_is_removed_loses_the_connection_and_its_calls() {
     let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
     fixture
         .control
-        .add_operator(&admin, "", "other", "admin", &csr, 0)
+        .add_operator(&admin, addition("other", "admin", csr))
         .await
         .unwrap();
     let (_endpoint, connection) = fixture.connect().await;
@@ -463,7 +464,7 @@ async fn who_is_removed_loses_the_connection_and_its_calls() {
     assert_eq!(health(&connection).await, "");
     fixture
         .control
-        .remove_operator(&admin, "", "root", "left")
+        .remove_operator(&admin, removal("root"))
         .await
         .unwrap();
     assert_eq!(closed_by(&connection).await.0, Close::Revoked);

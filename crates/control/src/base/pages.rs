@@ -1,0 +1,34 @@
+//! Where a page of a list begins and ends.
+
+use palyra_proto::common::v1::Page;
+use palyra_state::{Id, limits};
+
+use crate::base::error::Error;
+use crate::base::selector;
+
+/// How many entries a page has.
+pub(crate) fn page_size(page: Option<&Page>) -> usize {
+    match page.map_or(0, |page| page.limit) as usize {
+        0 => limits::PAGE,
+        asked => asked.min(limits::PAGE_MAX),
+    }
+}
+
+/// The id that a page begins after.
+pub(crate) fn page_start(page: Option<&Page>) -> Result<Option<Id>, Error> {
+    let after = page.map_or("", |page| &page.after);
+    if after.is_empty() {
+        Ok(None)
+    } else {
+        selector::parse_id("after", after).map(Some)
+    }
+}
+
+/// Cuts a page that was read one entry or more too far, and says where the next begins.
+pub(crate) fn next_page<T>(items: &mut Vec<T>, limit: usize, key: impl Fn(&T) -> String) -> String {
+    if items.len() <= limit {
+        return String::new();
+    }
+    items.truncate(limit);
+    items.last().map(key).unwrap_or_default()
+}

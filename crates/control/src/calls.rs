@@ -1,0 +1,201 @@
+//! Every call of operators, one row each: its name, the least role, its kind, and the method that answers it.
+//!
+//! The kinds: `unary` has one answer; `local` too, and works without a quorum; `stream` has many answers; `duplex` has
+//! many requests as well. Invariant: the caller is admitted before the request is looked at.
+
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use palyra_state::access::Role;
+use prost::Message;
+
+use crate::base::caller::{Answers, Origin};
+use crate::base::error::Error;
+use crate::control::Control;
+
+/// Admits the caller, and answers the request `Q` with `A`.
+pub type Handler<Q, A> = fn(Control, Origin, Q) -> BoxFuture<'static, Result<A, Error>>;
+
+/// A transport that serves calls. A path is that of gRPC: `/package.Service/Method`.
+pub trait Router {
+    /// Serves a call with one answer.
+    fn unary<Q: Message + Default + 'static, A: Message + 'static>(
+        &mut self,
+        path: &'static str,
+        handler: Handler<Q, A>,
+    );
+
+    /// Serves a call with many answers.
+    fn stream<Q: Message + Default + 'static, A: Message + 'static>(
+        &mut self,
+        path: &'static str,
+        handler: Handler<Q, Answers<A>>,
+    );
+
+    /// Serves a call with many requests and answers.
+    fn duplex<Q: Message + Default + 'static, A: Message + 'static>(
+        &mut self,
+        path: &'static str,
+        handler: Handler<BoxStream<'static, Result<Q, Error>>, Answers<A>>,
+    );
+}
+
+macro_rules! route {
+    ($router:ident, $path:expr, $role:ident, unary, $method:ident) => {
+        $router.unary($path, |control, origin, request| {
+            Box::pin(async move {
+                let caller = control.admit_operator(&origin.peer, Role::$role)?;
+                control.$method(&caller, request).await
+            })
+        })
+    };
+    ($router:ident, $path:expr, Viewer, local, $method:ident) => {
+        $router.unary($path, |control, origin, request| {
+            Box::pin(async move {
+                control.admit_operator_local(&origin.peer)?;
+                control.$method(&origin.peer, request).await
+            })
+        })
+    };
+    ($router:ident, $path:expr, $role:ident, stream, $method:ident) => {
+        $router.stream($path, |control, origin, request| {
+            Box::pin(async move {
+                control.admit_operator(&origin.peer, Role::$role)?;
+                control.$method(origin, request).await
+            })
+        })
+    };
+    ($router:ident, $path:expr, $role:ident, duplex, $method:ident) => {
+        $router.duplex($path, |control, origin, requests| {
+            Box::pin(async move {
+                control.admit_operator(&origin.peer, Role::$role)?;
+                Ok(control.$method(origin, requests))
+            })
+        })
+    };
+}
+
+macro_rules! calls {
+    ($($service:literal { $($name:ident $role:ident $kind:ident $method:ident;)* })*) => {
+        /// The path of each call, and the least role that may make it.
+        pub const ALL: &[(&str, Role)] = &[$($((concat!("/", $service, "/", stringify!($name)), Role::$role),)*)*];
+
+        /// Hands every call to a transport.
+        pub fn route(router: &mut impl Router) {
+            $($(route!(router, concat!("/", $service, "/", stringify!($name)), $role, $kind, $method);)*)*
+        }
+    };
+}
+
+calls! {
+    "palyra.access.v1.AccessService" {
+        WhoAmI                Viewer   local  who_am_i;
+        ListOperators         Viewer   unary  list_operators;
+        AddOperator           Admin    unary  add_operator;
+        RemoveOperator        Admin    unary  remove_operator;
+        RenewCertificate      Viewer   unary  renew_operator;
+        ConfirmCertificate    Viewer   unary  confirm_certificate;
+        RevokeCertificate     Admin    unary  revoke_operator_certificate;
+    }
+    "palyra.access.v1.TokenService" {
+        CreateToken           Viewer   unary  create_token;
+        ListTokens            Viewer   unary  list_tokens;
+        RevokeToken           Viewer   unary  revoke_token;
+    }
+    "palyra.approval.v1.ApprovalService" {
+        List                  Viewer   unary  list_approvals;
+        Get                   Viewer   unary  get_approval;
+        Wait                  Viewer   unary  wait_approval;
+        Decide                Operator unary  decide_approval;
+        Withdraw              Operator unary  withdraw_approval;
+        GetPolicy             Viewer   unary  approval_policy;
+        SetPolicy             Admin    unary  set_approval_policy;
+    }
+    "palyra.approval.v1.GrantService" {
+        Create                Operator unary  create_grant;
+        List                  Viewer   unary  list_grants;
+        Get                   Viewer   unary  get_grant;
+        Revoke                Operator unary  revoke_grant;
+    }
+    "palyra.ca.v1.CaService" {
+        Status                Viewer   unary  ca_status;
+        Trust                 Viewer   unary  operator_trusts;
+        RotateAuthority       Admin    unary  rotate_authorities;
+        BeginRoot             Admin    unary  begin_root;
+        AdvanceRoot           Admin    unary  advance_root;
+        RevertRoot            Admin    unary  revert_root;
+    }
+    "palyra.cluster.v1.ClusterService" {
+        Status                Viewer   local  cluster_status;
+        MintJoinToken         Admin    unary  mint_join_token;
+        TransferLeader        Admin    unary  transfer_leader;
+        RemoveReplica         Admin    unary  remove_replica;
+        TriggerSnapshot       Admin    unary  trigger_snapshot;
+    }
+    "palyra.dispatch.v1.DispatchService" {
+        Invoke                Operator unary  invoke;
+        Cancel                Operator unary  cancel_dispatch;
+        Wait                  Viewer   unary  wait_dispatch;
+        Get                   Viewer   unary  get_dispatch;
+        List                  Viewer   unary  list_dispatches;
+        Logs                  Viewer   unary  logs;
+    }
+    "palyra.journal.v1.JournalService" {
+        Tail                  Viewer   stream tail;
+        StreamEvents          Viewer   stream stream_events;
+        Verify                Viewer   unary  verify_journal;
+    }
+    "palyra.node.v1.FleetService" {
+        ListNodes             Viewer   unary  list_nodes;
+        GetNode               Viewer   unary  get_node;
+        GetNodes              Viewer   duplex get_nodes;
+        ListDevices           Viewer   unary  list_devices;
+        GetDevice             Viewer   unary  get_device;
+        RevokeDevice          Operator unary  revoke_device;
+        WatchRevocation       Viewer   stream watch_revocation;
+        RemoveDevice          Operator unary  remove_device;
+        PurgeDevice           Admin    unary  purge_device;
+        RotateDevice          Operator unary  rotate_device;
+        RenameDevice          Operator unary  rename_device;
+        ClearClone            Operator unary  clear_clone;
+        GetCertificatePolicy  Viewer   unary  certificate_policy;
+        SetCertificatePolicy  Admin    unary  set_certificate_policy;
+    }
+    "palyra.pairing.v1.PairingService" {
+        MintPin               Operator unary  mint_pin;
+        MintTicket            Operator unary  mint_ticket;
+        ListCodes             Viewer   unary  list_codes;
+        RevokeCode            Operator unary  revoke_code;
+        ListRequests          Viewer   unary  list_pairings;
+        GetRequest            Viewer   unary  get_pairing;
+        Approve               Operator unary  approve;
+        Reject                Operator unary  reject;
+    }
+    "palyra.run.v1.RunService" {
+        Start                 Operator unary  start_run;
+        PutArtifact           Operator unary  put_artifact;
+        GetArtifact           Viewer   stream get_artifact;
+        List                  Viewer   unary  list_runs;
+        Get                   Viewer   unary  get_run;
+        Wait                  Viewer   unary  wait_run;
+        Cancel                Operator unary  cancel_run;
+        Logs                  Viewer   unary  run_logs;
+    }
+    "palyra.run.v1.LeaseService" {
+        ListLeases            Viewer   unary  list_leases;
+        GetLease              Viewer   unary  get_lease;
+        RevokeLease           Operator unary  revoke_lease;
+    }
+    "palyra.worker.v1.WorkerService" {
+        ListWorkers           Viewer   unary  list_workers;
+        GetWorker             Viewer   unary  get_worker;
+        GetFleet              Viewer   unary  fleet;
+        GetPolicy             Viewer   unary  fleet_policy;
+        SetPolicy             Admin    unary  set_fleet_policy;
+        Quarantine            Operator unary  quarantine_worker;
+        Reverify              Operator unary  reverify_worker;
+        Release               Operator unary  release_worker;
+        Drain                 Operator unary  drain_worker;
+        Cleanup               Operator unary  cleanup_worker;
+        Reap                  Operator unary  reap_workers;
+    }
+}

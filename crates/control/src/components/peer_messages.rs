@@ -1,0 +1,201 @@
+//! The questions and answers that the control planes of two replicas exchange.
+
+use palyra_state::Id;
+
+use crate::base::error::Error;
+use crate::components::outputs::{AskOutput, Piece};
+
+/// A question.
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(crate) enum Call {
+    #[prost(message, tag = "1")]
+    Enforce(Enforce),
+    #[prost(message, tag = "2")]
+    Status(AskStatus),
+    #[prost(message, tag = "3")]
+    HandOver(HandOver),
+    #[prost(message, tag = "6")]
+    TakeVote(TakeVote),
+    #[prost(message, tag = "4")]
+    Digest(Digest),
+    #[prost(message, tag = "5")]
+    Seen(Seen),
+    #[prost(message, tag = "10")]
+    Output(AskOutput),
+    /// As `Output`, of a run.
+    #[prost(message, tag = "30")]
+    RunOutput(AskOutput),
+    #[prost(message, tag = "50")]
+    Addresses(Addresses),
+}
+
+/// Has everything up to `index` been carried out, and is no connection of `subject` left? Waits for it.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Enforce {
+    #[prost(uint64, tag = "1")]
+    pub(crate) index: u64,
+    #[prost(string, tag = "2")]
+    pub(crate) subject: String,
+    #[prost(uint64, tag = "3")]
+    pub(crate) wait_ms: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct AskStatus {}
+
+/// To the leader: hand over to this voter, or to the best one when 0.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct HandOver {
+    #[prost(uint64, tag = "1")]
+    pub(crate) to: u64,
+}
+
+/// To the leader: this replica is to have no vote any more, for it will be removed.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct TakeVote {
+    #[prost(uint64, tag = "1")]
+    pub(crate) replica_id: u64,
+}
+
+/// To the leader, once a second: what a replica holds.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Digest {
+    #[prost(uint64, tag = "1")]
+    pub(crate) sessions: u64,
+    /// Devices that wait to be attached: whoever knocks is not given up.
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) knocking: Vec<Id>,
+    /// There are more of them.
+    #[prost(bool, tag = "3")]
+    pub(crate) more_knock: bool,
+}
+
+/// When was each of these devices last heard, in the session of that epoch?
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Seen {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) devices: Vec<Id>,
+    #[prost(uint64, repeated, tag = "2")]
+    pub(crate) epochs: Vec<u64>,
+}
+
+/// Where replicas are, as far as the sender knows and the other may not; the answer is what that one knows.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Addresses {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) replicas: Vec<Address>,
+}
+
+/// Where a replica may be reached by the others.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Address {
+    #[prost(uint64, tag = "1")]
+    pub(crate) replica_id: u64,
+    /// `host:port`
+    #[prost(string, tag = "2")]
+    pub(crate) peer: String,
+}
+
+/// An answer.
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(crate) enum Answer {
+    #[prost(message, tag = "1")]
+    Enforced(Enforced),
+    #[prost(message, tag = "2")]
+    Status(OwnStatus),
+    #[prost(message, tag = "3")]
+    HandedOver(HandedOver),
+    #[prost(message, tag = "6")]
+    VoteTaken(HandedOver),
+    #[prost(message, tag = "4")]
+    Digest(DigestTaken),
+    #[prost(message, tag = "5")]
+    Seen(SeenAges),
+    #[prost(message, tag = "10")]
+    Output(Piece),
+    #[prost(message, tag = "50")]
+    Addresses(Addresses),
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct Enforced {
+    #[prost(bool, tag = "1")]
+    pub(crate) done: bool,
+    /// The replica is cut off and serves nobody at the moment.
+    #[prost(bool, tag = "2")]
+    pub(crate) stale: bool,
+}
+
+/// A digest arrived at a leader.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct DigestTaken {
+    /// Replicas that the leader has not heard for a while.
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) silent: Vec<Silent>,
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct Silent {
+    #[prost(uint64, tag = "1")]
+    pub(crate) replica_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) silent_for_ms: u64,
+}
+
+/// In the order of the question: one more than the age in milliseconds, or 0 when that session is not held here.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct SeenAges {
+    #[prost(uint64, repeated, tag = "1")]
+    pub(crate) ages: Vec<u64>,
+}
+
+/// Empty when it is done.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct HandedOver {
+    #[prost(string, tag = "1")]
+    pub(crate) problem: String,
+}
+
+/// How a replica is, as it says itself.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct OwnStatus {
+    #[prost(string, tag = "1")]
+    pub(crate) role: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) last_log_index: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) applied_index: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) snapshot_index: u64,
+    #[prost(uint64, tag = "5")]
+    pub(crate) contact_age_ms: u64,
+    #[prost(string, tag = "6")]
+    pub(crate) version: String,
+    #[prost(string, tag = "7")]
+    pub(crate) state_hash: String,
+    #[prost(uint64, tag = "8")]
+    pub(crate) wall_ms: u64,
+    #[prost(uint64, tag = "9")]
+    pub(crate) sessions: u64,
+    #[prost(uint64, tag = "20")]
+    pub(crate) max_staleness_ms: u64,
+    #[prost(bool, tag = "21")]
+    pub(crate) draining: bool,
+    #[prost(uint64, tag = "22")]
+    pub(crate) attaches_waiting: u64,
+    #[prost(uint64, tag = "40")]
+    pub(crate) renewal_entries: u64,
+    #[prost(uint64, tag = "41")]
+    pub(crate) leases_renewed: u64,
+    #[prost(uint64, tag = "42")]
+    pub(crate) renewals_refused: u64,
+}
+
+impl From<Result<(), Error>> for HandedOver {
+    fn from(done: Result<(), Error>) -> Self {
+        let problem = done.err().map(|error| error.to_string());
+        HandedOver {
+            problem: problem.unwrap_or_default(),
+        }
+    }
+}

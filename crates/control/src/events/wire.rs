@@ -1,0 +1,92 @@
+//! The feed on the wire: what is asked for, what is answered, and a row.
+//!
+//! What never lives here: what a reader may see, and where it goes on (`events`), and the streams of a transport.
+
+use futures::stream;
+use palyra_proto::journal::v1 as wire;
+use palyra_proto::journal::v1::stream_events_response::Body;
+use palyra_state::{Digest, Row};
+
+use super::{Event, Events, EventsRequest};
+use crate::base::caller::Answers;
+use crate::base::convert;
+
+/// The request of a node or an operator; `connection` carries the stream.
+pub fn request(ask: wire::StreamEventsRequest, connection: Option<u64>) -> EventsRequest {
+    EventsRequest {
+        after: ask.after.map(convert::cursor_of),
+        from_first: ask.from_first,
+        cluster_id: ask.cluster_id,
+        action_prefix: ask.action_prefix,
+        subject: ask.subject,
+        device: ask.device,
+        heartbeat_ms: ask.heartbeat_ms.into(),
+        connection: connection.unwrap_or_default(),
+    }
+}
+
+/// The events as a stream of what `message` makes of them. Nothing is read ahead: the next one is made when the
+/// transport has room for it.
+pub fn stream<M: Send + 'static>(
+    events: Events,
+    message: impl Fn(Event) -> M + Send + 'static,
+) -> Answers<M> {
+    Box::pin(stream::unfold(
+        (events, message),
+        |(mut events, message)| async move {
+            let next = events.next().await?.map(&message);
+            Some((next, (events, message)))
+        },
+    ))
+}
+
+/// An event of the feed of `cluster_id`.
+pub fn event(event: Event, cluster_id: String) -> wire::StreamEventsResponse {
+    let body = match event {
+        Event::Rows { rows, cursor } => Body::Rows(wire::EventRows {
+            rows: rows.into_iter().map(row).collect(),
+            cursor: Some(convert::cursor(cursor)),
+        }),
+        Event::CaughtUp { cursor, read } => Body::CaughtUp(wire::CaughtUp {
+            cursor: Some(convert::cursor(cursor)),
+            cluster_id,
+            read: Some(read),
+        }),
+        Event::Heartbeat { cursor } => Body::Heartbeat(wire::EventHeartbeat {
+            cursor: Some(convert::cursor(cursor)),
+        }),
+        Event::Gap { first, rescan } => Body::Gap(wire::Gap {
+            first: Some(convert::cursor(first)),
+            rescan,
+        }),
+    };
+    wire::StreamEventsResponse { body: Some(body) }
+}
+
+/// A row; one that is shown in part has no hash, and may have no request id.
+pub(crate) fn row(row: Row) -> wire::Row {
+    let whole = row.hash != Digest::ZERO;
+    let hash = |digest: Digest| {
+        if whole {
+            digest.to_bytes().to_vec().into()
+        } else {
+            bytes::Bytes::new()
+        }
+    };
+    let request_id = if row.request_id.is_zero() {
+        String::new()
+    } else {
+        row.request_id.to_string()
+    };
+    wire::Row {
+        cursor: Some(convert::cursor(row.cursor())),
+        at_ms: row.at_ms,
+        request_id,
+        prev_hash: hash(row.prev_hash),
+        hash: hash(row.hash),
+        actor: row.actor,
+        action: row.action,
+        subject: row.subject,
+        detail: row.detail.into_iter().collect(),
+    }
+}
