@@ -35,11 +35,8 @@ fn hasty() -> Timings {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_replica_serves_any_node_and_any_operator() {
     let (one, two, three) = Cluster::of_three(quick()).await;
-    let status = three
-        .control
-        .cluster_status(&one.admin, Default::default())
-        .await
-        .unwrap();
+    let status = three.control.cluster_status(&one.admin, Default::default());
+    let status = status.await.unwrap();
     assert_eq!((status.voters, status.failures_tolerated), (3, 1));
     assert!(
         status.replicas.iter().all(|replica| replica.reachable),
@@ -56,24 +53,13 @@ async fn any_replica_serves_any_node_and_any_operator() {
         .control
         .admit_operator(&one.admin, palyra_state::access::Role::Admin)
         .unwrap();
-    let submitted = three
-        .control
-        .invoke(&operator, node.invoke("pay", "{}"))
-        .await
-        .unwrap()
-        .dispatch
-        .unwrap();
+    let submitted = three.control.invoke(&operator, node.invoke("pay", "{}")).await;
+    let submitted = submitted.unwrap().dispatch.unwrap();
     assert_eq!((&*submitted.state, submitted.replica_id), ("dispatched", 2));
     let id = id_of(&submitted.id);
     let control = three.control.clone();
-    let waiting = platform::spawn(async move {
-        control
-            .wait_dispatch(
-                &VIEWER,
-                request!(WaitRequest, id = &id.to_string(), wait_ms = 20_000),
-            )
-            .await
-    });
+    let wait = request!(WaitRequest, id = submitted.id, wait_ms = 20_000);
+    let waiting = platform::spawn(async move { control.wait_dispatch(&VIEWER, wait).await });
     let Some(Outbound::Assignment(assignment)) = next(&outgoing).await else {
         panic!("no assignment")
     };

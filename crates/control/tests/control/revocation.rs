@@ -161,58 +161,28 @@ async fn a_removed_device_is_forgotten_and_stays_refused_until_it_is_purged() {
     assert_eq!(listed("").await, [other.device_id]);
     assert_eq!(listed("removed").await, [node.device_id]);
     assert_eq!(listed("all").await.len(), 2);
-    assert!(
-        control
-            .get_node(
-                &VIEWER,
-                request!(GetNodeRequest, device_id = &node.device_id.to_string())
-            )
-            .await
-            .is_err()
-    );
-    let shown = control
-        .get_device(&VIEWER, request!(GetDeviceRequest, device_id = "m"))
-        .await
-        .unwrap()
-        .device
-        .unwrap();
+    let get = request!(GetNodeRequest, device_id = node.device_id.to_string());
+    assert!(control.get_node(&VIEWER, get).await.is_err());
+    let get = request!(GetDeviceRequest, device_id = "m");
+    let shown = control.get_device(&VIEWER, get).await.unwrap().device.unwrap();
     assert_eq!(
         (&*shown.status, &*shown.reason),
         ("removed", "sold"),
         "its name still finds it"
     );
     assert_eq!(control.admit_node(node.peer()).unwrap_err().code(), "E0302");
-    let told = to_the_end(
-        control
-            .watch_revocation(
-                origin(&cluster.admin),
-                request!(WatchRevocationRequest, device_id = "m"),
-            )
-            .await
-            .unwrap(),
-    )
-    .await;
+    let watch = request!(WatchRevocationRequest, device_id = "m");
+    let progress = control.watch_revocation(origin(&cluster.admin), watch).await;
+    let told = to_the_end(progress.unwrap()).await;
     assert_eq!(told.last().unwrap().index, removed.index);
 
     let again = node.pair_by_ticket(&cluster, 2).await.unwrap_err();
     assert_eq!(again.code(), "E0320");
-    let early = control
-        .purge_device(&operator, request!(PurgeDeviceRequest, device_id = "m"))
-        .await
-        .unwrap_err();
+    let mut purge = request!(PurgeDeviceRequest, device_id = "m", reason = "a mistake");
+    let early = control.purge_device(&operator, purge.clone()).await.unwrap_err();
     assert_eq!(early.code(), "E0324");
-    control
-        .purge_device(
-            &operator,
-            request!(
-                PurgeDeviceRequest,
-                device_id = "m",
-                reason = "a mistake",
-                force = true
-            ),
-        )
-        .await
-        .unwrap();
+    purge.force = true;
+    control.purge_device(&operator, purge).await.unwrap();
     assert_eq!(
         control.admit_node(node.peer()).unwrap_err().code(),
         "E0303",
