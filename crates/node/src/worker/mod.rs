@@ -27,6 +27,7 @@ pub(crate) mod desk;
 mod folder;
 mod init;
 mod inputs;
+mod kernel;
 mod lease;
 mod machine;
 mod mounts;
@@ -136,6 +137,7 @@ fn open(
     };
     let shared = Arc::new(shared);
     let desk = desk::Desk::open(Arc::clone(&shared), heard, provider)?;
+    tracing::info!("{}", kernel::summary());
     cgroup::prepare();
     match trial::run(&shared) {
         Err(error) if error.code == "N1006" => return Err(error),
