@@ -12,6 +12,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     // In place of a library of openraft's.
     ("base2histogram", &[]),
     ("palyra-fault", &[]),
+    ("palyra-host", &[]),
     ("palyra-proto", &[]),
     ("palyra-state", &["palyra-fault"]),
     ("palyra-pki", &[]),
@@ -54,18 +55,29 @@ const LAYERS: &[(&str, &[&str])] = &[
             "palyra-platform",
             "palyra-storage",
             "palyra-quic",
+            "palyra-host",
         ],
     ),
-    ("palyra-client", &["palyra-proto", "palyra-pki", "palyra-quic"]),
+    (
+        "palyra-client",
+        &["palyra-proto", "palyra-pki", "palyra-quic", "palyra-host"],
+    ),
     (
         "palyra-node",
-        &["palyra-client", "palyra-state", "palyra-pki", "palyra-proto"],
+        &[
+            "palyra-client",
+            "palyra-state",
+            "palyra-pki",
+            "palyra-proto",
+            "palyra-host",
+        ],
     ),
     (
         "palyra-cli",
         &[
             "palyra-client",
             "palyra-node",
+            "palyra-host",
             "palyra-state",
             "palyra-pki",
             "palyra-proto",

@@ -10,9 +10,10 @@ use crate::session::Global;
 
 const FIRST_STEPS: &str = "\
 First steps:
-  palyra cluster init --data-dir /var/lib/palyra/r1 --name r1
-  palyrad run --config /var/lib/palyra/r1/palyrad.toml
-  palyra pairing code
+  palyra cluster init --data-dir r1      # for other machines: --listen-host IP
+  palyrad run --config r1/palyrad.toml
+  palyra pairing code                    # lets a machine in
+  palyra node check --help               # how a machine offers your programs
   palyra node ls";
 
 const EXIT_CODES: &str = "\
@@ -20,7 +21,8 @@ Exit codes:
   0 ok            1 internal       2 usage             3 auth
   4 unreachable   5 unsupported    6 policy            7 precondition
   8 not found     9 no quorum     10 stale            11 conflict
- 12 partial      13 unknown       14 a check found problems";
+ 12 partial      13 unknown       14 a check found problems
+ 75 the agent's folder is not there yet";
 
 /// What the help of each command ends with, in place of the options that all of them have.
 const FOOTER: &str = "Options of every command, such as -o json and --context: palyra options";
@@ -159,7 +161,7 @@ pub(crate) fn tree() -> Tree {
 fn with_footer(command: Tree) -> Tree {
     let help = command
         .get_after_help()
-        .map_or_else(String::new, |help| format!("{help}\n\n"));
+        .map_or_else(String::new, |help| crate::hint::folded(&help.to_string()) + "\n");
     command.mut_subcommands(with_footer).after_help(help + FOOTER)
 }
 

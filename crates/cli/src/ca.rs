@@ -92,7 +92,7 @@ pub(crate) enum Root {
         /// A root that was made elsewhere, PEM; without it the cluster makes one
         #[arg(long, value_name = "FILE", requires = "key")]
         cert: Option<PathBuf>,
-        /// Its key, PEM, PKCS#8
+        /// Its key, PEM
         #[arg(long, value_name = "FILE", requires = "cert")]
         key: Option<PathBuf>,
         /// Why; kept in the journal
@@ -275,7 +275,7 @@ fn imported(cert: &Path, key: &Path) -> Result<(Vec<u8>, Vec<u8>)> {
         Failure::local(
             Class::Invalid,
             message,
-            "give one certificate, and its P-256 key in PKCS#8, both PEM",
+            "give one certificate, and its P-256 key, both PEM",
         )
     };
     let text = read(cert)?;

@@ -102,6 +102,14 @@ impl Failure {
         self
     }
 
+    /// The same failure, with the agent's folder named in the commands of its next step.
+    pub(crate) fn in_folder(mut self, folder: Option<&std::path::Path>) -> Failure {
+        if let Failure::Told(told) = &mut self {
+            told.next = crate::hint::in_folder(&told.next, folder);
+        }
+        self
+    }
+
     /// Tells it on standard error, in the form that was asked for.
     pub(crate) fn tell(&self, format: Format) {
         let Failure::Told(told) = self else { return };
@@ -223,7 +231,7 @@ impl From<palyra_node::Error> for Failure {
             4 => "unreachable",
             5 => "unsupported",
             6 => "exhausted",
-            7 => "precondition",
+            7 | 75 => "precondition",
             8 => "not_found",
             9 => "unavailable",
             11 => "conflict",

@@ -15,6 +15,7 @@ mod context;
 mod device;
 mod failure;
 mod grant;
+mod hint;
 mod job;
 mod journal;
 mod known;
@@ -73,6 +74,7 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
+            let failure = failure.in_folder(hint::agent_folder(&matches));
             failure.tell(format);
             ExitCode::from(failure.exit_code())
         }

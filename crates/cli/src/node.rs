@@ -2,7 +2,7 @@
 
 mod check;
 pub(crate) mod host;
-mod invoke;
+pub(crate) mod invoke;
 pub(crate) mod labels;
 mod mediation;
 mod offer;

@@ -224,13 +224,8 @@ struct Place<'a>(Option<&'a std::path::Path>);
 
 impl Place<'_> {
     fn reserve(path: &std::path::Path) -> Result<Place<'_>> {
-        use std::os::unix::fs::OpenOptionsExt;
-        let made = std::fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path);
-        match made {
+        use palyra_host::files::{Folder, Mode, create_new};
+        match create_new(path, Mode::Secret, Folder::Any) {
             Ok(_) => Ok(Place(Some(path))),
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Err(Failure::local(
                 Class::Conflict,

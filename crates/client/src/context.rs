@@ -6,8 +6,6 @@
 //! put in place by a rename, so that a crash or a second command never loses a context; a credential that may have
 //! copies is known as such.
 
-mod files;
-
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
@@ -15,8 +13,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use files::{Holds, Newcomer, create_private_dir, open_lock, replace};
-pub use files::{behind_links, decode_text, read_text};
+use palyra_host::files::{self, Folder, Mode, make_dir, open_append, replace};
+pub use palyra_host::text::{decode as decode_text, read as read_text};
 
 use palyra_pki::Credential;
 use serde::{Deserialize, Serialize};
@@ -116,16 +114,16 @@ impl Contexts {
         home: &Path,
         change: impl FnOnce(&mut Contexts) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        create_private_dir(home).map_err(|error| file_error("create", home, &error))?;
+        make_dir(home, 0o700, Folder::Config).map_err(|error| file_error("create", home, &error))?;
         let path = home.join(LOCK);
-        let lock = open_lock(&path).map_err(|error| file_error("open", &path, &error))?;
+        let lock = open_append(&path, Folder::Config).map_err(|error| file_error("open", &path, &error))?;
         lock.lock().map_err(|error| file_error("lock", &path, &error))?;
         let mut contexts = Contexts::load(home)?;
         let answer = change(&mut contexts)?;
         let text = toml::to_string(&contexts).map_err(|error| {
             Error::local(Class::Internal, format!("contexts can't be written: {error}"), "")
         })?;
-        put(&home.join(FILE), text.as_bytes(), Holds::Settings)?;
+        put(&home.join(FILE), text.as_bytes(), Mode::Initial(0o600))?;
         Ok(answer)
     }
 
@@ -189,8 +187,9 @@ impl Contexts {
             }
             let relative = Path::new(CREDENTIALS).join(format!("{name}.json"));
             let folder = home.join(CREDENTIALS);
-            create_private_dir(&folder).map_err(|error| file_error("create", &folder, &error))?;
-            put(&home.join(&relative), json.as_bytes(), Holds::Secret)?;
+            make_dir(&folder, 0o700, Folder::Config)
+                .map_err(|error| file_error("create", &folder, &error))?;
+            put(&home.join(&relative), json.as_bytes(), Mode::Secret)?;
             remove(&copied_mark(&home.join(&relative)))?;
             let endpoints = options.endpoints.unwrap_or_else(|| credential.endpoints.clone());
             let cluster_id = credential.cluster_id.clone();
@@ -276,7 +275,7 @@ impl Context {
     pub fn note_copies(&self, home: &Path, possible: bool) -> Result<(), Error> {
         let mark = copied_mark(&self.credential_path(home));
         if possible {
-            put(&mark, COPIED.as_bytes(), Holds::Settings)
+            put(&mark, COPIED.as_bytes(), Mode::Initial(0o600))
         } else {
             remove(&mark)
         }
@@ -301,7 +300,7 @@ pub struct Claim {
 /// [`Class::Conflict`] when another command has had it for five seconds; when the lock beside it can't be opened.
 pub async fn claim(path: &Path) -> Result<Claim, Error> {
     let lock = path.with_extension("lock");
-    let file = open_lock(&lock).map_err(|error| file_error("open", &lock, &error))?;
+    let file = open_append(&lock, Folder::Config).map_err(|error| file_error("open", &lock, &error))?;
     for _ in 0..CLAIM_TRIES {
         match file.try_lock() {
             Ok(()) => return Ok(Claim { _lock: file }),
@@ -368,7 +367,7 @@ pub fn check_name(name: &str) -> Result<(), Error> {
 /// # Errors
 /// When the folder can't be written; when the file is somebody else's.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    replace(path, bytes, Holds::Secret, Newcomer::Caller).map_err(|error| file_error("write", path, &error))
+    replace(path, bytes, Mode::Secret, Folder::Any).map_err(|error| file_error("write", path, &error))
 }
 
 /// Writes a file that a user keeps beside the contexts in `home`, which is made when it is not there. Owner and
@@ -377,13 +376,13 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
 /// # Errors
 /// When the folder can't be made or written.
 pub fn write_setting(home: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> {
-    create_private_dir(home).map_err(|error| file_error("make", home, &error))?;
-    put(&home.join(name), bytes, Holds::Settings)
+    make_dir(home, 0o700, Folder::Config).map_err(|error| file_error("make", home, &error))?;
+    put(&home.join(name), bytes, Mode::Initial(0o600))
 }
 
 /// Writes a file of the folder of contexts.
-fn put(path: &Path, bytes: &[u8], holds: Holds) -> Result<(), Error> {
-    replace(path, bytes, holds, Newcomer::Folder).map_err(|error| file_error("write", path, &error))
+fn put(path: &Path, bytes: &[u8], mode: Mode) -> Result<(), Error> {
+    replace(path, bytes, mode, Folder::Config).map_err(|error| file_error("write", path, &error))
 }
 
 /// Removes a file, if there is one.

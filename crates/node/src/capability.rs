@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use palyra_client::context::read_text;
+pub use palyra_host::duration::parse as parse_duration;
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -436,24 +437,6 @@ fn check_name(name: &str) -> std::result::Result<(), String> {
     Err(format!(
         "{name:?} is no capability name: 1 to {MAX_NAME} of a-z 0-9 . _ -, beginning with a letter"
     ))
-}
-
-/// Reads `500ms`, `30s`, `5m`, `2h`. Refuses anything else, a number without its unit too.
-pub fn parse_duration(text: &str) -> std::result::Result<Duration, String> {
-    let refuse = || format!("{text:?} is no duration: write a whole number and ms, s, m or h, such as 30s");
-    let split = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(refuse)?;
-    let number: u64 = text[..split].parse().map_err(|_| refuse())?;
-    let factor = match &text[split..] {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return Err(refuse()),
-    };
-    number
-        .checked_mul(factor)
-        .map(Duration::from_millis)
-        .ok_or_else(refuse)
 }
 
 #[cfg(test)]

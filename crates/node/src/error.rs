@@ -36,6 +36,8 @@ pub enum Kind {
     Conflict,
     /// It may have happened or not.
     Unknown,
+    /// The cause may pass by itself, so a supervisor should start the agent again.
+    Temporary,
 }
 
 /// A failure: the stable code, the thing and the cause, and what to do now.
@@ -63,7 +65,7 @@ impl Error {
     }
 
     /// The exit code of the command that failed: 1 internal, 2 usage, 3 auth, 4 unreachable, 5 unsupported, 6
-    /// policy, 7 precondition, 8 not found, 9 no quorum, 11 conflict, 13 unknown outcome.
+    /// policy, 7 precondition, 8 not found, 9 no quorum, 11 conflict, 13 unknown outcome, 75 temporary.
     pub fn exit_code(&self) -> u8 {
         match self.kind {
             Kind::Internal => 1,
@@ -77,6 +79,7 @@ impl Error {
             Kind::NoQuorum => 9,
             Kind::Conflict => 11,
             Kind::Unknown => 13,
+            Kind::Temporary => 75,
         }
     }
 

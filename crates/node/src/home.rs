@@ -33,7 +33,7 @@ use crate::{Error, Kind, Result};
 
 mod files;
 
-use files::{make_dir, sync_parent, sync_parents};
+use files::{make_dir, sync_parent};
 pub(crate) use files::{open_append, write_atomic};
 
 const MARK: &str = "PALYRA-NODE";
@@ -122,16 +122,12 @@ impl Home {
     ///
     /// Errors: a folder with something else in it, one of a newer release, no permission.
     pub fn create(dir: &Path) -> Result<Self> {
-        if !dir.is_dir() {
-            make_dir(dir)?;
-            // A power loss must not take the whole folder, and with it the key of a node that was approved.
-            sync_parents(dir)?;
-        }
+        make_dir(dir)?;
         if !dir.join(MARK).exists() {
-            let mut entries = std::fs::read_dir(dir).map_err(|error| Error::io("read", dir, &error))?;
+            let entries = std::fs::read_dir(dir).map_err(|error| Error::io("read", dir, &error))?;
             if let Some(first) = entries
-                .find_map(|entry| entry.ok())
-                .filter(|entry| !is_own_temporary(entry))
+                .flatten()
+                .find(|entry| !is_own_temporary(entry) && !is_lost_and_found(entry))
             {
                 return Err(foreign(
                     dir,
@@ -178,6 +174,18 @@ impl Home {
             make_dir(&dir.join(name))?;
         }
         Ok(Self { dir })
+    }
+
+    /// Opens the folder for an agent, which a supervisor may have started before the folder's disk is mounted.
+    pub(crate) fn open_mounted(dir: &Path) -> Result<Self> {
+        Self::open(dir).map_err(|error| match error.code.as_str() {
+            "N0101" => Error {
+                kind: Kind::Temporary,
+                next: format!("mount its disk, or {}", error.next),
+                ..error
+            },
+            _ => error,
+        })
     }
 
     /// The folder, absolute.
@@ -328,7 +336,10 @@ impl Home {
             Ok(meta) if meta.len() > MAX_FILE => return Err(self.broken(name, "it is far too large")),
             Ok(_) => {}
         }
-        let text = std::fs::read_to_string(&path).map_err(|error| Error::io("read", &path, &error))?;
+        let text = read_text(&path).map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => self.broken(name, &error.to_string()),
+            _ => Error::io("read", &path, &error),
+        })?;
         Ok(Some(zeroize::Zeroizing::new(text)))
     }
 
@@ -344,7 +355,7 @@ impl Home {
 
 fn absent(dir: &Path) -> Error {
     let empty = std::fs::read_dir(dir)
-        .map(|mut entries| entries.next().is_none())
+        .map(|entries| entries.flatten().all(|entry| is_lost_and_found(&entry)))
         .unwrap_or(true);
     if empty {
         let message = format!("there is no node in {}", dir.display());
@@ -366,6 +377,11 @@ fn foreign(dir: &Path, why: &str) -> Error {
         message,
         "choose an empty or new folder with --data-dir",
     )
+}
+
+/// A new ext4 volume holds this folder and is empty all the same.
+fn is_lost_and_found(entry: &std::fs::DirEntry) -> bool {
+    entry.file_name() == "lost+found"
 }
 
 /// Left by a crash between making and renaming.
@@ -507,5 +523,20 @@ mod tests {
             error.code == "N0104" && error.message.contains("credential.json"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn a_volume_may_be_mounted_later_and_hold_lost_and_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("volume");
+        let exit_code = || Home::open_mounted(&path).unwrap_err().exit_code();
+        assert_eq!(exit_code(), 75);
+        std::fs::create_dir_all(path.join("lost+found")).unwrap();
+        assert_eq!(exit_code(), 75);
+        std::fs::write(path.join("thesis.tex"), "").unwrap();
+        assert_eq!(exit_code(), 7);
+        assert_eq!(Home::create(&path).unwrap_err().code, "N0102");
+        std::fs::remove_file(path.join("thesis.tex")).unwrap();
+        Home::create(&path).unwrap();
     }
 }

@@ -17,13 +17,10 @@ const LONGEST: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// # Errors
 /// What is wrong with the text.
 pub fn parse_lost_after(text: &str) -> std::result::Result<u64, String> {
-    if matches!(text, "never" | "0") {
+    if matches!(text.trim().to_ascii_lowercase().as_str(), "never" | "0") {
         return Ok(NEVER);
     }
-    let span = match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()) {
-        Some(days) => Duration::from_secs(u64::from(days) * 24 * 3_600),
-        None => parse_duration(text)?,
-    };
+    let span = parse_duration(text)?;
     if (SHORTEST..=LONGEST).contains(&span) {
         return Ok(u64::try_from(span.as_millis()).unwrap_or(NEVER));
     }

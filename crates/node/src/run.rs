@@ -78,7 +78,7 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
         // Fails only for a process that leads its group already, which is as good.
         let _ = nix::unistd::setsid();
     }
-    let home = Home::open(&config.data_dir)?;
+    let home = Home::open_mounted(&config.data_dir)?;
     let _lock = take_folder(&home).await?;
     record_owner(&home)?;
     let stop = stop_on_signals()?;

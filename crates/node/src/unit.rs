@@ -6,6 +6,7 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use palyra_host::files::{Folder, make_dir};
 use serde::{Deserialize, Serialize};
 
 use crate::home::write_atomic;
@@ -19,6 +20,8 @@ const RECORD: &str = "run/installed.json";
 const NAME: &str = "palyra-node.service";
 const USER_TARGET: &str = "default.target";
 const SYSTEM_TARGET: &str = "multi-user.target";
+/// Another start would end with these exit codes again: configuration, revoked, unfit machine, not paired, superseded.
+const FINAL_EXIT_CODES: &str = "2 3 5 7 11";
 const FIRST_LINE: &str = "# Made by `palyra node install`; remove it with `palyra node uninstall`.\n";
 
 /// Who the unit is for.
@@ -84,7 +87,7 @@ fn install_at(home: &Home, config: &StartConfig, scope: Scope, dir: Option<PathB
     };
     check_place(home, &made.path)?;
     if let Some(dir) = &dir {
-        std::fs::create_dir_all(dir).map_err(|error| Error::io("make", dir, &error))?;
+        make_dir(dir, 0o755, Folder::Config).map_err(|error| Error::io("make", dir, &error))?;
     }
     let text = if made.systemd {
         unit(home, config, scope)
@@ -214,14 +217,15 @@ fn unit(home: &Home, config: &StartConfig, scope: Scope) -> String {
     } else {
         SYSTEM_TARGET
     };
-    // Revoked (3) and superseded (11) are final: starting again would only be refused again. Nothing is taken from the
-    // programs that `palyra node start` would leave them, sudo among it. A worker makes control groups in the unit's own,
-    // which systemd has to leave to it.
+    // systemd expands variables in command lines only.
+    let folder = systemd_quote(home.dir().as_os_str()).replace("$$", "$");
+    // The unit leaves programs the rights that `palyra node start` leaves them, sudo included. A worker makes control
+    // groups in the unit's own, which systemd has to delegate.
     format!(
         "{FIRST_LINE}[Unit]\nDescription=Palyra node\nAfter=network-online.target\n\
-         Wants=network-online.target\n\n\
+         Wants=network-online.target\nRequiresMountsFor={folder}\nStartLimitIntervalSec=0\n\n\
          [Service]\nType=exec\nExecStart={}\nRestart=on-failure\nRestartSec=2\n\
-         RestartPreventExitStatus=2 3 7 11\n\
+         RestartPreventExitStatus={FINAL_EXIT_CODES}\n\
          KillMode=mixed\nDelegate=yes\nTimeoutStartSec={}\nTimeoutStopSec={}\n\n[Install]\nWantedBy={target}\n",
         command_line(
             home,
@@ -407,5 +411,25 @@ mod tests {
         assert_eq!(install().unwrap_err().code, "N0112", "not even where ours was");
         assert_eq!(uninstall(home.dir()).unwrap_err().code, "N0112");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "theirs");
+    }
+
+    #[test]
+    fn both_units_and_the_manual_agree_on_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let home = Home::create(&dir.path().join("a $5%")).unwrap();
+        let written = unit(&home, &config(&home), Scope::System);
+        let mounts = format!("\nRequiresMountsFor=\"{}%\"\n", home.dir().display());
+        assert!(written.contains(&mounts), "{written}");
+        let read = |path| std::fs::read_to_string(Path::new("../..").join(path)).unwrap();
+        for text in [written, read("packaging/palyra-node.service")] {
+            assert!(text.contains(&format!("\nRestartPreventExitStatus={FINAL_EXIT_CODES}\n")));
+            assert!(text.contains("\nStartLimitIntervalSec=0\n"));
+        }
+        let manual = read("docs/nodes.md");
+        let rows = manual
+            .lines()
+            .filter_map(|line| line.strip_prefix("| ")?.split_once(" | no |"));
+        let codes: Vec<&str> = rows.map(|(code, _)| code).collect();
+        assert_eq!(codes.join(" "), format!("0 {FINAL_EXIT_CODES}"));
     }
 }

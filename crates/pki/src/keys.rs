@@ -27,6 +27,8 @@ pub const MAX_CSR: usize = 4 * 1024;
 /// The largest private key that is looked at, in bytes of PKCS#8.
 pub const MAX_KEY: usize = 1024;
 
+/// A key's file may hold a chain of certificates too.
+const MAX_PEM: usize = 64 * 1024;
 const KEY_PEM_LABEL: &str = "PRIVATE KEY";
 const PUBLIC_KEY_OID: &str = "1.2.840.10045.2.1";
 const P256_OID: &str = "1.2.840.10045.3.1.7";
@@ -49,6 +51,12 @@ pub enum KeyError {
     /// Not a P-256 private key in PKCS#8.
     #[error("not a P-256 private key in PKCS#8 form")]
     BadKey,
+    /// The key is protected by a password.
+    #[error("the key has a password; `openssl pkey -in FILE -out NEW` writes it without")]
+    Encrypted,
+    /// The text holds no private key, or several.
+    #[error("it holds {0} private keys in PEM, where one is needed")]
+    KeyCount(usize),
     /// The provider or the entropy source gives no usable key.
     #[error("no key could be made: the source of randomness gave nothing usable")]
     Generation,
@@ -111,17 +119,26 @@ impl KeyPair {
         })
     }
 
-    /// Reads a PEM block `PRIVATE KEY`.
+    /// Reads the one private key of a PEM text, in PKCS#8 or in SEC 1 as `openssl ecparam -genkey` writes it.
+    /// Certificates and parameters beside it are skipped.
     pub fn from_pem(text: &str) -> Result<Self, KeyError> {
-        if text.len() > 2 * MAX_KEY {
+        if text.len() > MAX_PEM {
             return Err(KeyError::BadKey);
         }
-        let block = pem::parse(text).map_err(|_| KeyError::BadKey)?;
-        if block.tag() != KEY_PEM_LABEL {
-            return Err(KeyError::BadKey);
+        let mut blocks = pem::parse_many(text).map_err(|_| KeyError::BadKey)?;
+        blocks.retain(|block| block.tag().ends_with(KEY_PEM_LABEL));
+        let [block] = <[pem::Pem; 1]>::try_from(blocks).map_err(|blocks| KeyError::KeyCount(blocks.len()))?;
+        if block.tag().starts_with("ENCRYPTED") || block.headers().get("DEK-Info").is_some() {
+            return Err(KeyError::Encrypted);
         }
+        let is_sec1 = block.tag() == "EC PRIVATE KEY";
         let der = Zeroizing::new(block.into_contents());
-        Self::from_pkcs8(&der)
+        if !is_sec1 {
+            return Self::from_pkcs8(&der);
+        }
+        let pair = EcdsaKeyPair::from_private_key_der(&ECDSA_P256_SHA256_ASN1_SIGNING, &der)
+            .map_err(|_| KeyError::BadKey)?;
+        Self::from_pkcs8(pair.to_pkcs8v1().map_err(|_| KeyError::BadKey)?.as_ref())
     }
 
     /// The private key in PKCS#8 DER form. Seal it before it is stored.
@@ -291,7 +308,10 @@ mod tests {
         );
         assert_eq!(KeyPair::from_pkcs8(&[0x30; 5000]).unwrap_err(), KeyError::BadKey);
         let wrong_label = key.to_pem().replace("PRIVATE KEY", "CERTIFICATE");
-        assert_eq!(KeyPair::from_pem(&wrong_label).unwrap_err(), KeyError::BadKey);
+        assert_eq!(
+            KeyPair::from_pem(&wrong_label).unwrap_err(),
+            KeyError::KeyCount(0)
+        );
     }
 
     #[test]
@@ -337,5 +357,23 @@ mod tests {
             let csr = CertificateParams::default().serialize_request(&key).unwrap();
             assert_eq!(check_csr(csr.der()).unwrap_err(), KeyError::CsrKeyType);
         }
+    }
+
+    #[test]
+    fn keys_are_read_as_openssl_writes_them() {
+        use aws_lc_rs::encoding::{AsDer, EcPrivateKeyRfc5915Der};
+        let key = KeyPair::generate(&mut Seeded::new(1)).unwrap();
+        let sec1: EcPrivateKeyRfc5915Der<'_> = key.pair.private_key().as_der().unwrap();
+        let block = |label: &str, der: &[u8]| pem::encode(&pem::Pem::new(label, der));
+        let read = |text: String| KeyPair::from_pem(&text).map(|key| key.spki_sha256());
+        let ecparam = block("EC PARAMETERS", &[6]) + &block("EC PRIVATE KEY", sec1.as_ref());
+        let bundle = block("CERTIFICATE", &[0; 3_000]) + &key.to_pem();
+        assert_eq!(read(ecparam), Ok(key.spki_sha256()));
+        assert_eq!(read(bundle), Ok(key.spki_sha256()));
+        assert_eq!(read(key.to_pem().repeat(2)), Err(KeyError::KeyCount(2)));
+        assert_eq!(
+            read(block("ENCRYPTED PRIVATE KEY", &[0])),
+            Err(KeyError::Encrypted)
+        );
     }
 }

@@ -29,7 +29,6 @@ pub mod moment;
 pub mod pin;
 pub mod recovery;
 pub mod seal;
-pub mod text;
 pub mod ticket;
 pub mod tls;
 pub mod transcript;

@@ -7,12 +7,14 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::sys::statfs;
-use palyra_pki::{Authority, CaError, Kek, KeyPair, Purpose, TrustBundle, TrustDomain, layout, text};
+use palyra_host::files::{self as host, Folder, Mode, sync_parent};
+use palyra_host::text;
+use palyra_pki::{Authority, CaError, Kek, KeyPair, Purpose, TrustBundle, TrustDomain, layout};
 use palyra_replica::transport::AddressBook;
 use zeroize::Zeroizing;
 
@@ -292,65 +294,25 @@ pub(crate) fn mark_started(dir: &Path) -> Result<(), FilesError> {
 ///
 /// What is synced in a folder is lost with it when the power goes before its own name was synced.
 pub(crate) fn make_private_dir(path: &Path) -> Result<(), FilesError> {
-    let absent = path
-        .ancestors()
-        .filter(|folder| !folder.as_os_str().is_empty() && !folder.exists());
-    let made: Vec<&Path> = absent.collect();
-    let sync = || {
-        if made.is_empty() {
-            // One that was made before a crash may not have been synced then. A parent that this user may not read
-            // is the system's own, and older than this.
-            return sync_dir_of(path).or_else(|error| match error.kind() {
-                io::ErrorKind::PermissionDenied => Ok(()),
-                _ => Err(error),
-            });
-        }
-        made.iter().rev().try_for_each(|folder| sync_dir_of(folder))
-    };
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .and_then(|()| sync())
+    // A folder that was made before a crash may not have been synced then.
+    host::make_dir(path, 0o700, Folder::Any)
+        .and_then(|()| sync_parent(path))
         .map_err(|error| failed("make the folder", path, &error))
 }
 
 /// Replaces a file as a whole: a crash leaves the old one or the new one.
 pub(crate) fn replace(path: &Path, contents: &[u8], mode: u32) -> Result<(), FilesError> {
-    let write = || -> io::Result<()> {
-        let aside = PathBuf::from(format!("{}.new", path.display()));
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(mode)
-            .open(&aside)?;
-        file.set_permissions(fs::Permissions::from_mode(mode))?;
-        file.write_all(contents)?;
-        file.sync_all()?;
-        fs::rename(&aside, path)?;
-        sync_dir_of(path)
-    };
-    write().map_err(|error| failed("write", path, &error))
+    host::replace(path, contents, Mode::from_bits(mode), Folder::Data)
+        .map_err(|error| failed("write", path, &error))
 }
 
 /// Removes a file for good; one that is absent already is fine.
 pub(crate) fn remove(path: &Path) -> Result<(), FilesError> {
     match fs::remove_file(path) {
-        Ok(()) => sync_dir_of(path).map_err(|error| failed("remove", path, &error)),
+        Ok(()) => sync_parent(path).map_err(|error| failed("remove", path, &error)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(failed("remove", path, &error)),
     }
-}
-
-fn sync_dir_of(path: &Path) -> io::Result<()> {
-    let parent = path.parent().unwrap_or(Path::new("/"));
-    let parent = if parent.as_os_str().is_empty() {
-        Path::new(".")
-    } else {
-        parent
-    };
-    File::open(parent).and_then(|dir| dir.sync_all())
 }
 
 /// Reads a file of bounded size.
@@ -384,12 +346,13 @@ pub(crate) fn secret_text(path: &Path) -> Result<Zeroizing<String>, FilesError> 
     }
     let bytes = Zeroizing::new(read(path)?);
     let text = text::decode(&bytes).map_err(|error| unusable(path, &error))?;
-    Ok(Zeroizing::new(text.to_owned()))
+    Ok(Zeroizing::new(text))
 }
 
 fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, FilesError> {
     let bytes = read(path)?;
-    let parsed = text::decode(&bytes).ok().and_then(layout::certificates_from_pem);
+    let text = text::decode(&bytes).map_err(|error| unusable(path, &error))?;
+    let parsed = layout::certificates_from_pem(&text);
     parsed.ok_or_else(|| lasting(format!("{} is no PEM; restore it from a backup", path.display())))
 }
 

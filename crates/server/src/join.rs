@@ -6,13 +6,13 @@
 //! same and gets the same replica id; `palyrad.toml` is written last.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use palyra_host::text;
 use palyra_pki::join::JoinRequest as Proved;
 use palyra_pki::layout::{self, NewConfig};
-use palyra_pki::{Authority, JoinToken, Kek, KeyPair, Purpose, TrustBundle, TrustDomain, text};
+use palyra_pki::{Authority, JoinToken, Kek, KeyPair, Purpose, TrustBundle, TrustDomain};
 use palyra_proto::cluster::v1 as wire;
 use palyra_proto::cluster::v1::join_service_client::JoinServiceClient;
 use palyra_proto::common::v1::ErrorDetail;
@@ -99,25 +99,10 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
 fn token_text(args: &JoinArgs) -> Result<zeroize::Zeroizing<String>, Failure> {
     let text = match (&args.token, &args.token_file) {
         (Some(text), _) => text.clone(),
-        (None, Some(path)) => {
-            let (piped, mut bytes) = (path.as_os_str() == "-", zeroize::Zeroizing::default());
-            let refuse = |error: &dyn std::fmt::Display| {
-                let from = match piped {
-                    true => "standard input".into(),
-                    false => path.to_string_lossy(),
-                };
-                Failure::new(
-                    Code::Usage,
-                    format!("the token can't be read from {from}: {error}"),
-                )
-            };
-            let read = match piped {
-                true => std::io::stdin().read_to_end(&mut bytes),
-                false => std::fs::File::open(path).and_then(|mut file| file.read_to_end(&mut bytes)),
-            };
-            read.map_err(|error| refuse(&error))?;
-            text::decode(&bytes).map_err(|error| refuse(&error))?.to_owned()
-        }
+        (None, Some(path)) => text::read_argument(path, text::MAX).map_err(|error| {
+            let message = format!("the token can't be read from {}: {error}", path.display());
+            Failure::new(Code::Usage, message)
+        })?,
         (None, None) => String::new(),
     };
     Ok(zeroize::Zeroizing::new(text))

@@ -7,13 +7,13 @@
 //! overwritten; the first entry is one that the state machine accepts; no private key is written unsealed,
 //! but the operator's own, which its owner alone can read; the root's key exists in no file but the entry.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use palyra_client::context::{Adding, Contexts, check_name};
 use palyra_client::{Class, fill_random, new_ulid, wall_ms};
+use palyra_host::files::{Folder, Mode, create_new, make_dir};
 use palyra_pki::ca::{CaError, HostNames, IssuedCert};
 use palyra_pki::layout::{self, NewConfig};
 use palyra_pki::{
@@ -377,14 +377,8 @@ fn write_aside(data_dir: &Path, init: &Init, newborn: &Newborn) -> Result<PathBu
         data_dir.parent().unwrap_or(Path::new("/"))
     };
     let aside = parent.join(format!("{}{}", aside_prefix(name), std::process::id()));
-    let absent: Vec<&Path> = parent.ancestors().filter(|folder| !folder.exists()).collect();
     let tls = aside.join(layout::TLS_DIR);
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&tls);
-    made.map_err(|error| Failure::file("make the folder", &tls, &error))?;
-    // Folders on the way that are new are as durable as what is put there.
-    for folder in absent {
-        sync_dir(folder.parent().unwrap_or(Path::new("/")))?;
-    }
+    make_dir(&tls, 0o700, Folder::Any).map_err(|error| Failure::file("make the folder", &tls, &error))?;
     let config = layout::render_config(&NewConfig {
         cluster_id: &newborn.cluster_id,
         trust_domain: newborn.trust_domain.as_str(),
@@ -422,12 +416,7 @@ fn write_aside(data_dir: &Path, init: &Init, newborn: &Newborn) -> Result<PathBu
 
 fn write_new(path: &Path, contents: &[u8], mode: u32) -> Result {
     let fail = |error: std::io::Error| Failure::file("write", path, &error);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(path)
-        .map_err(fail)?;
+    let mut file = create_new(path, Mode::from_bits(mode), Folder::Any).map_err(fail)?;
     file.write_all(contents).map_err(fail)?;
     file.sync_all().map_err(fail)
 }
@@ -507,9 +496,9 @@ fn report(global: &Global, init: &Init, newborn: &Newborn, data_dir: &Path, cont
     ]);
     let next = format!(
         "\nnext: palyrad run --config {}\nthen: palyra cluster status\n      \
-         palyra cluster join-token --name r2   # for each further replica; three survive a loss\n      \
+         palyra cluster join-token --name r2   # three replicas survive a loss\n      \
          palyra pairing code                   # to let the first machine in\n",
-        born.config.display()
+        crate::hint::quoted(&born.config)
     );
     global.out().plain(&born, &(text + &next))
 }

@@ -17,10 +17,10 @@ use crate::output::{Out, Record, Source, note};
 const EXAMPLE: &str = r#"[[capability]]
 name = "disk.used"
 description = "how full the disk is, in percent"
-program = "./disk-used"        # absolute, relative to this file, or looked up in PATH
+program = "./disk-used"        # absolute, relative to this file, or in PATH
 effect = "idempotent"          # or "once": must not happen twice
 timeout = "30s"
-env = ["PATH"]                 # nothing else of the agent's environment is passed on
+env = ["PATH"]                 # no other variable is passed on
 
 [[capability]]
 name = "disk.table"
@@ -37,7 +37,9 @@ df --output=pcent / | tail -n 1 | tr -dc 0-9
 pub(super) fn help() -> String {
     let shown = |text: &str| text.lines().map(|line| format!("  {line}\n")).collect::<String>();
     format!(
-        "Example:\n  palyra node check capabilities.toml\n\nA capability file:\n{}\n\
+        "Example:\n  palyra node check capabilities.toml\n  \
+         palyra node restart --capabilities capabilities.toml\n  \
+         palyra node invoke web-1 disk.used\n\nA capability file:\n{}\n\
          Programs get JSON on standard input and answer JSON or text. This one, `disk-used`, answers a number:\n{}\n\
          Exit code 14: a capability cannot be run, or an agent would refuse the file.",
         shown(EXAMPLE),

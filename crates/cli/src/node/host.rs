@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Class;
-use palyra_client::context::read_text;
+use palyra_host::text;
 use palyra_node::pair::PairMethod;
 use palyra_node::run::WorkerConfig;
 use palyra_node::service::{self, AgentStatus, STOP_WAIT, ServiceStatus, StartConfig};
@@ -41,6 +41,11 @@ pub(crate) struct Folder {
 }
 
 impl Folder {
+    /// Makes the commands in a hint act on this folder.
+    fn hint(&self, text: &str) -> String {
+        crate::hint::in_folder(text, self.data_dir.as_deref())
+    }
+
     /// The folder, absolute, so that a background process finds it from anywhere.
     pub(crate) fn dir(&self) -> PathBuf {
         let dir = self
@@ -103,7 +108,8 @@ fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<Zeroizing
     match (given, file) {
         (Some(text), _) => Ok(Some(Zeroizing::new(text))),
         (None, Some(path)) => {
-            let text = read_text(path).map_err(|error| Failure::file("read", path, &error))?;
+            let text =
+                text::read_argument(path, text::MAX).map_err(|error| Failure::file("read", path, &error))?;
             Ok(Some(Zeroizing::new(Zeroizing::new(text).trim().to_owned())))
         }
         (None, None) => Ok(None),
@@ -249,7 +255,7 @@ pub(crate) async fn pair(global: &Global, pair: Pair) -> Result {
         replace: pair.replace,
     };
     let paired = palyra_node::pair(config, &Teller).await?;
-    print_paired(global.out(), paired, "palyra node start")
+    print_paired(global.out(), paired, &pair.folder.hint("palyra node start"))
 }
 
 /// Runs the agent until it is told to stop, after pairing when that is asked for and not done yet.
@@ -334,33 +340,35 @@ fn start_config(folder: &Folder, again: Again, wait: Duration) -> Result<StartCo
     })
 }
 
-fn print_started(out: Out, agent: &AgentStatus) -> Result {
+fn print_started(out: Out, agent: &AgentStatus, folder: &Folder) -> Result {
     let facts = [
         ("running", format!("process {}", agent.pid)),
         ("device", agent.device_id.clone()),
         ("state", agent.state.clone()),
         ("cannot be run", agent.obstacles.join("\n")),
-        ("next", "palyra node status".to_owned()),
+        ("next", folder.hint("palyra node status")),
     ];
     out.plain(agent, &table::facts(&facts))
 }
 
 /// Starts the agent in the background.
 pub(crate) async fn start(global: &Global, start: Start) -> Result {
+    let folder = start.folder.clone();
     let config = start_of(global, start)?;
-    print_started(global.out(), &service::start(config).await?)
+    print_started(global.out(), &service::start(config).await?, &folder)
 }
 
 /// Ends the agent and starts it again.
 pub(crate) async fn restart(global: &Global, start: Start) -> Result {
+    let folder = start.folder.clone();
     let config = start_of(global, start)?;
     let keeper = service::keeper(&config.data_dir)?;
     let restarted = patiently(service::restart(config, global.timeout.unwrap_or(STOP_WAIT))).await?;
-    print_started(global.out(), &restarted)?;
+    print_started(global.out(), &restarted, &folder)?;
     if let Some(start) = keeper {
-        note(&format!(
+        note(&folder.hint(&format!(
             "systemd does not keep this agent; to give it back: palyra node stop, then {start}"
-        ));
+        )));
     }
     Ok(())
 }
@@ -558,7 +566,7 @@ mod tests {
             std::fs::write(&file, text).unwrap();
             assert_eq!(secret(None, Some(&file)).unwrap().unwrap().as_str(), "1234 5678");
         }
-        std::fs::write(&file, b"\xff\xfe1\0").unwrap();
+        std::fs::write(&file, b"1\0").unwrap();
         let refused = secret(None, Some(&file)).unwrap_err();
         assert!(
             refused.exit_code() == 2 && refused.words().contains("UTF-16"),

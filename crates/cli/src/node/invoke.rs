@@ -1,12 +1,10 @@
 //! `palyra node invoke`: one capability of one node, its input, and its result.
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Client;
-use palyra_client::context::decode_text;
 use palyra_proto::dispatch::v1::{DispatchInfo, InvokeRequest};
 use tokio::time::Instant;
 
@@ -73,25 +71,15 @@ fn input(invoke: &Invoke) -> Result<Vec<u8>> {
         _ => text.strip_prefix('@').map(Path::new),
     });
     let (text, origin) = match (named.or(invoke.input_file.as_deref()), &invoke.input) {
-        (Some(path), _) if path == Path::new("-") => {
-            (read_limited(std::io::stdin(), path)?, "standard input".to_owned())
-        }
-        (Some(path), _) => {
-            let file = std::fs::File::open(path).map_err(|error| Failure::file("open", path, &error))?;
-            (read_limited(file, path)?, path.display().to_string())
-        }
-        (None, Some(text)) => (text.clone().into_bytes(), "--input".to_owned()),
-        (None, None) => (b"{}".to_vec(), String::new()),
+        (Some(path), _) => read_input(path, INPUT_MAX)?,
+        (None, Some(text)) => (
+            text.trim_start_matches('\u{feff}').to_owned(),
+            "--input".to_owned(),
+        ),
+        (None, None) => ("{}".to_owned(), String::new()),
     };
-    // As a text first: bytes that are none would pass a parser that only skips over strings.
-    let checked = decode_text(&text)
-        .map_err(|error| error.to_string())
-        .and_then(|text| {
-            let parsed = serde_json::from_str::<serde::de::IgnoredAny>(text);
-            parsed.map(|_| text).map_err(|error| error.to_string())
-        });
-    match checked {
-        Ok(text) => Ok(text.as_bytes().to_vec()),
+    match serde_json::from_str::<serde::de::IgnoredAny>(&text) {
+        Ok(_) => Ok(text.into_bytes()),
         Err(error) => {
             let next = "inputs are JSON; quote them for the shell: --input '{\"key\":\"value\"}'";
             Err(Failure::usage(format!("{origin} holds no JSON: {error}"), next))
@@ -99,17 +87,16 @@ fn input(invoke: &Invoke) -> Result<Vec<u8>> {
     }
 }
 
-fn read_limited(source: impl Read, path: &Path) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let read = source.take(INPUT_MAX + 1).read_to_end(&mut bytes);
-    read.map_err(|error| Failure::file("read", path, &error))?;
-    if bytes.len() as u64 > INPUT_MAX {
-        return Err(Failure::usage(
-            format!("{} is larger than {INPUT_MAX} bytes", path.display()),
-            "send less",
-        ));
-    }
-    Ok(bytes)
+/// Returns the text of a file, or of standard input for `-`, and its name for messages.
+pub(crate) fn read_input(path: &Path, limit: u64) -> Result<(String, String)> {
+    let origin = if path == Path::new("-") {
+        Path::new("standard input")
+    } else {
+        path
+    };
+    let text = palyra_host::text::read_argument(path, limit)
+        .map_err(|error| Failure::file("read", origin, &error))?;
+    Ok((text, origin.display().to_string()))
 }
 
 /// Submits, waits, prints.

@@ -1,12 +1,13 @@
 //! `palyra pairing ticket`: a code as text, as a picture to be scanned, or as a file for the machine.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use palyra_client::Class;
-use palyra_client::context::{behind_links, write_private};
+use palyra_client::context::write_private;
+use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_pki::Ticket as Text;
 use palyra_proto::pairing::v1::MintTicketRequest;
 
@@ -90,11 +91,8 @@ struct Place<'a> {
 impl Place<'_> {
     fn reserve(path: &Path) -> Result<Place<'_>> {
         check_replaceable(path)?;
-        let failed = |error: std::io::Error| Failure::file("write", path, &error);
-        let mut aside = behind_links(path).map_err(failed)?.into_os_string();
-        aside.push(format!(".{}", std::process::id()));
-        let made = OpenOptions::new().write(true).create_new(true).open(&aside);
-        made.and_then(|_| std::fs::remove_file(&aside)).map_err(failed)?;
+        Replacement::begin(path, Mode::Secret, Folder::Any)
+            .map_err(|error| Failure::file("write", path, &error))?;
         Ok(Place { path })
     }
 

@@ -6,11 +6,12 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use palyra_client::{Class, Client, Error};
+use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_proto::run::v1::{Manifest, ManifestEntry, PutArtifactRequest, RunInfo};
 use palyra_state::limits::ARTIFACT_CHUNK;
 use serde::Serialize;
@@ -268,33 +269,16 @@ fn place(folder: &Path, name: &str, overwrite: bool) -> Result<PathBuf> {
 
 /// Fetches one file, aside first.
 async fn fetch(client: &Client, run_id: &str, entry: &ManifestEntry, to: &Path) -> Result<u64> {
-    let aside = to.with_file_name(format!(".palyra-{}", palyra_client::new_ulid()));
-    let done = fetch_aside(client, run_id, entry, &aside).await;
-    let placed = done.and_then(|size| {
-        fs::rename(&aside, to).map_err(|error| Failure::file("write", to, &error))?;
-        Ok(size)
-    });
-    if placed.is_err() {
-        let _ = fs::remove_file(&aside);
-    }
-    placed
-}
-
-async fn fetch_aside(client: &Client, run_id: &str, entry: &ManifestEntry, aside: &Path) -> Result<u64> {
-    let failed = |error: std::io::Error| Failure::file("write", aside, &error);
+    let failed = |error: std::io::Error| Failure::file("write", to, &error);
     // Who else may read it is for the user's umask to say.
     let mode = if entry.executable { 0o777 } else { 0o666 };
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(aside)
-        .map_err(failed)?;
+    let replacement = Replacement::begin(to, Mode::Umask(mode), Folder::Any).map_err(failed)?;
+    let mut file = replacement.file();
     let mut hasher = Sha256::new();
     let write = |piece: &[u8]| {
         hasher.update(piece);
         file.write_all(piece).map_err(|error| {
-            let message = format!("cannot write {}: {error}", aside.display());
+            let message = format!("cannot write {}: {error}", to.display());
             Error::local(Class::Internal, message, "is there room on the disk?")
         })
     };
@@ -315,7 +299,7 @@ async fn fetch_aside(client: &Client, run_id: &str, entry: &ManifestEntry, aside
             "palyra journal verify, and report it",
         ));
     }
-    file.sync_all().map_err(failed)?;
+    replacement.commit().map_err(failed)?;
     Ok(got)
 }
 

@@ -5,12 +5,10 @@
 //! how; nothing is written before the run has succeeded or failed for good.
 
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use palyra_client::context::decode_text;
 use palyra_client::{Client, new_ulid};
 use palyra_proto::run::v1::{Limits, RunInfo, StartRequest, WorkspaceScope};
 use palyra_state::labels::Selector;
@@ -21,6 +19,7 @@ use super::{ANSWER_GRACE, WAIT, files, logs, wait_for_end};
 use crate::complete::one_of;
 use crate::failure::{Failure, Result};
 use crate::job::{Seen, answer, follow, is_over, tell};
+use crate::node::invoke::read_input;
 use crate::node::labels::Labels;
 use crate::node::parse_label;
 use crate::output::time::{millis, parse_limit};
@@ -274,41 +273,24 @@ fn labels(selector: &Selector) -> Result<BTreeMap<String, String>> {
 
 fn params(given: Option<&str>) -> Result<Vec<u8>> {
     // No JSON begins with `@` or is `-`: what is meant is never in doubt.
-    let (bytes, origin) = match given {
+    let (text, origin) = match given {
         None => return Ok(b"{}".to_vec()),
-        Some("-") => (
-            read(std::io::stdin(), Path::new("-"))?,
-            "standard input".to_owned(),
-        ),
+        Some("-") => read_input(Path::new("-"), PARAMS_MAX)?,
         Some(text) => match text.strip_prefix('@') {
-            Some(path) => {
-                let path = Path::new(path);
-                let file = std::fs::File::open(path).map_err(|error| Failure::file("open", path, &error))?;
-                (read(file, path)?, path.display().to_string())
-            }
-            None => (text.as_bytes().to_vec(), "--params".to_owned()),
+            Some(path) => read_input(Path::new(path), PARAMS_MAX)?,
+            None => (
+                text.trim_start_matches('\u{feff}').to_owned(),
+                "--params".to_owned(),
+            ),
         },
     };
-    let checked = decode_text(&bytes)
-        .map_err(|error| error.to_string())
-        .and_then(|text| {
-            let parsed = serde_json::from_str::<serde_json::Value>(text);
-            parsed.map(|_| text).map_err(|error| error.to_string())
-        });
-    match checked {
-        Ok(text) => Ok(text.as_bytes().to_vec()),
+    match serde_json::from_str::<serde_json::Value>(&text) {
+        Ok(_) => Ok(text.into_bytes()),
         Err(error) => Err(Failure::usage(
             format!("{origin} holds no JSON: {error}"),
             "parameters are JSON; quote them for the shell: --params '{\"key\":\"value\"}'",
         )),
     }
-}
-
-fn read(source: impl Read, path: &Path) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let read = source.take(PARAMS_MAX).read_to_end(&mut bytes);
-    read.map_err(|error| Failure::file("read", path, &error))?;
-    Ok(bytes)
 }
 
 fn scope(given: &[(String, String)]) -> Result<Option<WorkspaceScope>> {

@@ -13,6 +13,7 @@ use p256::ecdsa::{Signature, VerifyingKey};
 use p256::pkcs8::DecodePublicKey as _;
 use palyra_client::context::{read_text, write_private};
 use palyra_client::{Class, Client, fill_random, ids::is_ulid, wall_ms};
+use palyra_host::files::{Folder, Mode, replace};
 use palyra_pki::attestation::{EgressBinding, STATEMENT_LABEL, public_key};
 use palyra_pki::{KeyPair, sha256};
 use palyra_proto::node::v1::GetDeviceRequest;
@@ -258,15 +259,17 @@ struct BoundView {
 pub(crate) async fn bind(global: &Global, ask: Bind) -> Result {
     let worker = worker_id(global, &ask.worker).await?;
     let text = read_text(&ask.key).map_err(|error| Failure::file("read", &ask.key, &error))?;
-    let wrong = |_| {
-        let message = format!("{} is no P-256 private key in PEM", ask.key.display());
+    let wrong = |error| {
+        let message = format!("{} is unusable: {error}", ask.key.display());
         Failure::usage(message, "make one: palyra worker egress keygen NAME --out FILE")
     };
     let pair = KeyPair::from_pem(&text).map_err(wrong)?;
     let now = wall_ms();
     let expires = now.saturating_add(millis(ask.ttl.unwrap_or(BINDING)));
     let bound = EgressBinding::sign(&pair, &ask.proxy, worker.to_bytes(), now, expires).map_err(wrong)?;
-    std::fs::write(&ask.out, bound.encode()).map_err(|error| Failure::file("write", &ask.out, &error))?;
+    // A running worker reads the binding at any moment.
+    replace(&ask.out, &bound.encode(), Mode::Umask(0o666), Folder::Any)
+        .map_err(|error| Failure::file("write", &ask.out, &error))?;
     let view = BoundView {
         id: worker.to_string(),
         proxy: ask.proxy,

@@ -42,7 +42,7 @@ fn refusals_name_file_and_line() {
     for (tail, line, word) in [
         ("colour = 1\n", 6, "colour"),
         ("timeout = \"0s\"\n", 2, "timeout"),
-        ("timeout = \"5\"\n", 2, "duration"),
+        ("timeout = \"5M\"\n", 2, "duration"),
         ("timeout = 5\n", 6, "string"),
         ("concurrency = 0\n", 2, "concurrency"),
         ("concurrency = 65\n", 2, "concurrency"),

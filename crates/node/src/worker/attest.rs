@@ -30,7 +30,7 @@ pub(crate) fn provider(config: &Config) -> Result<Option<Arc<Provider>>> {
     let text = read_text(path).map_err(|error| Error::io("read", path, &error))?;
     let key = palyra_pki::KeyPair::from_pem(&text).map_err(|error| {
         super::config::bad(format!(
-            "provider.key: {} is no P-256 key in PKCS #8 PEM: {error}",
+            "provider.key: {} is no P-256 key in PEM: {error}",
             path.display()
         ))
     })?;

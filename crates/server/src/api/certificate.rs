@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use palyra_pki::text;
 use palyra_pki::tls::{SharedIdentity, provider};
 use rustls::ServerConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -109,10 +108,7 @@ impl Files {
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {
-    let file = path.display();
-    let bytes = std::fs::read(path).map_err(|error| anyhow::anyhow!("cannot read {file}: {error}"))?;
-    let text = text::decode(&bytes).map_err(|error| anyhow::anyhow!("{file}: {error}"))?;
-    Ok(text.to_owned())
+    palyra_host::text::read(path).map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))
 }
 
 #[cfg(test)]

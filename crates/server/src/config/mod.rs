@@ -345,17 +345,8 @@ impl Config {
                 path.display()
             ))
         };
-        let size = std::fs::metadata(path).map_err(refuse)?.len();
-        if size > MAX_FILE {
-            return Err(ConfigError(format!(
-                "{} has {size} bytes; a configuration has at most {MAX_FILE}",
-                path.display()
-            )));
-        }
-        let bytes = std::fs::read(path).map_err(refuse)?;
-        let text = palyra_pki::text::decode(&bytes);
-        let text = text.map_err(|error| refuse(std::io::Error::other(error)))?;
-        Self::parse(text, path)
+        let text = std::fs::File::open(path).and_then(|file| palyra_host::text::read_from(file, MAX_FILE));
+        Self::parse(&text.map_err(refuse)?, path)
     }
 
     /// Checks the text of the file at `path`, which messages name and `data_dir` is relative to.

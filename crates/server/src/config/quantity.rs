@@ -28,13 +28,8 @@ impl<const MIN: u64, const MAX: u64> Span<MIN, MAX> {
 impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Span<MIN, MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let ms = parse_unit(&text, &[("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)]).ok_or_else(
-            || {
-                D::Error::custom(format!(
-                    "{text:?} is no duration; write \"250ms\", \"5s\", \"2m\" or \"1h\""
-                ))
-            },
-        )?;
+        let span = palyra_host::duration::parse(&text).map_err(D::Error::custom)?;
+        let ms = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         if ms < MIN || ms > MAX {
             return Err(D::Error::custom(format!(
                 "{text:?} is out of bounds; from {} to {} is allowed",
@@ -181,7 +176,7 @@ mod tests {
 
     #[test]
     fn units_are_understood() {
-        let all = read("\"1m\"", "\"64KiB\"", "3").unwrap();
+        let all = read("\"0.5m 30s\"", "\"64KiB\"", "3").unwrap();
         assert_eq!(all.span.get(), Duration::from_secs(60));
         assert_eq!(all.size.get(), 65_536);
         assert_eq!((all.count.get(), all.count.len()), (3, 3));
@@ -200,8 +195,8 @@ mod tests {
         assert!(refused("\"1s\"", "\"1KiB\"", "11").contains("from 1 to 10"));
         assert!(refused("\"1s\"", "\"1KiB\"", "-1").contains("from 1 to 10"));
         assert!(refused("\"99999999999999999999s\"", "\"1KiB\"", "1").contains("no duration"));
-        assert!(refused("\"5\"", "\"1KiB\"", "1").contains("no duration"));
-        assert!(refused("\"5 weeks\"", "\"1KiB\"", "1").contains("no duration"));
+        assert!(refused("\"5M\"", "\"1KiB\"", "1").contains("no duration"));
+        assert!(refused("\"5 months\"", "\"1KiB\"", "1").contains("no duration"));
         assert!(refused("\"1s\"", "\"many\"", "1").contains("no size"));
     }
 }

@@ -1,11 +1,11 @@
 //! The command `palyrad admin-recover`: asks the replica that runs on a data folder, and writes the credential.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::Uid;
+use palyra_host::files::{Folder, Mode, create_new};
 use palyra_pki::{Credential, KeyPair, TrustBundle, TrustDomain};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -40,11 +40,7 @@ pub(crate) async fn ask(args: Args) -> Result<(), Failure> {
     let out = out.unwrap_or_else(|| PathBuf::from(format!("{name}.json")));
     let stream = connect(&data_dir).await?;
     // Before anybody is let in: a credential must not be lost for want of a place.
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&out)
+    let mut file = create_new(&out, Mode::Secret, Folder::Any)
         .map_err(|error| unwritten(&out, &error, "name another file: --out FILE"))?;
     let done = match credential(stream, &name).await {
         Ok(text) => write(&mut file, &text).map_err(|error| {
@@ -60,7 +56,8 @@ pub(crate) async fn ask(args: Args) -> Result<(), Failure> {
     done?;
     let out = out.display();
     println!(
-        "admin       {name}\ncredential  {out} (secret)\nnext        palyra context add {name} --credential {out}"
+        "admin       {name}\ncredential  {out} (secret)\n\
+         next        palyra context add {name} --credential {out} --use --renew"
     );
     Ok(())
 }

@@ -4,11 +4,10 @@
 //! written is
 //! read back to the same.
 
-use std::io::Read;
 use std::path::Path;
 
 use palyra_client::Class;
-use palyra_client::context::{decode_text, read_text};
+use palyra_host::text;
 use palyra_proto::worker::v1::{FleetPolicy, TrustedCapability, TrustedKey};
 use serde::{Deserialize, Serialize};
 
@@ -264,13 +263,7 @@ pub(super) fn to_toml(file: &File) -> Result<String> {
 
 /// Reads a file; `-` is standard input.
 pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
-    let text = if path == Path::new("-") {
-        let mut bytes = Vec::new();
-        let read = std::io::stdin().read_to_end(&mut bytes);
-        read.and_then(|_| decode_text(&bytes).map(str::to_owned))
-    } else {
-        read_text(path)
-    };
+    let text = text::read_argument(path, text::MAX);
     let text = text.map_err(|error| Failure::file("read", path, &error))?;
     let wrong = |error: String| {
         let message = format!("{} is no policy: {error}", path.display());

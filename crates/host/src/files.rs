@@ -1,0 +1,421 @@
+//! Replacing files and making folders.
+//!
+//! Invariants: after a crash a file is the old one or the new one; a replaced file keeps its owner, its mode and the
+//! symbolic links to it; root gives away only what it has just made; no link leads root from one user's folder into
+//! another's.
+
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use nix::libc::{O_DIRECTORY, O_NOFOLLOW};
+
+const ROOT: u32 = 0;
+/// Linux follows this many links.
+const LINKS: usize = 40;
+
+/// The permissions of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Only the owner has access, whatever the replaced file allowed.
+    Secret,
+    /// A new file gets these bits whatever the umask; a replaced file keeps its own.
+    Initial(u32),
+    /// A new file gets these bits less the umask; a replaced file keeps its bits for reading and writing.
+    Umask(u32),
+}
+
+impl Mode {
+    /// Returns [`Mode::Secret`] for bits that admit only the owner, and [`Mode::Initial`] for all others.
+    #[must_use]
+    pub fn from_bits(bits: u32) -> Mode {
+        match bits & 0o077 {
+            0 => Mode::Secret,
+            _ => Mode::Initial(bits),
+        }
+    }
+}
+
+/// The kind of folder that is written in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Folder {
+    /// Any folder that the user names. New entries belong to the caller.
+    Any,
+    /// A user's configuration. What root makes there belongs to the folder's owner, so `sudo` locks nobody out.
+    Config,
+    /// A data folder, with ownership as in [`Folder::Config`]. Each file has one writer, so its temporary file has the
+    /// fixed name `NAME.tmp`, and crashes leave no growing pile of them.
+    Data,
+}
+
+/// Replaces or creates the file that `path` leads to, atomically and durably. A pipe or a device is written to instead.
+///
+/// # Errors
+/// Those of [`Replacement`].
+pub fn replace(path: &Path, bytes: &[u8], mode: Mode, folder: Folder) -> io::Result<()> {
+    if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+        behind_links(path)?;
+        return OpenOptions::new().write(true).open(path)?.write_all(bytes);
+    }
+    let replacement = Replacement::begin(path, mode, folder)?;
+    replacement.file().write_all(bytes)?;
+    replacement.commit()
+}
+
+/// A temporary file that takes its target's place on [`Replacement::commit`], and is removed when dropped before.
+#[derive(Debug)]
+pub struct Replacement {
+    file: File,
+    temporary: PathBuf,
+    target: PathBuf,
+    committed: bool,
+}
+
+impl Replacement {
+    /// Creates the temporary file beside the file that `path` leads to.
+    ///
+    /// # Errors
+    /// Those of [`behind_links`]; when the folder can't be written; when the target's owner can't be kept.
+    pub fn begin(path: &Path, mode: Mode, folder: Folder) -> io::Result<Replacement> {
+        let target = behind_links(path)?;
+        let before = unless_absent(fs::metadata(&target))?;
+        let temporary = if folder == Folder::Data {
+            let temporary = target.with_added_extension("tmp");
+            unless_absent(fs::remove_file(&temporary))?;
+            temporary
+        } else {
+            target.with_file_name(format!(".palyra-{:016x}", RandomState::new().hash_one(&target)))
+        };
+        // The temporary file is at no moment open to more users than its target.
+        let first = if before.is_some() { Mode::Secret } else { mode };
+        let replacement = Replacement {
+            file: create_new(&temporary, first, folder)?,
+            temporary,
+            target,
+            committed: false,
+        };
+        if let Some(before) = before {
+            inherit(&replacement.file, &before, mode, folder)?;
+        }
+        Ok(replacement)
+    }
+
+    /// The temporary file, open for writing.
+    #[must_use]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Syncs the file, renames it to its target, and syncs the folder.
+    ///
+    /// # Errors
+    /// When one of these steps fails.
+    pub fn commit(mut self) -> io::Result<()> {
+        self.file.sync_all()?;
+        fs::rename(&self.temporary, &self.target)?;
+        self.committed = true;
+        sync_parent(&self.target)
+    }
+}
+
+impl Drop for Replacement {
+    fn drop(&mut self) {
+        if !self.committed {
+            let _ = fs::remove_file(&self.temporary);
+        }
+    }
+}
+
+fn unless_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Gives `file` the owner and the mode of the file that it replaces.
+fn inherit(file: &File, before: &Metadata, mode: Mode, folder: Folder) -> io::Result<()> {
+    let made = file.metadata()?;
+    if (made.uid(), made.gid()) != (before.uid(), before.gid()) {
+        let kept = fchown(file, Some(before.uid()), Some(before.gid())).is_ok();
+        // A daemon takes back a file that root left in its folder, and a user overwrites outputs in a shared one.
+        let may_take = folder == Folder::Data || matches!(mode, Mode::Umask(_));
+        if !kept && made.uid() != before.uid() && !may_take {
+            let whose = format!("it is user {}'s", before.uid());
+            return Err(io::Error::new(ErrorKind::PermissionDenied, whose));
+        }
+    }
+    let bits = match mode {
+        Mode::Secret => before.mode() & 0o700 | 0o400,
+        Mode::Initial(_) => before.mode() & 0o777,
+        // An executable may be run by those who may read it.
+        Mode::Umask(bits) => before.mode() & 0o666 | bits & 0o111 & (before.mode() >> 2),
+    };
+    set_mode(file, bits)
+}
+
+fn set_mode(file: &File, bits: u32) -> io::Result<()> {
+    if file.metadata()?.mode() & 0o777 == bits {
+        return Ok(());
+    }
+    match file.set_permissions(Permissions::from_mode(bits)) {
+        // FAT and some network file systems take modes from their mount options.
+        Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => Ok(()),
+        other => other,
+    }
+}
+
+/// Gives what root has just made at `path` to the owner of the folder above it.
+fn adopt(file: &File, path: &Path, folder: Folder) -> io::Result<()> {
+    if folder == Folder::Any || !nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    let owner = fs::metadata(folder_of(path))?;
+    if file.metadata()?.uid() != ROOT || owner.uid() == ROOT {
+        return Ok(());
+    }
+    match fchown(file, Some(owner.uid()), Some(owner.gid())) {
+        // Root in a container may lack CAP_CHOWN, or a mapping for the owner.
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::PermissionDenied | ErrorKind::InvalidInput
+            ) =>
+        {
+            Ok(())
+        }
+        other => other,
+    }
+}
+
+/// Creates a file, open for appending.
+///
+/// # Errors
+/// [`ErrorKind::AlreadyExists`] when anything has this name, also a link.
+pub fn create_new(path: &Path, mode: Mode, folder: Folder) -> io::Result<File> {
+    let bits = match mode {
+        Mode::Secret => 0o600,
+        Mode::Initial(bits) | Mode::Umask(bits) => bits,
+    };
+    let file = OpenOptions::new()
+        .append(true)
+        .create_new(true)
+        .mode(bits)
+        .open(path)?;
+    if !matches!(mode, Mode::Umask(_)) {
+        set_mode(&file, bits)?;
+    }
+    adopt(&file, path, folder)?;
+    Ok(file)
+}
+
+/// Opens a log or a lock file for appending. A new one is for its owner only.
+///
+/// # Errors
+/// Those of [`behind_links`], and when the file can't be opened or made.
+pub fn open_append(path: &Path, folder: Folder) -> io::Result<File> {
+    let path = behind_links(path)?;
+    match create_new(&path, Mode::Secret, folder) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => OpenOptions::new().append(true).open(&path),
+        made => made,
+    }
+}
+
+/// The file that a path leads to, or the place for it: what is written there leaves links as they are.
+///
+/// # Errors
+/// For links that lead in a circle, and for one that would lead root from a user's folder into somebody else's.
+pub fn behind_links(path: &Path) -> io::Result<PathBuf> {
+    let mut at = path.to_path_buf();
+    for _ in 0..LINKS {
+        // What is no link, or cannot be looked at, is found out about by whoever uses it.
+        let Ok(next) = fs::read_link(&at) else {
+            return Ok(at);
+        };
+        let next = folder_of(&at).join(next);
+        let from = fs::symlink_metadata(&at)?.uid();
+        let to = fs::symlink_metadata(&next).or_else(|_| fs::metadata(folder_of(&next)))?;
+        if nix::unistd::geteuid().is_root() && from != ROOT && from != to.uid() {
+            let whose = format!(
+                "user {from}'s link leads to user {}'s {}",
+                to.uid(),
+                next.display()
+            );
+            return Err(io::Error::new(ErrorKind::PermissionDenied, whose));
+        }
+        at = next;
+    }
+    Err(io::Error::other("too many links"))
+}
+
+/// The folder that a file is in.
+#[must_use]
+pub fn folder_of(path: &Path) -> &Path {
+    path.parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
+}
+
+/// Makes a folder and its missing parents with the mode `bits`, whatever the umask, and durably. Folders that exist
+/// stay as they are.
+///
+/// # Errors
+/// When one of them can't be made or synced.
+pub fn make_dir(path: &Path, bits: u32, folder: Folder) -> io::Result<()> {
+    let missing = |path: &&Path| !path.as_os_str().is_empty() && !path.is_dir();
+    let missing: Vec<&Path> = path.ancestors().take_while(missing).collect();
+    for path in missing.into_iter().rev() {
+        // The components drop a trailing slash, with which `O_NOFOLLOW` would follow a link.
+        let path = path.components().as_path();
+        match DirBuilder::new().mode(bits).create(path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => continue,
+            made => made?,
+        }
+        let made = OpenOptions::new()
+            .read(true)
+            .custom_flags(O_DIRECTORY | O_NOFOLLOW)
+            .open(path)?;
+        set_mode(&made, bits)?;
+        adopt(&made, path, folder)?;
+        sync_parent(path)?;
+    }
+    Ok(())
+}
+
+/// Syncs the folder that holds `path`, so that its creation, renaming or removal outlasts a power loss.
+///
+/// # Errors
+/// When the sync fails. A folder that the caller may not list can't be synced, and is skipped.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    match File::open(folder_of(path)) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        folder => folder?.sync_all(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{FileTypeExt, lchown, symlink};
+
+    use super::*;
+
+    const USER: u32 = 4_242;
+
+    fn whose(path: &Path) -> (u32, u32, u32) {
+        let found = fs::symlink_metadata(path).unwrap();
+        (found.uid(), found.gid(), found.mode() & 0o777)
+    }
+
+    fn write(path: &Path, mode: u32) {
+        fs::write(path, "old").unwrap();
+        fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    }
+
+    #[test]
+    fn mode_and_links_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let (real, link) = (dir.path().join("dotfiles/real"), dir.path().join("link"));
+        make_dir(&dir.path().join("dotfiles"), 0o700, Folder::Config).unwrap();
+        write(&real, 0o640);
+        symlink("dotfiles/real", dir.path().join("between")).unwrap();
+        symlink("between", &link).unwrap();
+        replace(&link, b"new", Mode::Initial(0o600), Folder::Any).unwrap();
+        assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
+        assert_eq!(fs::read(&real).unwrap(), b"new");
+        assert_eq!(whose(&real).2, 0o640);
+        replace(&link, b"key", Mode::Secret, Folder::Any).unwrap();
+        assert_eq!(whose(&real).2, 0o600, "a secret is nobody else's");
+        fs::remove_file(&real).unwrap();
+        replace(&link, b"again", Mode::Secret, Folder::Any).unwrap();
+        assert_eq!(
+            (fs::read(&real).unwrap().as_slice(), whose(&real).2),
+            (&b"again"[..], 0o600)
+        );
+        assert_eq!(
+            fs::read_dir(dir.path().join("dotfiles")).unwrap().count(),
+            1,
+            "nothing is left aside"
+        );
+        symlink("turns", dir.path().join("turns")).unwrap();
+        assert!(replace(&dir.path().join("turns"), b"", Mode::Secret, Folder::Any).is_err());
+    }
+
+    #[test]
+    fn what_root_writes_stays_the_users() {
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!("skipped: what_root_writes_stays_the_users: it takes root to write for somebody else");
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let home = dir.path().join("home");
+        make_dir(&home, 0o700, Folder::Config).unwrap();
+        assert_eq!(whose(&home), (ROOT, ROOT, 0o700), "the folder above is root's");
+        std::os::unix::fs::chown(&home, Some(USER), Some(USER)).unwrap();
+        let inner = home.join(".config/palyra");
+        make_dir(&inner, 0o700, Folder::Config).unwrap();
+        drop(open_append(&inner.join("lock"), Folder::Config).unwrap());
+        drop(open_append(&inner.join("lock"), Folder::Config).unwrap());
+        for text in ["one", "two"] {
+            replace(
+                &inner.join("own"),
+                text.as_bytes(),
+                Mode::Initial(0o600),
+                Folder::Config,
+            )
+            .unwrap();
+        }
+        for (path, mode) in [("", 0o700), ("lock", 0o600), ("own", 0o600)] {
+            assert_eq!(whose(&inner.join(path)), (USER, USER, mode), "{path:?}");
+        }
+        replace(&inner.join("roots"), b"", Mode::Secret, Folder::Any).unwrap();
+        assert_eq!(whose(&inner.join("roots")).0, ROOT);
+
+        let precious = dir.path().join("precious");
+        write(&precious, 0o600);
+        let trap = inner.join("trap");
+        symlink(&precious, &trap).unwrap();
+        lchown(&trap, Some(USER), Some(USER)).unwrap();
+        let refused = replace(&trap, b"mine", Mode::Initial(0o600), Folder::Config).unwrap_err();
+        assert!(refused.to_string().contains("user 4242's link"), "{refused}");
+        assert_eq!(fs::read(&precious).unwrap(), b"old");
+    }
+
+    #[test]
+    fn modes_are_set_whatever_the_umask() {
+        // Every usual umask takes a bit from these modes.
+        let dir = tempfile::tempdir().unwrap();
+        make_dir(&dir.path().join("a/b/"), 0o777, Folder::Any).unwrap();
+        replace(&dir.path().join("a/b/c"), b"", Mode::Initial(0o666), Folder::Data).unwrap();
+        let modes = ["a", "a/b", "a/b/c"].map(|name| whose(&dir.path().join(name)).2);
+        assert_eq!(modes, [0o777, 0o777, 0o666]);
+    }
+
+    #[test]
+    fn a_dropped_replacement_changes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("n".repeat(255));
+        write(&path, 0o640);
+        let replacement = Replacement::begin(&path, Mode::Secret, Folder::Any).unwrap();
+        replacement.file().write_all(b"half").unwrap();
+        drop(replacement);
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        replace(&path, b"#!/bin/sh", Mode::Umask(0o777), Folder::Any).unwrap();
+        assert_eq!(whose(&path).2, 0o750);
+    }
+
+    #[test]
+    fn a_pipe_is_written_to_and_stays_a_pipe() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pipe");
+        nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        let mut reader = OpenOptions::new().read(true).write(true).open(&path).unwrap();
+        replace(&path, b"key", Mode::Secret, Folder::Any).unwrap();
+        assert!(fs::metadata(&path).unwrap().file_type().is_fifo());
+        let mut read = [0; 3];
+        io::Read::read_exact(&mut reader, &mut read).unwrap();
+        assert_eq!(&read, b"key");
+    }
+}

@@ -1,0 +1,119 @@
+//! Text files as editors and shells save them: UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes.
+//!
+//! Invariants: an encoding is never guessed; every read has a size limit; line ends are left to the format's parser.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
+
+use zeroize::Zeroizing;
+
+/// The usual size limit in bytes, which is larger than any file that people edit by hand.
+pub const MAX: u64 = 1024 * 1024;
+
+/// Reads a text file of at most [`MAX`] bytes.
+///
+/// # Errors
+/// Those of [`read_from`], and when the file can't be opened.
+pub fn read(path: &Path) -> io::Result<String> {
+    read_from(File::open(path)?, MAX)
+}
+
+/// Reads the file that an option names, where `-` is standard input.
+///
+/// # Errors
+/// Those of [`read`].
+pub fn read_argument(path: &Path, limit: u64) -> io::Result<String> {
+    if path == Path::new("-") {
+        return read_from(io::stdin(), limit);
+    }
+    read_from(File::open(path)?, limit)
+}
+
+/// Reads and decodes at most `limit` bytes.
+///
+/// # Errors
+/// Those of `source` and of [`decode`]; [`ErrorKind::InvalidData`] for more than `limit` bytes.
+pub fn read_from(source: impl Read, limit: u64) -> io::Result<String> {
+    // The text may be a key.
+    let mut bytes = Zeroizing::new(Vec::new());
+    source.take(limit + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit {
+        return Err(io::Error::new(
+            ErrorKind::InvalidData,
+            format!("it is larger than {limit} bytes"),
+        ));
+    }
+    decode(&bytes)
+}
+
+/// Decodes text, and drops its byte order mark.
+///
+/// # Errors
+/// [`ErrorKind::InvalidData`] for another encoding, which the message names as far as the bytes tell.
+pub fn decode(bytes: &[u8]) -> io::Result<String> {
+    match bytes {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(refuse("is in UTF-32")),
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [1..=0xff, 0, ..] | [0, 1..=0xff, ..] => Err(refuse("looks like UTF-16 without a byte order mark")),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
+            std::str::from_utf8(rest).map(str::to_owned).map_err(|error| {
+                let line = rest[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+                refuse(&format!("is not in UTF-8 (line {line}), maybe in Latin-1"))
+            })
+        }
+    }
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+    let (pairs, odd) = bytes.as_chunks();
+    match char::decode_utf16(pairs.iter().copied().map(unit)).collect() {
+        Ok(text) if odd.is_empty() => Ok(text),
+        _ => Err(refuse("is damaged UTF-16")),
+    }
+}
+
+fn refuse(cause: &str) -> io::Error {
+    io::Error::new(
+        ErrorKind::InvalidData,
+        format!("the text {cause}; save it as UTF-8"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn marked_encodings_give_the_same_text() {
+        let marked = "\u{feff}Žofie 𝄞\r\n";
+        let little = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [
+            marked.as_bytes().to_vec(),
+            marked.as_bytes()[3..].to_vec(),
+            little,
+            big,
+        ] {
+            assert_eq!(decode(&bytes).unwrap(), "Žofie 𝄞\r\n");
+        }
+    }
+
+    #[test]
+    fn refusals_name_their_cause() {
+        for (bytes, cause) in [
+            (&b"{\0}\0"[..], "UTF-16 without"),
+            (b"\xff\xfe{\0}", "damaged UTF-16"),
+            (b"\xff\xfe\0\0{\0\0\0", "UTF-32"),
+            (b"a\nb\nM\xfcller", "(line 3), maybe in Latin-1"),
+            (b"12345678901", "larger than 10 bytes"),
+        ] {
+            let error = read_from(bytes, 10).unwrap_err();
+            assert!(
+                error.kind() == ErrorKind::InvalidData && error.to_string().contains(cause),
+                "{error}"
+            );
+        }
+    }
+}
