@@ -14,6 +14,7 @@ mod fleet;
 mod growth;
 mod heartbeat;
 mod lease;
+mod lists;
 mod load;
 mod netns;
 mod pairing;
@@ -104,6 +105,8 @@ enum Command {
     Pair(pairing::Args),
     /// What the number of registered nodes costs: writes, memory, and the start of a replica
     Growth(growth::Args),
+    /// The first page of a filtered, sorted list in a large fleet: time and memory
+    Lists(lists::Args),
     /// A replica that was away for long: how fast it is sent the state, and what that costs the writes beside it
     Snapshot(snapshot::Args),
     /// Full write load for long, with frequent snapshots, a slow follower and one that keeps dying
@@ -168,6 +171,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Dispatch(args) => Box::pin(dispatch::run(args, keep)).await,
         Command::Pair(args) => Box::pin(pairing::run(args, keep)).await,
         Command::Growth(args) => Box::pin(growth::run(args, keep)).await,
+        Command::Lists(args) => Box::pin(lists::run(args, keep)).await,
         Command::Snapshot(args) => Box::pin(snapshot::run(args, keep)).await,
         Command::Soak(args) => Box::pin(soak::run(args, keep)).await,
         Command::Targets(args) => Box::pin(targets::run(args, keep)).await,

@@ -16,10 +16,9 @@ use crate::complete::one_of;
 use crate::failure::{Failure, Result, UNKNOWN};
 use crate::output::time::{millis, parse_limit};
 use crate::output::{Out, Source, confirm, interactive, note, table};
-use crate::pages::{ALL, Limit};
 use crate::pairing;
+use crate::search::{Asked, Listing, Search};
 use crate::session::{Global, required_reason};
-use crate::watch::watch;
 use view::ApprovalView;
 
 /// How long a wait for a person is when nothing is said.
@@ -79,16 +78,12 @@ pub(crate) enum Verb {
 
 /// What is listed.
 #[derive(Debug, Args)]
+#[command(mut_arg("labels", |labels| labels.hide(true)))]
 pub(crate) struct List {
-    /// Only approvals in this state; without it pending ones
-    #[arg(
-        long,
-        value_name = "STATE",
-        default_value = "",
-        hide_default_value = true,
-        value_parser = one_of(&["pending", "allowed", "denied", "expired", "withdrawn", "all"])
-    )]
-    state: String,
+    /// Only approvals in one of these states; '!STATE' leaves one out. Without it pending ones
+    #[arg(long, alias = "status", value_name = "STATE", value_delimiter = ',')]
+    #[arg(value_parser = one_of(&["pending", "allowed", "denied", "expired", "withdrawn", "all"]))]
+    state: Vec<String>,
     /// Only approvals of these
     #[arg(
         long,
@@ -98,11 +93,8 @@ pub(crate) struct List {
         value_parser = one_of(&["pairing", "grant"])
     )]
     subject: String,
-    /// Print what changes, until interrupted
-    #[arg(short, long)]
-    watch: bool,
     #[command(flatten)]
-    limit: Limit,
+    search: Search,
 }
 
 /// What a decision covers.
@@ -159,7 +151,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let (client, out) = (&session.client, global.out());
     match verb {
-        Verb::Ls(list) => ls(client, out, list).await?,
+        Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { id } => {
             let (view, source) = find(client, id).await?;
             out.one(&view, source, &view.facts())?;
@@ -180,37 +172,25 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
-async fn approvals(client: &Client, list: &List, limit: Limit) -> Result<(Vec<ApprovalView>, Source)> {
-    limit
-        .newest(async |page| {
-            let request = ListApprovalsRequest {
-                state: list.state.clone(),
-                subject: list.subject.clone(),
-                page: Some(page),
-                read: None,
-            };
-            let answer = client.list_approvals(request).await?;
-            Ok((
-                answer.approvals.into_iter().map(ApprovalView::from).collect(),
-                answer.page,
-                answer.read.into(),
-            ))
-        })
-        .await
-}
-
-async fn ls(client: &Client, out: Out, list: List) -> Result {
-    if list.watch {
-        let fetch = async |client: Client| approvals(&client, &list, ALL).await;
-        return watch(client, out, list.limit.count(), fetch).await;
-    }
-    let (items, source) = approvals(client, &list, list.limit).await?;
-    out.list(&items, source)?;
-    if let Some(first) = items
-        .iter()
-        .find(|item| item.waits())
-        .filter(|_| out.format.is_table())
-    {
+async fn ls(client: &Client, out: Out, list: &List) -> Result {
+    let fetch = async |client: &Client, asked: Asked| {
+        let request = ListApprovalsRequest {
+            subject: list.subject.clone(),
+            state: asked.state,
+            query: asked.query,
+            page: asked.page,
+            read: None,
+        };
+        let answer = client.list_approvals(request).await?;
+        let items = answer.approvals.into_iter().map(ApprovalView::from).collect();
+        Ok((items, answer.page, answer.read.into()))
+    };
+    let listed = list
+        .search
+        .run(client, out, &list.state, Listing::Newest, fetch)
+        .await?;
+    let waiting = listed.iter().flatten().find(|item| item.waits());
+    if let Some(first) = waiting.filter(|_| out.format.is_table()) {
         note(&format!(
             "look at what is asked: palyra approval show {}; then: {}",
             first.id,

@@ -12,10 +12,9 @@ use crate::complete::one_of;
 use crate::failure::Result;
 use crate::output::table::{Column, column, text, wide};
 use crate::output::time::Moment;
-use crate::output::{Out, Record, Source};
-use crate::pages::{ALL, Limit};
+use crate::output::{Out, Record};
+use crate::search::{Asked, Listing, Search};
 use crate::session::Global;
-use crate::watch::watch;
 
 /// What can be done about devices.
 #[derive(Debug, Subcommand)]
@@ -74,24 +73,21 @@ pub(crate) enum Verb {
 /// What is listed.
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only devices of this status
+    /// Only devices in one of these states; '!STATE' leaves one out
     #[arg(
         long,
-        value_name = "STATUS",
-        default_value = "",
-        hide_default_value = true,
+        visible_alias = "state",
         conflicts_with = "all",
-        value_parser = one_of(&["trusted", "revoked", "removed"])
+        value_name = "STATE",
+        value_delimiter = ','
     )]
-    status: String,
+    #[arg(value_parser = one_of(&["trusted", "revoked", "removed"]))]
+    status: Vec<String>,
     /// Removed devices, too
     #[arg(long)]
     all: bool,
-    /// Print what changes, until interrupted
-    #[arg(short, long)]
-    watch: bool,
     #[command(flatten)]
-    limit: Limit,
+    search: Search,
 }
 
 /// Does what was asked about devices.
@@ -99,14 +95,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let (client, out) = (&session.client, global.out());
     match verb {
-        Verb::Ls(list) if list.watch => {
-            let fetch = async |client: Client| devices(&client, &list, ALL).await;
-            watch(client, out, list.limit.count(), fetch).await?;
-        }
-        Verb::Ls(list) => {
-            let (items, source) = devices(client, &list, list.limit).await?;
-            out.list(&items, source)?;
-        }
+        Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { device } => show(client, out, device).await?,
         Verb::Revoke(revoke) => end::revoke(global, client, revoke).await?,
         Verb::Revocation(revocation) => end::revocation(global, client, revocation).await?,
@@ -120,26 +109,27 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
-async fn devices(client: &Client, list: &List, limit: Limit) -> Result<(Vec<DeviceView>, Source)> {
-    limit
-        .all(async |page| {
-            let request = ListDevicesRequest {
-                status: if list.all {
-                    "all".to_owned()
-                } else {
-                    list.status.clone()
-                },
-                page: Some(page),
-                read: None,
-            };
-            let answer = client.list_devices(request).await?;
-            Ok((
-                answer.devices.into_iter().map(DeviceView::from).collect(),
-                answer.page,
-                answer.read.into(),
-            ))
-        })
-        .await
+async fn ls(client: &Client, out: Out, list: &List) -> Result {
+    let states = if list.all {
+        vec!["all".to_owned()]
+    } else {
+        list.status.clone()
+    };
+    let fetch = async |client: &Client, asked: Asked| {
+        let request = ListDevicesRequest {
+            status: asked.state,
+            query: asked.query,
+            page: asked.page,
+            read: None,
+        };
+        let answer = client.list_devices(request).await?;
+        let items = answer.devices.into_iter().map(DeviceView::from).collect();
+        Ok((items, answer.page, answer.read.into()))
+    };
+    list.search
+        .run(client, out, &states, Listing::First, fetch)
+        .await?;
+    Ok(())
 }
 
 async fn show(client: &Client, out: Out, device: String) -> Result {

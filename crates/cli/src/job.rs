@@ -14,14 +14,14 @@ use palyra_proto::node::v1::ListDevicesRequest;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::bulk::{self, SELECTED, Selection};
 use crate::complete::one_of;
 use crate::failure::Result;
 use crate::output::table::harmless;
 use crate::output::time::millis;
 use crate::output::{Out, Source, pretty};
-use crate::pages::{ALL, Limit};
+use crate::search::{Asked, Listing, Search};
 use crate::session::Global;
-use crate::watch::watch;
 
 pub(crate) use left::interrupted;
 pub(crate) use logs::{Seen, follow, show, tell, told};
@@ -48,6 +48,7 @@ const STATES: &[&str] = &[
     "rejected",
     "cancelled",
     "session_lost",
+    "open",
 ];
 
 /// What can be done about jobs.
@@ -94,20 +95,34 @@ pub(crate) enum Verb {
     },
     /// Cancels a job that has not ended
     #[command(
-        after_help = "Example:\n  palyra job cancel 01J9ZM --reason \"wrong node\" --wait\n\n\
+        after_help = "Example:\n  palyra job cancel 01J9ZM --reason \"wrong node\" --wait\n  \
+                      palyra job cancel --state queued --selector zone=b --dry-run\n\n\
                       One that waits ends at once. The program of one that runs gets SIGTERM, then SIGKILL;\n\
                       until the node has said what became of it, for a minute at most, the job is `cancelling`."
     )]
-    Cancel {
-        /// Wait until it has ended (--timeout, 90s without it)
-        #[arg(long)]
-        wait: bool,
-        /// Job id, or the beginning of one
-        id: String,
-        /// Why; kept in the journal and told to the node
-        #[arg(long, default_value = "", hide_default_value = true)]
-        reason: String,
-    },
+    Cancel(Cancel),
+}
+
+/// The jobs that are cancelled.
+#[derive(Debug, Args)]
+pub(crate) struct Cancel {
+    /// Job id, or the beginning of one
+    #[arg(required_unless_present_any = [SELECTED, "node"], conflicts_with_all = [SELECTED, "node"])]
+    id: Option<String>,
+    /// Only jobs of this node
+    #[arg(long, value_name = "NODE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    node: Option<String>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Why; kept in the journal and told to the node
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+    /// Wait until it has ended (--timeout, 90s without it)
+    #[arg(long, conflicts_with_all = [SELECTED, "node", "dry_run"])]
+    wait: bool,
+    /// Do not ask before a selection is cancelled
+    #[arg(long)]
+    yes: bool,
 }
 
 /// What is listed.
@@ -122,20 +137,11 @@ pub(crate) struct List {
         hide_default_value = true
     )]
     node: String,
-    /// Only jobs in this state
-    #[arg(
-        long,
-        value_name = "STATE",
-        default_value = "",
-        hide_default_value = true,
-        value_parser = one_of(STATES)
-    )]
-    state: String,
-    /// Print what changes, until interrupted
-    #[arg(short, long)]
-    watch: bool,
+    /// Only jobs in one of these states; '!STATE' leaves one out
+    #[arg(long, alias = "status", value_name = "STATE", value_delimiter = ',', value_parser = one_of(STATES))]
+    state: Vec<String>,
     #[command(flatten)]
-    limit: Limit,
+    search: Search,
 }
 
 /// Does what was asked about jobs.
@@ -143,41 +149,44 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let (client, out) = (&session.client, global.out());
     match verb {
-        Verb::Ls(list) if list.watch => {
-            let fetch = async |client: Client| jobs(&client, &list, ALL).await;
-            watch(client, out, list.limit.count(), fetch).await?;
-        }
-        Verb::Ls(list) => {
-            let (items, source) = jobs(client, &list, list.limit).await?;
-            out.list(&items, source)?;
-        }
+        Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { id, wait } => get(global, client, out, id, wait).await?,
         Verb::Wait { id } => get(global, client, out, id, true).await?,
         Verb::Logs { id, follow } => {
             let ask = async |request| Ok(client.dispatch_logs(request).await?);
             show(global, ask, "job", &id, follow).await?;
         }
-        Verb::Cancel { id, reason, wait } => {
-            let request = CancelRequest {
-                request_id: global.request_id(),
-                id,
-                reason,
-            };
-            let answer = client.cancel_dispatch(request).await?;
-            let mut dispatch = answer.dispatch.unwrap_or_default();
-            let mut source = Source::from(answer.write);
-            if wait && !is_over(&dispatch.state) {
-                let until = Instant::now() + global.timeout.unwrap_or(CANCEL_WAIT);
-                (dispatch, source) = wait_for_end(client, dispatch, source, until).await?;
+        Verb::Cancel(ask) => match ask.selection.single(ask.id.as_ref()) {
+            Some(id) => cancel(global, client, id, ask.reason, ask.wait).await?,
+            None => {
+                let mut request = ask.selection.request(ask.id, &ask.reason)?;
+                request.node = ask.node.unwrap_or_default();
+                bulk::CANCEL_JOBS.run(global, client, request, ask.yes).await?;
             }
-            let view = JobView::from(dispatch);
-            out.one(&view, source, &view.facts())?;
-            if wait {
-                view.cancel_verdict()?;
-            }
-        }
+        },
     }
     session.close().await;
+    Ok(())
+}
+
+async fn cancel(global: &Global, client: &Client, id: String, reason: String, wait: bool) -> Result {
+    let request = CancelRequest {
+        request_id: global.request_id(),
+        id,
+        reason,
+    };
+    let answer = client.cancel_dispatch(request).await?;
+    let mut dispatch = answer.dispatch.unwrap_or_default();
+    let mut source = Source::from(answer.write);
+    if wait && !is_over(&dispatch.state) {
+        let until = Instant::now() + global.timeout.unwrap_or(CANCEL_WAIT);
+        (dispatch, source) = wait_for_end(client, dispatch, source, until).await?;
+    }
+    let view = JobView::from(dispatch);
+    global.out().one(&view, source, &view.facts())?;
+    if wait {
+        view.cancel_verdict()?;
+    }
     Ok(())
 }
 
@@ -191,33 +200,30 @@ async fn names(client: &Client) -> Result<BTreeMap<String, String>> {
         .collect())
 }
 
-async fn jobs(client: &Client, list: &List, limit: Limit) -> Result<(Vec<JobView>, Source)> {
-    let (jobs, source) = bare_jobs(client, list, limit).await?;
-    let names = if jobs.is_empty() {
-        BTreeMap::new()
-    } else {
-        names(client).await?
+async fn ls(client: &Client, out: Out, list: &List) -> Result {
+    let fetch = async |client: &Client, asked: Asked| {
+        let request = ListRequest {
+            device_id: list.node.clone(),
+            state: asked.state,
+            query: asked.query,
+            page: asked.page,
+            read: None,
+        };
+        let mut answer = client.list_dispatches(request).await?;
+        // A replica of the first release sends no names.
+        if !answer.dispatches.is_empty() && !answer.page.as_ref().is_some_and(|page| page.query_applied) {
+            let names = names(client).await?;
+            for job in &mut answer.dispatches {
+                job.device_name = names.get(&job.device_id).cloned().unwrap_or_default();
+            }
+        }
+        let items = answer.dispatches.into_iter().map(JobView::from).collect();
+        Ok((items, answer.page, answer.read.into()))
     };
-    Ok((jobs.into_iter().map(|job| job.named(&names)).collect(), source))
-}
-
-async fn bare_jobs(client: &Client, list: &List, limit: Limit) -> Result<(Vec<JobView>, Source)> {
-    limit
-        .newest(async |page| {
-            let request = ListRequest {
-                device_id: list.node.clone(),
-                state: list.state.clone(),
-                page: Some(page),
-                read: None,
-            };
-            let answer = client.list_dispatches(request).await?;
-            Ok((
-                answer.dispatches.into_iter().map(JobView::from).collect(),
-                answer.page,
-                answer.read.into(),
-            ))
-        })
-        .await
+    list.search
+        .run(client, out, &list.state, Listing::Newest, fetch)
+        .await?;
+    Ok(())
 }
 
 async fn get(global: &Global, client: &Client, out: Out, id: String, wait: bool) -> Result {

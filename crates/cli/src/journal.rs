@@ -15,6 +15,7 @@ use tokio::process::Command;
 
 use crate::failure::{Failure, PROBLEMS, Result};
 use crate::output::{Format, Out, Source, note};
+use crate::search::print_counts;
 use crate::session::Global;
 use crate::watch::tell;
 use filter::{Ask, Filter};
@@ -77,11 +78,17 @@ pub(crate) struct Tail {
     #[command(flatten)]
     ask: Ask,
     /// Only the last rows of those that are asked for; without it and --since 20
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, visible_alias = "limit", value_name = "COUNT")]
     last: Option<u32>,
     /// Begin at this place: INDEX or INDEX.ORDINAL, as -o wide shows it
     #[arg(long, value_name = "CURSOR", value_parser = parse_cursor, conflicts_with = "last")]
     from: Option<Cursor>,
+    /// Newest first
+    #[arg(short = 'r', long, visible_alias = "reverse", conflicts_with_all = ["follow", "from"])]
+    desc: bool,
+    /// Print how many rows match, and how many of each action
+    #[arg(long, conflicts_with_all = ["follow", "from", "last"])]
+    count: bool,
 }
 
 fn parse_cursor(text: &str) -> std::result::Result<Cursor, String> {
@@ -181,6 +188,10 @@ async fn print_rows(client: &Client, global: &Global, tail: Tail) -> Result {
         None => LAST,
     };
     let filter = tail.ask.resolve(client).await?;
+    if tail.count {
+        let answer = client.list_rows(filter.request(String::new(), 1, true)).await?;
+        return print_counts(out, answer.page.unwrap_or_default(), answer.read.into());
+    }
     let mut request = TailRequest {
         after: tail.from.map(before),
         action_prefix: filter.action.clone(),
@@ -189,8 +200,18 @@ async fn print_rows(client: &Client, global: &Global, tail: Tail) -> Result {
     };
     let mut printer = Printer::new(out);
     if tail.from.is_none() {
-        let newest = newest(client, &request, &filter, keep, patience).await?;
-        let rows: Vec<RowView> = newest.rows.into();
+        let newest = match search(client, &filter, keep).await {
+            Ok(newest) => newest,
+            // The feed serves a replica of the first release, and waits for a cluster that is away.
+            Err(error) if error.class == Class::Unsupported || tail.follow => {
+                newest(client, &request, &filter, keep, patience).await?
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let mut rows: Vec<RowView> = newest.rows.into();
+        if tail.desc {
+            rows.reverse();
+        }
         if !tail.follow {
             return print_all(&mut printer, &rows, newest.read);
         }
@@ -258,7 +279,36 @@ struct Newest {
     read: Option<ReadInfo>,
 }
 
-/// The last `keep` rows that are meant. A replica counts its last rows before it filters them, so with a filter the
+/// The last `keep` rows that are meant, as a replica finds them.
+async fn search(
+    client: &Client,
+    filter: &Filter,
+    keep: u32,
+) -> std::result::Result<Newest, palyra_client::Error> {
+    let (mut rows, mut read, mut after) = (VecDeque::new(), None, String::new());
+    loop {
+        let left = keep as usize - rows.len();
+        let limit = u32::try_from(left).unwrap_or(keep).clamp(1, LAST_ASKED);
+        let answer = client.list_rows(filter.request(after, limit, false)).await?;
+        read = read.or(answer.read);
+        if let Some(first) = answer.gap_first {
+            note(&missed(first));
+        }
+        for row in answer.rows.into_iter().take(left) {
+            rows.push_front(RowView::from(row));
+        }
+        after = answer.page.unwrap_or_default().next;
+        if after.is_empty() || rows.len() == keep as usize {
+            let end = read.map(|read| Cursor {
+                index: read.index,
+                ordinal: u32::MAX,
+            });
+            return Ok(Newest { rows, end, read });
+        }
+    }
+}
+
+/// The same from the feed. A replica counts its last rows before it filters them, so with a filter the
 /// journal is read from its beginning.
 async fn newest(
     client: &Client,

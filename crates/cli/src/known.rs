@@ -7,6 +7,7 @@ use palyra_client::context::Contexts;
 use palyra_client::{Client, ConnectOptions, Endpoints};
 use palyra_proto::access::v1::{ListOperatorsRequest, ListTokensRequest};
 use palyra_proto::approval::v1::{ListApprovalsRequest, ListGrantsRequest};
+use palyra_proto::common::v1::Query;
 use palyra_proto::dispatch::v1::ListRequest;
 use palyra_proto::node::v1::{ListDevicesRequest, ListNodesRequest};
 use palyra_proto::pairing::v1::{ListCodesRequest, ListRequestsRequest};
@@ -117,10 +118,10 @@ pub(crate) fn contexts() -> Result<Vec<Known>> {
 
 /// All pages of a list, each entry as `Known`.
 macro_rules! all {
-    ($client:ident.$list:ident($request:ident { $($field:ident: $value:expr)? }).$items:ident, |$item:ident| $known:expr) => {
+    ($client:ident.$list:ident($request:ident { $($field:ident: $value:expr),* }).$items:ident, |$item:ident| $known:expr) => {
         ALL.all(async |page| {
             let request = $request {
-                $($field: $value,)?
+                $($field: $value,)*
                 page: Some(page),
                 ..$request::default()
             };
@@ -131,6 +132,23 @@ macro_rules! all {
         .await?
         .0
     };
+}
+
+/// At least the devices that have `text` in their name or as a part of their id, without reading the whole fleet.
+pub(crate) async fn devices_like(client: &Client, text: &str) -> Result<Vec<Known>> {
+    let query = Query {
+        text: text.to_owned(),
+        ..Query::default()
+    };
+    Ok(all!(
+        client
+            .list_devices(ListDevicesRequest {
+                status: "all".to_owned(),
+                query: Some(query.clone())
+            })
+            .devices,
+        |one| known(one.id, one.name, one.status)
+    ))
 }
 
 /// What there is, oldest first where it has a time.

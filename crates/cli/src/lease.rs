@@ -9,9 +9,8 @@ use palyra_proto::run::v1::{GetLeaseRequest, ListLeasesRequest, RevokeLeaseReque
 use crate::complete::one_of;
 use crate::failure::Result;
 use crate::output::{Out, Source, confirm};
-use crate::pages::{ALL, Limit};
+use crate::search::{Asked, Listing, Search};
 use crate::session::{Global, required_reason};
-use crate::watch::watch;
 use view::LeaseView;
 
 /// What can be done about leases.
@@ -55,20 +54,12 @@ pub(crate) struct List {
         hide_default_value = true
     )]
     worker: String,
-    /// Only leases in this state
-    #[arg(
-        long,
-        value_name = "STATE",
-        default_value = "",
-        hide_default_value = true,
-        value_parser = one_of(&["granted", "active", "ending", "ended", "live", "all"])
-    )]
-    state: String,
-    /// Print what changes, until interrupted
-    #[arg(short, long)]
-    watch: bool,
+    /// Only leases in one of these states; '!STATE' leaves one out
+    #[arg(long, alias = "status", value_name = "STATE", value_delimiter = ',')]
+    #[arg(value_parser = one_of(&["granted", "active", "ending", "ended", "live", "all"]))]
+    state: Vec<String>,
     #[command(flatten)]
-    limit: Limit,
+    search: Search,
 }
 
 /// Does what was asked about leases.
@@ -76,14 +67,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let (client, out) = (&session.client, global.out());
     match verb {
-        Verb::Ls(list) if list.watch => {
-            let fetch = async |client: Client| leases(&client, &list, ALL).await;
-            watch(client, out, list.limit.count(), fetch).await?;
-        }
-        Verb::Ls(list) => {
-            let (items, source) = leases(client, &list, list.limit).await?;
-            out.list(&items, source)?;
-        }
+        Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { id } => get(client, out, id).await?,
         Verb::Revoke { id, reason, yes } => revoke(global, client, id, reason, yes).await?,
     }
@@ -91,23 +75,23 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
-async fn leases(client: &Client, list: &List, limit: Limit) -> Result<(Vec<LeaseView>, Source)> {
-    limit
-        .newest(async |page| {
-            let request = ListLeasesRequest {
-                worker_id: list.worker.clone(),
-                state: list.state.clone(),
-                page: Some(page),
-                read: None,
-            };
-            let answer = client.list_leases(request).await?;
-            Ok((
-                answer.leases.into_iter().map(LeaseView::from).collect(),
-                answer.page,
-                answer.read.into(),
-            ))
-        })
-        .await
+async fn ls(client: &Client, out: Out, list: &List) -> Result {
+    let fetch = async |client: &Client, asked: Asked| {
+        let request = ListLeasesRequest {
+            worker_id: list.worker.clone(),
+            state: asked.state,
+            query: asked.query,
+            page: asked.page,
+            read: None,
+        };
+        let answer = client.list_leases(request).await?;
+        let items = answer.leases.into_iter().map(LeaseView::from).collect();
+        Ok((items, answer.page, answer.read.into()))
+    };
+    list.search
+        .run(client, out, &list.state, Listing::Newest, fetch)
+        .await?;
+    Ok(())
 }
 
 async fn find(client: &Client, id: String) -> Result<(LeaseView, Source)> {

@@ -8,6 +8,7 @@
 
 mod approval;
 mod args;
+mod bulk;
 mod ca;
 mod cluster;
 mod complete;
@@ -27,6 +28,7 @@ mod output;
 mod pages;
 mod pairing;
 mod run;
+mod search;
 mod session;
 mod settings;
 mod short;

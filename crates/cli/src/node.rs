@@ -11,14 +11,14 @@ mod view;
 
 use clap::{Args, Subcommand};
 use palyra_client::Client;
-use palyra_proto::node::v1::GetNodeRequest;
+use palyra_proto::node::v1::{GetNodeRequest, ListNodesRequest};
 
+use crate::bulk::{self, SELECTED, Selection};
 use crate::complete::one_of;
 use crate::failure::{Failure, Result};
-use crate::output::{Out, Source, note};
-use crate::pages::{ALL, Limit};
+use crate::output::{Out, note};
+use crate::search::{Asked, Listing, Search};
 use crate::session::Global;
-use crate::watch::watch;
 use view::NodeView;
 
 /// What can be done about nodes.
@@ -27,7 +27,8 @@ pub(crate) enum Verb {
     /// Lists nodes
     #[command(
         visible_alias = "list",
-        after_help = "Example:\n  palyra node ls --status online -l site=brno\n  palyra node ls -w"
+        after_help = "Example:\n  palyra node ls --status online -l site=brno\n  \
+                      palyra node ls --search web --status suspect,offline --sort name\n  palyra node ls -w"
     )]
     Ls(List),
     /// Shows one node with its capabilities
@@ -52,6 +53,18 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra node rename web-1 web-2\n  palyra node rename 01J9ZKWM3V3BQ0YH5B7RF4X2CN web-1-old"
     )]
     Rename(rename::Rename),
+    /// Keeps new jobs and runs from nodes; what they have goes on
+    #[command(
+        after_help = "Example:\n  palyra node cordon web-1 --reason \"new disks\"\n  \
+                            palyra node cordon --selector zone=b --dry-run\n\n\
+                            Exit code 12: it was refused for some of them."
+    )]
+    Cordon(Targets),
+    /// Lets cordoned nodes take work again
+    #[command(
+        after_help = "Example:\n  palyra node uncordon web-1\n  palyra node uncordon --selector zone=b"
+    )]
+    Uncordon(Targets),
     /// On this machine: becomes a node, with a PIN or a ticket
     #[command(
         after_help = "Example:\n  palyra node pair --pin 48219034 --enrol r1.example:7442,r2.example:7442\n  \
@@ -99,22 +112,33 @@ pub(crate) enum Verb {
 /// What is listed.
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only nodes of this status
-    #[arg(
-        long,
-        value_name = "STATUS",
-        default_value = "",
-        hide_default_value = true,
-        value_parser = one_of(&["online", "suspect", "offline", "gone"])
-    )]
-    status: String,
+    /// Only nodes in one of these states; '!STATE' leaves one out
+    #[arg(long, visible_alias = "state", value_name = "STATE", value_delimiter = ',')]
+    #[arg(value_parser = one_of(&["online", "suspect", "offline", "gone", "cordoned"]))]
+    status: Vec<String>,
     #[command(flatten)]
-    labels: labels::Labels,
-    /// Print what changes, until interrupted
-    #[arg(short, long)]
-    watch: bool,
+    search: Search,
+}
+
+/// The nodes of a cordon.
+#[derive(Debug, Args)]
+pub(crate) struct Targets {
+    /// Device ids, names, or the beginnings of ids
+    #[arg(required_unless_present = SELECTED, conflicts_with = SELECTED)]
+    node: Vec<String>,
     #[command(flatten)]
-    limit: Limit,
+    selection: Selection,
+    /// Why; kept in the journal
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+}
+
+impl Targets {
+    /// A cordon ends no work and can be lifted, so nobody is asked.
+    async fn apply(self, action: bulk::Action, global: &Global, client: &Client) -> Result {
+        let request = self.selection.request(self.node, &self.reason)?;
+        action.run(global, client, request, true).await
+    }
 }
 
 /// Reads `key=value`.
@@ -139,33 +163,21 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Install(install) => return host::install(global, install),
         Verb::Uninstall(folder) => return host::uninstall(out, &folder),
         Verb::Mediation(verb) => return mediation::run(out, verb).await,
-        Verb::Ls(_) | Verb::Describe { .. } | Verb::Invoke(_) | Verb::Rename(_) => {}
+        Verb::Ls(_)
+        | Verb::Describe { .. }
+        | Verb::Invoke(_)
+        | Verb::Rename(_)
+        | Verb::Cordon(_)
+        | Verb::Uncordon(_) => {}
     }
     let session = global.open()?;
     let client = &session.client;
     match verb {
-        Verb::Ls(list) if list.watch => {
-            let fetch = async |client: Client| nodes(&client, &list, ALL).await;
-            watch(client, out, list.limit.count(), fetch).await?;
-        }
-        Verb::Ls(list) => {
-            let (items, source) = nodes(client, &list, list.limit).await?;
-            out.list(&items, source)?;
-            let selector = list.labels.selector();
-            if items.is_empty() && !selector.is_all() {
-                note(&format!(
-                    "no node matches {selector}; their labels: palyra node ls -o wide"
-                ));
-            } else if items.is_empty() && out.format.is_table() {
-                note(if list.status.is_empty() {
-                    "there are no nodes yet; let one in: palyra pairing code"
-                } else {
-                    "no node is like that: palyra node ls -o wide"
-                });
-            }
-        }
+        Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { node } => describe(client, out, node).await?,
         Verb::Rename(rename) => rename::run(global, client, rename).await?,
+        Verb::Cordon(targets) => targets.apply(bulk::CORDON, global, client).await?,
+        Verb::Uncordon(targets) => targets.apply(bulk::UNCORDON, global, client).await?,
         Verb::Invoke(invoke) => {
             let done = invoke::run(global, client, invoke).await;
             session.close().await;
@@ -177,9 +189,38 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
-async fn nodes(client: &Client, list: &List, limit: Limit) -> Result<(Vec<NodeView>, Source)> {
-    let (found, source) = labels::nodes(client, &list.status, &list.labels.selector(), limit).await?;
-    Ok((found.into_iter().map(NodeView::from).collect(), source))
+async fn ls(client: &Client, out: Out, list: &List) -> Result {
+    let selector = list.search.filters.labels.selector();
+    let fetch = async |client: &Client, asked: Asked| {
+        let request = ListNodesRequest {
+            labels: selector.equalities(),
+            status: asked.state,
+            query: asked.query,
+            page: asked.page,
+            read: None,
+        };
+        let mut answer = client.list_nodes(request).await?;
+        answer.nodes.retain(|node| labels::is_meant(&selector, node));
+        let items = answer.nodes.into_iter().map(NodeView::from).collect();
+        Ok((items, answer.page, answer.read.into()))
+    };
+    let listed = list
+        .search
+        .run(client, out, &list.status, Listing::Labelled, fetch)
+        .await?;
+    let empty = listed.is_some_and(|items| items.is_empty());
+    if empty && !selector.is_all() {
+        note(&format!(
+            "no node matches {selector}; their labels: palyra node ls -o wide"
+        ));
+    } else if empty && out.format.is_table() {
+        note(if list.status.is_empty() && !list.search.is_filtered() {
+            "there are no nodes yet; let one in: palyra pairing code"
+        } else {
+            "no node is like that: palyra node ls -o wide"
+        });
+    }
+    Ok(())
 }
 
 async fn describe(client: &Client, out: Out, node: String) -> Result {

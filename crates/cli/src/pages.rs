@@ -9,10 +9,10 @@ use crate::failure::Result;
 use crate::output::{Source, note};
 
 /// The most entries that are asked for at once.
-const PAGE: usize = 1_000;
+pub(crate) const PAGE: usize = 1_000;
 
 /// How much of a list is wanted.
-#[derive(Debug, Clone, Copy, Args)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub(crate) struct Limit {
     /// List at most that many; of what has a time, the newest
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = parse_count)]
@@ -39,6 +39,11 @@ fn parse_count(text: &str) -> std::result::Result<usize, String> {
 pub(crate) type Part<T> = (Vec<T>, Option<PageInfo>, Source);
 
 impl Limit {
+    #[cfg(test)]
+    pub(crate) fn of(limit: usize) -> Limit {
+        Limit { limit }
+    }
+
     /// The number.
     pub(crate) fn count(self) -> usize {
         self.limit
@@ -47,6 +52,14 @@ impl Limit {
     /// Fetches pages until the list or the limit ends. The source is that of the first page, whose index a
     /// watch can go on from without missing anything.
     pub(crate) async fn all<T, F>(self, fetch: F) -> Result<(Vec<T>, Source)>
+    where
+        F: AsyncFn(Page) -> Result<Part<T>>,
+    {
+        self.take("first", fetch).await
+    }
+
+    /// [`Limit::all`], where `which` says what the entries of a list that was cut are.
+    pub(crate) async fn take<T, F>(self, which: &str, fetch: F) -> Result<(Vec<T>, Source)>
     where
         F: AsyncFn(Page) -> Result<Part<T>>,
     {
@@ -65,7 +78,7 @@ impl Limit {
             after = info.map(|info| info.next).unwrap_or_default();
             if items.len() >= self.limit && !after.is_empty() {
                 note(&format!(
-                    "the list goes on; these are the first {}: --limit shows more",
+                    "the list goes on; these are the {which} {}: --limit shows more",
                     items.len()
                 ));
                 after.clear();
@@ -117,7 +130,14 @@ mod tests {
         let from: usize = page.after.parse().unwrap_or(0);
         let to = (from + 3).min(8).min(from + page.limit as usize);
         let next = if to < 8 { to.to_string() } else { String::new() };
-        Ok(((from..to).collect(), Some(PageInfo { next }), Source::default()))
+        Ok((
+            (from..to).collect(),
+            Some(PageInfo {
+                next,
+                ..PageInfo::default()
+            }),
+            Source::default(),
+        ))
     }
 
     async fn pages(limit: usize) -> (Vec<usize>, usize) {

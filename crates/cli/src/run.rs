@@ -16,14 +16,14 @@ use palyra_proto::dispatch::v1::{DispatchInfo, LogsRequest, LogsResponse};
 use palyra_proto::run::v1::{CancelRunRequest, GetRunRequest, ListRunsRequest, RunInfo, RunLogsRequest};
 use tokio::time::Instant;
 
+use crate::bulk::{self, SELECTED, Selection};
 use crate::complete::one_of;
 use crate::failure::Result;
 use crate::job::{is_over, show};
 use crate::output::time::millis;
 use crate::output::{Out, Source, note};
-use crate::pages::{ALL, Limit};
+use crate::search::{Asked, Listing, Search};
 use crate::session::Global;
-use crate::watch::watch;
 use view::RunView;
 
 /// How long a wait lasts when nothing is said: a little more than a run may take by itself.
@@ -45,6 +45,7 @@ const STATES: &[&str] = &[
     "cancelled",
     "timed_out",
     "lost",
+    "open",
 ];
 
 /// What can be done about runs.
@@ -99,16 +100,7 @@ pub(crate) enum Verb {
     },
     /// Takes a run back; what runs is killed
     #[command(after_help = "Example:\n  palyra run cancel 01J9ZM --reason \"wrong input\" --wait")]
-    Cancel {
-        /// Run id, or the beginning of one
-        id: String,
-        /// Why; kept in the journal and told to the worker
-        #[arg(long, default_value = "", hide_default_value = true)]
-        reason: String,
-        /// Wait until it has ended (--timeout, 90s without it)
-        #[arg(long)]
-        wait: bool,
-    },
+    Cancel(Cancel),
     /// Writes the output files of a run into a folder, and checks them
     #[command(after_help = "Example:\n  palyra run fetch 01J9ZM --output-dir results")]
     Fetch {
@@ -123,26 +115,39 @@ pub(crate) enum Verb {
     },
 }
 
+/// The runs that are cancelled.
+#[derive(Debug, Args)]
+pub(crate) struct Cancel {
+    /// Run id, or the beginning of one
+    #[arg(required_unless_present_any = [SELECTED, "worker"], conflicts_with_all = [SELECTED, "worker"])]
+    id: Option<String>,
+    /// Only runs of this worker
+    #[arg(long, value_name = "WORKER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    worker: Option<String>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Why; kept in the journal and told to the worker
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+    /// Wait until it has ended (--timeout, 90s without it)
+    #[arg(long, conflicts_with_all = [SELECTED, "worker", "dry_run"])]
+    wait: bool,
+    /// Do not ask before a selection is cancelled
+    #[arg(long)]
+    yes: bool,
+}
+
 /// What is listed.
 #[derive(Debug, Args)]
 pub(crate) struct List {
     /// Only runs whose present or last lease is on this worker
     #[arg(long, value_name = "WORKER", default_value = "", hide_default_value = true)]
     worker: String,
-    /// Only runs in this state
-    #[arg(
-        long,
-        value_name = "STATE",
-        default_value = "",
-        hide_default_value = true,
-        value_parser = one_of(STATES)
-    )]
-    state: String,
-    /// Print what changes, until interrupted
-    #[arg(short, long)]
-    watch: bool,
+    /// Only runs in one of these states; '!STATE' leaves one out
+    #[arg(long, alias = "status", value_name = "STATE", value_delimiter = ',', value_parser = one_of(STATES))]
+    state: Vec<String>,
     #[command(flatten)]
-    limit: Limit,
+    search: Search,
 }
 
 /// Does what was asked about runs.
@@ -155,14 +160,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             session.close().await;
             return done;
         }
-        Verb::Ls(list) if list.watch => {
-            let fetch = async |client: Client| runs(&client, &list, ALL).await;
-            watch(client, out, list.limit.count(), fetch).await?;
-        }
-        Verb::Ls(list) => {
-            let (items, source) = runs(client, &list, list.limit).await?;
-            out.list(&items, source)?;
-        }
+        Verb::Ls(list) => ls(client, out, &list).await?,
         Verb::Describe { id } => {
             let (info, source) = find(client, id).await?;
             let view = RunView::from(info);
@@ -173,7 +171,14 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let ask = async |request| logs(client, request).await;
             show(global, ask, "run", &id, follow).await?;
         }
-        Verb::Cancel { id, reason, wait } => cancel(global, client, id, reason, wait).await?,
+        Verb::Cancel(ask) => match ask.selection.single(ask.id.as_ref()) {
+            Some(id) => cancel(global, client, id, ask.reason, ask.wait).await?,
+            None => {
+                let mut request = ask.selection.request(ask.id, &ask.reason)?;
+                request.node = ask.worker.unwrap_or_default();
+                bulk::CANCEL_RUNS.run(global, client, request, ask.yes).await?;
+            }
+        },
         Verb::Fetch {
             id,
             output_dir,
@@ -188,23 +193,23 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
-async fn runs(client: &Client, list: &List, limit: Limit) -> Result<(Vec<RunView>, Source)> {
-    limit
-        .newest(async |page| {
-            let request = ListRunsRequest {
-                worker_id: list.worker.clone(),
-                state: list.state.clone(),
-                page: Some(page),
-                read: None,
-            };
-            let answer = client.list_runs(request).await?;
-            Ok((
-                answer.runs.into_iter().map(RunView::from).collect(),
-                answer.page,
-                answer.read.into(),
-            ))
-        })
-        .await
+async fn ls(client: &Client, out: Out, list: &List) -> Result {
+    let fetch = async |client: &Client, asked: Asked| {
+        let request = ListRunsRequest {
+            worker_id: list.worker.clone(),
+            state: asked.state,
+            query: asked.query,
+            page: asked.page,
+            read: None,
+        };
+        let answer = client.list_runs(request).await?;
+        let items = answer.runs.into_iter().map(RunView::from).collect();
+        Ok((items, answer.page, answer.read.into()))
+    };
+    list.search
+        .run(client, out, &list.state, Listing::Newest, fetch)
+        .await?;
+    Ok(())
 }
 
 /// One run, by its id or the beginning of it.

@@ -48,24 +48,28 @@ fn typed(matches: &ArgMatches) -> Vec<Typed> {
     let names: Vec<&str> = path.iter().map(String::as_str).collect();
     let ids = matches.ids().filter_map(|id| {
         let kind = Kind::of(&names, id.as_str())?;
-        let text = value(matches, id.as_str())?;
         let has_ids = !matches!(
             kind,
             Kind::Context | Kind::Operator | Kind::Token | Kind::Replica | Kind::Capability | Kind::Tool
         );
-        (has_ids && may_be_end(&text)).then(|| Typed {
+        let ends = values(matches, id.as_str())
+            .into_iter()
+            .filter(|text| has_ids && may_be_end(text));
+        let typed = ends.map(|text| Typed {
             path: path.clone(),
             argument: id.to_string(),
             kind,
             text,
-        })
+        });
+        Some(typed.collect::<Vec<_>>())
     });
-    ids.collect()
+    ids.flatten().collect()
 }
 
-fn value(matches: &ArgMatches, argument: &str) -> Option<String> {
-    let mut raw = matches.try_get_raw(argument).ok()??;
-    Some(raw.next()?.to_str()?.to_owned())
+fn values(matches: &ArgMatches, argument: &str) -> Vec<String> {
+    let raw = matches.try_get_raw(argument).ok().flatten().into_iter().flatten();
+    raw.filter_map(|value| value.to_str().map(str::to_owned))
+        .collect()
 }
 
 /// The line with `whole` in the place of what was typed.
@@ -83,7 +87,10 @@ fn replaced(words: &[OsString], typed: &Typed, whole: &str) -> Option<Vec<OsStri
             .path
             .iter()
             .try_fold(&matches, |matches, name| matches.subcommand_matches(name))?;
-        (value(inner, &typed.argument)? == whole).then_some(next)
+        values(inner, &typed.argument)
+            .iter()
+            .any(|value| value == whole)
+            .then_some(next)
     })
 }
 

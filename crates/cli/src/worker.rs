@@ -17,9 +17,8 @@ use palyra_proto::worker::v1::{GetWorkerRequest, ListWorkersRequest, WorkerInfo}
 use crate::complete::one_of;
 use crate::failure::Result;
 use crate::output::{Out, Source, note};
-use crate::pages::{ALL, Limit};
+use crate::search::{Asked, Listing, Search};
 use crate::session::Global;
-use crate::watch::watch;
 use view::{FleetView, WorkerView};
 
 /// What a worker can be.
@@ -33,6 +32,7 @@ const LIFECYCLES: &[&str] = &[
     "orphaned",
     "offline",
     "failed",
+    "cordoned",
 ];
 
 /// What can be done about workers.
@@ -85,10 +85,11 @@ pub(crate) enum Verb {
     Quarantine(act::Quarantine),
     /// Takes a drain back
     #[command(after_help = "Example:\n  palyra worker release web-1")]
-    Release(act::Target),
+    Release(act::Targets),
     /// Gives it nothing new; what runs may end until a deadline
     #[command(
         after_help = "Example:\n  palyra worker drain web-1 --deadline 10m --wait\n  \
+                            palyra worker drain --selector zone=b --dry-run\n  \
                             palyra worker drain web-1 --force --reason \"on fire\" --yes\n\nExit code 12: the wait \
                             ended before the worker was empty."
     )]
@@ -108,21 +109,18 @@ pub(crate) enum Verb {
 /// What is listed.
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only workers in this state
+    /// Only workers in one of these states; '!STATE' leaves one out
     #[arg(
         long,
-        value_name = "STATE",
-        default_value = "",
-        hide_default_value = true,
         visible_alias = "state",
-        value_parser = one_of(LIFECYCLES)
+        alias = "status",
+        value_name = "STATE",
+        value_delimiter = ','
     )]
-    lifecycle: String,
-    /// Print what changes, until interrupted
-    #[arg(short, long)]
-    watch: bool,
+    #[arg(value_parser = one_of(LIFECYCLES))]
+    lifecycle: Vec<String>,
     #[command(flatten)]
-    limit: Limit,
+    search: Search,
 }
 
 /// Does what was asked about workers.
@@ -165,38 +163,29 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
 }
 
 async fn ls(client: &Client, out: Out, list: &List) -> Result {
-    if list.watch {
-        let fetch = async |client: Client| workers(&client, list, ALL).await;
-        return watch(client, out, list.limit.count(), fetch).await;
-    }
-    let (items, source) = workers(client, list, list.limit).await?;
-    out.list(&items, source)?;
-    if items.is_empty() && out.format.is_table() {
-        note(if list.lifecycle.is_empty() {
+    let fetch = async |client: &Client, asked: Asked| {
+        let request = ListWorkersRequest {
+            lifecycle: asked.state,
+            query: asked.query,
+            page: asked.page,
+            read: None,
+        };
+        let answer = client.list_workers(request).await?;
+        let items = answer.workers.into_iter().map(WorkerView::from).collect();
+        Ok((items, answer.page, answer.read.into()))
+    };
+    let listed = list
+        .search
+        .run(client, out, &list.lifecycle, Listing::First, fetch)
+        .await?;
+    if listed.is_some_and(|items| items.is_empty()) && out.format.is_table() {
+        note(if list.lifecycle.is_empty() && !list.search.is_filtered() {
             "there are no workers yet; on a paired machine: palyra worker run"
         } else {
             "no worker is there: palyra worker ls"
         });
     }
     Ok(())
-}
-
-async fn workers(client: &Client, list: &List, limit: Limit) -> Result<(Vec<WorkerView>, Source)> {
-    limit
-        .all(async |page| {
-            let request = ListWorkersRequest {
-                lifecycle: list.lifecycle.clone(),
-                page: Some(page),
-                read: None,
-            };
-            let answer = client.list_workers(request).await?;
-            Ok((
-                answer.workers.into_iter().map(WorkerView::from).collect(),
-                answer.page,
-                answer.read.into(),
-            ))
-        })
-        .await
 }
 
 /// One worker, by whatever names it.

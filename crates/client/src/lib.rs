@@ -9,6 +9,7 @@
 
 mod approvals;
 mod authorities;
+mod bulk;
 mod client;
 pub mod connect;
 pub mod context;
@@ -29,6 +30,7 @@ mod story;
 mod tokens;
 mod workers;
 
+pub use bulk::BulkAction;
 pub use client::{ATTEMPT_TIMEOUT, Client, DEFAULT_TIMEOUT, Mutation};
 pub use connect::{ConnectError, ConnectErrorKind, ConnectOptions, Missed, WrongPort, connect};
 pub use context::{Context, Contexts};

@@ -16,7 +16,7 @@ use palyra_state::approvals::{
     self as records, ApprovalState, CreateGrant, Decide, GrantState, Policy, RevokeGrant, Risk, Scope,
     SetPolicy, Subject, Withdraw,
 };
-use palyra_state::{Code, Id, Read, Reject, Reply};
+use palyra_state::{Code, Id, Read, Reject, Reply, tables};
 
 use crate::approvals::info::{approval_info, grant_info, policy_info};
 use crate::base::caller::Caller;
@@ -24,6 +24,7 @@ use crate::base::error::Error;
 use crate::base::limits::DISPATCH_WAIT_MAX;
 use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
+use crate::components::lists::{Query, kinds};
 use crate::control::{Control, bounded_wait};
 
 impl Control {
@@ -243,50 +244,34 @@ impl Control {
         })
     }
 
-    /// Approvals by id, oldest first; without a state those that wait, with `all` all of them; without a
-    /// subject of all.
+    /// One page of the approvals that match.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad state, subject or page, and what a read can say.
+    /// [`Error::Invalid`] for a bad query or page, and what a read can say.
     pub async fn list_approvals(
         &self,
         _caller: &Caller,
         request: wire::ListApprovalsRequest,
     ) -> Result<wire::ListApprovalsResponse, Error> {
-        let wanted = match request.state.as_str() {
-            "" => Some(ApprovalState::Pending),
-            "all" => None,
-            text => Some(ApprovalState::parse(text).ok_or_else(|| bad_state(text, &approval_states()))?),
-        };
-        let subject = match request.subject.as_str() {
+        let mut query = Query::new(
+            &kinds::APPROVALS,
+            request.query,
+            request.page.as_ref(),
+            &request.state,
+        )?;
+        let (view, info) = self.read(request.read).await?;
+        query.subject = match request.subject.as_str() {
             "" => None,
             text => {
                 Some(Subject::parse(text).ok_or_else(|| bad_word("subject", text, "use pairing or grant"))?)
             }
         };
-        let (view, info) = self.read(request.read).await?;
-        let now = self.now_ms(&view);
-        let limit = page_size(request.page.as_ref());
-        let mut after = page_start(request.page.as_ref())?;
-        let mut items = Vec::new();
-        while items.len() <= limit {
-            let page = match wanted {
-                // Those that the clock has ended are written as pending until somebody writes that down.
-                None | Some(ApprovalState::Expired) => records::approvals(&view, after, limit),
-                Some(state) => records::approvals_by_state(&view, state, after, limit),
-            };
-            let Some(last) = page.last() else { break };
-            after = Some(last.id);
-            let seen = page.into_iter().map(|record| approval_info(record, now));
-            items.extend(seen.filter(|seen| {
-                wanted.is_none_or(|wanted| seen.state == wanted.as_str())
-                    && subject.is_none_or(|subject| seen.subject == subject.as_str())
-            }));
-        }
-        let next = next_page(&mut items, limit, |seen| seen.id.clone());
+        let mut found = self.search(&view, query).await;
+        let records = found.records(&view, &tables::APPROVALS).into_iter();
+        let approvals = records.map(|record| approval_info(record, found.now)).collect();
         Ok(wire::ListApprovalsResponse {
-            approvals: items,
-            page: Some(PageInfo { next }),
+            approvals,
+            page: Some(found.page),
             read: Some(info),
         })
     }
@@ -376,7 +361,10 @@ impl Control {
         let next = next_page(&mut items, limit, |seen| seen.id.clone());
         Ok(wire::ListGrantsResponse {
             grants: items,
-            page: Some(PageInfo { next }),
+            page: Some(PageInfo {
+                next,
+                ..PageInfo::default()
+            }),
             read: Some(info),
         })
     }
@@ -451,10 +439,6 @@ fn approval_of(view: &dyn Read, id: Id, now: u64) -> Result<wire::ApprovalInfo, 
 fn grant_of(view: &dyn Read, id: Id, now: u64) -> Result<wire::GrantInfo, Error> {
     let found = records::grant(view, id).ok_or_else(|| Reject::new(Code::NoSuchGrant, [&id]))?;
     Ok(grant_info(view, found, now))
-}
-
-fn approval_states() -> Vec<&'static str> {
-    ApprovalState::ALL.iter().map(|state| state.as_str()).collect()
 }
 
 fn grant_states() -> Vec<&'static str> {

@@ -116,6 +116,16 @@ calls! {
         Get                   Viewer   unary  get_grant;
         Revoke                Operator unary  revoke_grant;
     }
+    "palyra.bulk.v1.BulkService" {
+        CordonNodes           Operator unary  cordon_nodes;
+        UncordonNodes         Operator unary  uncordon_nodes;
+        RotateDevices         Operator unary  rotate_devices;
+        DrainWorkers          Operator unary  drain_workers;
+        ReleaseWorkers        Operator unary  release_workers;
+        QuarantineWorkers     Operator unary  quarantine_workers;
+        CancelJobs            Operator unary  cancel_jobs;
+        CancelRuns            Operator unary  cancel_runs;
+    }
     "palyra.ca.v1.CaService" {
         Status                Viewer   unary  ca_status;
         Trust                 Viewer   unary  operator_trusts;
@@ -142,6 +152,7 @@ calls! {
     "palyra.journal.v1.JournalService" {
         Tail                  Viewer   stream tail;
         StreamEvents          Viewer   stream stream_events;
+        ListRows              Viewer   unary  list_rows;
         Verify                Viewer   unary  verify_journal;
     }
     "palyra.node.v1.FleetService" {

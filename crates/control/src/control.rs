@@ -25,6 +25,7 @@ use crate::components::endpoints::Told;
 use crate::components::ends::Ends;
 use crate::components::exchange::Exchanges;
 use crate::components::leaving::Leaving;
+use crate::components::lists::{Found, Lists, Query};
 use crate::components::liveness::Liveness;
 use crate::components::marks::Marks;
 use crate::components::outputs::Outputs;
@@ -84,6 +85,7 @@ struct Inner {
     registry: Registry,
     connections: Arc<Connections>,
     waiters: Waiters,
+    lists: Lists,
     readers: Arc<Readers>,
     marks: Marks,
     outputs: Outputs,
@@ -148,6 +150,7 @@ impl Control {
                 registry: Registry::new(&limits, timings.heartbeat_timeout.min(timings.stall_timeout)),
                 connections: Connections::new(limits.connections),
                 waiters: Waiters::new(limits.waiters),
+                lists: Lists::default(),
                 marks: Marks::new(),
                 readers: Readers::new(limits.readers, limits.readers_per_identity),
                 outputs: Outputs::default(),
@@ -248,6 +251,15 @@ impl Control {
 
     pub(crate) fn connections(&self) -> &Arc<Connections> {
         &self.inner.connections
+    }
+
+    pub(crate) fn lists(&self) -> &Lists {
+        &self.inner.lists
+    }
+
+    /// The page of `view` that the query asks for.
+    pub(crate) async fn search(&self, view: &View, query: Query) -> Found {
+        self.lists().search(self.replica(), view, query).await
     }
 
     pub(crate) fn waiters(&self) -> &Waiters {
@@ -370,7 +382,7 @@ impl Control {
 
     /// Replicas of an older version would stop at a command that they do not know. The cluster's feature level only
     /// rises, so that what it was seen to be need not be looked at again.
-    fn check_level(&self, command: &Command) -> Result<(), Error> {
+    pub(crate) fn check_level(&self, command: &Command) -> Result<(), Error> {
         let needed = command.feature_level();
         if needed > self.inner.level.load(Ordering::Relaxed) {
             self.replica().look(|state| check_level(state, command))?;

@@ -5,44 +5,44 @@
 
 pub(crate) mod info;
 
-use palyra_proto::common::v1::PageInfo;
 use palyra_proto::node::v1 as wire;
-use palyra_state::identity::{self, DeviceStatus, PurgeDevice, RemoveDevice, RenameDevice, RevokeDevice};
-use palyra_state::{Id, Read, Reply};
+use palyra_state::identity::{PurgeDevice, RemoveDevice, RenameDevice, RevokeDevice};
+use palyra_state::{Id, Reply};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::limits::{ENFORCE_WAIT, ENFORCE_WAIT_MAX};
-use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
+use crate::components::lists::{Query, kinds};
 use crate::control::{Control, bounded_wait};
-use crate::devices::info::{device_info, device_of, removed_info};
+use crate::devices::info::device_of;
 
 impl Control {
-    /// Devices by id; `status` may be empty for all.
+    /// One page of the devices that match.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad status or page, and what a read can say.
+    /// [`Error::Invalid`] for a bad query or page, and what a read can say.
     pub async fn list_devices(
         &self,
         _caller: &Caller,
         request: wire::ListDevicesRequest,
     ) -> Result<wire::ListDevicesResponse, Error> {
+        let query = Query::new(
+            &kinds::DEVICES,
+            request.query,
+            request.page.as_ref(),
+            &request.status,
+        )?;
         let (view, info) = self.read(request.read).await?;
-        let wanted = Wanted::parse(&request.status)?;
-        let limit = page_size(request.page.as_ref());
-        let mut after = page_start(request.page.as_ref())?;
-        let mut items: Vec<wire::DeviceInfo> = Vec::new();
-        while items.len() <= limit {
-            let page = wanted.page(&view, after, limit);
-            let Some(last) = page.last() else { break };
-            after = Id::parse(&last.id);
-            items.extend(page.into_iter().filter(|device| wanted.is(device)));
-        }
-        let next = next_page(&mut items, limit, |device| device.id.clone());
+        let found = self.search(&view, query).await;
+        let devices = found
+            .hits
+            .iter()
+            .map(|hit| device_of(&view, hit.id))
+            .collect::<Result<_, _>>()?;
         Ok(wire::ListDevicesResponse {
-            devices: items,
-            page: Some(PageInfo { next }),
+            devices,
+            page: Some(found.page),
             read: Some(info),
         })
     }
@@ -183,57 +183,5 @@ impl Control {
             device_id: device_id.to_string(),
             write: Some(written.info),
         })
-    }
-}
-
-/// Which devices a list shows.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Wanted {
-    /// Trusted and revoked ones.
-    Known,
-    Trusted,
-    Revoked,
-    Removed,
-    All,
-}
-
-impl Wanted {
-    fn parse(status: &str) -> Result<Wanted, Error> {
-        Ok(match status {
-            "" => Wanted::Known,
-            "trusted" => Wanted::Trusted,
-            "revoked" => Wanted::Revoked,
-            "removed" => Wanted::Removed,
-            "all" => Wanted::All,
-            other => {
-                let cause = format!("{:?} is no status", other.chars().take(32).collect::<String>());
-                let next = "use trusted, revoked, removed or all";
-                return Err(Error::invalid("status", cause, next));
-            }
-        })
-    }
-
-    /// Devices from the one after `after` on, by id, at most `limit`.
-    fn page(self, view: &dyn Read, after: Option<Id>, limit: usize) -> Vec<wire::DeviceInfo> {
-        let mut page = Vec::new();
-        if self != Wanted::Removed {
-            let devices = identity::devices(view, after, limit).into_iter();
-            page.extend(devices.map(|device| device_info(view, device)));
-        }
-        if matches!(self, Wanted::Removed | Wanted::All) {
-            let bans = identity::bans(view, after, limit).into_iter();
-            page.extend(bans.map(|ban| removed_info(view, ban)));
-        }
-        page.sort_by(|one, other| one.id.cmp(&other.id));
-        page.truncate(limit);
-        page
-    }
-
-    fn is(self, device: &wire::DeviceInfo) -> bool {
-        match self {
-            Wanted::Known | Wanted::Removed | Wanted::All => true,
-            Wanted::Trusted => device.status == DeviceStatus::Trusted.as_str(),
-            Wanted::Revoked => device.status == DeviceStatus::Revoked.as_str(),
-        }
     }
 }

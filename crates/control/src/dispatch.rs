@@ -10,7 +10,7 @@ mod logs;
 use std::time::Duration;
 
 use bytes::Bytes;
-use palyra_proto::common::v1::{PageInfo, WriteInfo};
+use palyra_proto::common::v1::WriteInfo;
 use palyra_proto::dispatch::v1 as wire;
 use palyra_replica::View;
 use palyra_state::dispatch::{
@@ -18,13 +18,13 @@ use palyra_state::dispatch::{
     ResumeFromMediation, State, Submit,
 };
 use palyra_state::reply::Submitted;
-use palyra_state::{Code, Id, Read, Reject, Reply, limits};
+use palyra_state::{Code, Id, Read, Reject, Reply, limits, tables};
 
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::limits::DISPATCH_WAIT_MAX;
-use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
+use crate::components::lists::{Query, kinds};
 use crate::control::{Control, bounded_wait};
 use crate::dispatch::info::{dispatch_info, record_of, whole_dispatch};
 
@@ -196,51 +196,24 @@ impl Control {
         })
     }
 
-    /// Dispatches by id, oldest first, without payloads and results.
+    /// One page of the dispatches that match.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad filter, and what a read can say.
+    /// [`Error::Invalid`] for a bad query or page, and what a read can say.
     pub async fn list_dispatches(
         &self,
         _caller: &Caller,
         request: wire::ListRequest,
     ) -> Result<wire::ListResponse, Error> {
+        let mut query = Query::new(&kinds::JOBS, request.query, request.page.as_ref(), &request.state)?;
         let (view, info) = self.read(request.read).await?;
-        let state = match request.state.as_str() {
-            "" => None,
-            text => Some(State::parse(text).ok_or_else(|| bad_state(text))?),
-        };
-        let device = if request.device_id.is_empty() {
-            None
-        } else {
-            Some(selector::node(&view, &request.device_id)?)
-        };
-        let limit = page_size(request.page.as_ref());
-        let mut after = page_start(request.page.as_ref())?;
-        let mut items: Vec<Dispatch> = Vec::new();
-        loop {
-            let page = match (device, state) {
-                (Some(device), _) => records::list_of_device(&view, device, after, limit),
-                (None, Some(state)) => records::by_state(&view, state, after, limit),
-                (None, None) => records::list(&view, after, limit),
-            };
-            let Some(last) = page.last() else { break };
-            after = Some(last.id);
-            items.extend(
-                page.into_iter()
-                    .filter(|found| state.is_none_or(|state| found.state() == state)),
-            );
-            if items.len() > limit {
-                break;
-            }
-        }
-        let next = next_page(&mut items, limit, |dispatch| dispatch.id.to_string());
+        query.node = selector::node_if_named(&view, &request.device_id)?;
+        let mut found = self.search(&view, query).await;
+        let records = found.records(&view, &tables::DISPATCHES).into_iter();
+        let dispatches = records.map(|record| dispatch_info(&view, record)).collect();
         Ok(wire::ListResponse {
-            dispatches: items
-                .into_iter()
-                .map(|record| dispatch_info(&view, record))
-                .collect(),
-            page: Some(PageInfo { next }),
+            dispatches,
+            page: Some(found.page),
             read: Some(info),
         })
     }

@@ -15,6 +15,7 @@ use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::convert;
 use crate::base::error::Error;
 use crate::base::limits::{NEWEST_ROWS, TAIL_ROWS};
+use crate::components::lists;
 use crate::control::Control;
 use crate::events;
 
@@ -80,6 +81,27 @@ impl Control {
                 Ok(Some((tail.response(part)?, tail)))
             },
         )))
+    }
+
+    /// One page of the rows that match, as the caller's role may see them.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad query or page, and what a read can say.
+    pub async fn list_rows(
+        &self,
+        caller: &Caller,
+        request: wire::ListRowsRequest,
+    ) -> Result<wire::ListRowsResponse, Error> {
+        let sees_all = matches!(caller, Caller::Operator { role, .. } if *role > Role::Viewer);
+        let (view, info) = self.read(request.read).await?;
+        let search = move || lists::journal::search(&view, &request, !sees_all);
+        let found = self.lists().in_turn(search).await?;
+        Ok(wire::ListRowsResponse {
+            rows: found.rows.into_iter().map(events::wire::row).collect(),
+            page: Some(found.page),
+            read: Some(info),
+            gap_first: found.gap_first.map(convert::cursor),
+        })
     }
 
     /// Recomputes the chain over what this replica holds, and compares it with the chain's head in the state.

@@ -22,6 +22,7 @@ mod access;
 mod admit;
 mod approvals;
 mod base;
+mod bulk;
 mod ca;
 pub mod calls;
 mod certificates;

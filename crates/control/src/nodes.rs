@@ -6,21 +6,18 @@ use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use palyra_proto::common::v1::{PageInfo, WriteInfo};
+use palyra_proto::common::v1::WriteInfo;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::get_nodes_response::Answer;
 use palyra_state::access::Role;
-use palyra_state::labels::Selector;
-use palyra_state::nodes::{self as records, Capability, Node, NodeStatus, Register};
-use palyra_state::{Code, Id, Reject, Reply};
-use prost::Message as _;
+use palyra_state::nodes::{self as records, Capability, Register};
+use palyra_state::{Code, Id, Reject, Reply, tables};
 
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::error::Error;
-use crate::base::limits::PAGE_BYTES;
-use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::{convert, selector};
 use crate::components::endpoints::Endpoint;
+use crate::components::lists::{Query, kinds};
 use crate::control::Control;
 use crate::liveness::LastSeen;
 use crate::nodes::info::node_info;
@@ -101,49 +98,34 @@ impl Control {
         Ok((registered.generation, written.info))
     }
 
-    /// Nodes by device id; `status` may be empty.
+    /// One page of the nodes that match.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad status or page, and what a read can say.
+    /// [`Error::Invalid`] for a bad query or page, and what a read can say.
     pub async fn list_nodes(
         &self,
         _caller: &Caller,
         request: wire::ListNodesRequest,
     ) -> Result<wire::ListNodesResponse, Error> {
-        let labels = label_selector(request.labels, &request.selector)?;
+        let mut query = Query::new(
+            &kinds::NODES,
+            request.query,
+            request.page.as_ref(),
+            &request.status,
+        )?;
         let (view, info) = self.read(request.read).await?;
-        let wanted = match request.status.as_str() {
-            "" => None,
-            text => Some(NodeStatus::parse(text).ok_or_else(|| {
-                let cause = format!("{:?} is no status", text.chars().take(32).collect::<String>());
-                Error::invalid("status", cause, "use online, suspect, offline or gone")
-            })?),
-        };
-        let limit = page_size(request.page.as_ref());
-        let mut after = page_start(request.page.as_ref())?;
-        let mut items: Vec<Node> = Vec::new();
-        let mut fits = Fits::default();
-        while items.len() <= limit && !fits.is_full() {
-            let page = match wanted {
-                Some(status) => records::by_status(&view, status, after, limit),
-                None => records::nodes(&view, after, limit),
-            };
-            let Some(last) = page.last() else { break };
-            after = Some(last.device_id);
-            items.extend(page.into_iter().filter(|node| labels.matches(&node.labels)));
-            fits.count(&items);
-        }
-        let limit = fits.cut(limit);
-        let next = next_page(&mut items, limit, |node| node.device_id.to_string());
-        let seen = self.last_seen(&items).await;
-        let items = items
+        query.selector = query.selector.and(request.labels.into());
+        let mut found = self.search(&view, query).await;
+        let records = found.records(&view, &tables::NODES);
+        let seen = self.last_seen(&records).await;
+        let nodes = records
             .into_iter()
             .zip(seen)
             .map(|(node, seen)| node_info(&view, node, seen))
             .collect();
         Ok(wire::ListNodesResponse {
-            nodes: items,
-            page: Some(PageInfo { next }),
+            nodes,
+            page: Some(found.page),
             read: Some(info),
         })
     }
@@ -192,40 +174,6 @@ impl Control {
     }
 }
 
-/// How many of a list's nodes fit one answer.
-#[derive(Debug, Default)]
-struct Fits {
-    items: usize,
-    bytes: usize,
-}
-
-impl Fits {
-    /// Goes on counting, until the answer is full.
-    fn count(&mut self, nodes: &[Node]) {
-        for node in &nodes[self.items..] {
-            if self.is_full() {
-                return;
-            }
-            self.bytes += node.encoded_len();
-            self.items += 1;
-        }
-    }
-
-    fn is_full(&self) -> bool {
-        self.bytes >= PAGE_BYTES
-    }
-
-    /// The length of a page that may have `limit` entries. A full one leaves out the node that filled it, so
-    /// that something is seen to follow.
-    fn cut(&self, limit: usize) -> usize {
-        if self.is_full() {
-            limit.min(self.items - 1).max(1)
-        } else {
-            limit
-        }
-    }
-}
-
 /// The device of a caller that was admitted as node.
 fn node_id(caller: &Caller) -> Result<Id, Error> {
     match caller {
@@ -234,39 +182,5 @@ fn node_id(caller: &Caller) -> Result<Id, Error> {
             "{:?} was let into a node's call",
             other.actor()
         ))),
-    }
-}
-
-/// What a list of nodes selects: by labels, and by the text of a selector, both.
-fn label_selector(labels: BTreeMap<String, String>, text: &str) -> Result<Selector, Error> {
-    let equal = Selector::from(labels);
-    if text.is_empty() {
-        return Ok(equal);
-    }
-    let asked = Selector::parse(text).map_err(|cause| {
-        let next = "select as kubectl does: role=web,site!=brno";
-        Error::invalid("selector", cause, next)
-    })?;
-    Ok(equal.and(asked))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn node(bytes: usize) -> Node {
-        Node {
-            agent_version: "x".repeat(bytes),
-            ..Node::default()
-        }
-    }
-
-    #[test]
-    fn a_page_ends_where_an_answer_would_be_too_large() {
-        let mut fits = Fits::default();
-        fits.count(&[node(10), node(20)]);
-        assert_eq!((fits.is_full(), fits.cut(500)), (false, 500));
-        fits.count(&[node(10), node(20), node(PAGE_BYTES), node(1), node(1)]);
-        assert_eq!((fits.is_full(), fits.cut(500), fits.cut(1)), (true, 2, 1));
     }
 }

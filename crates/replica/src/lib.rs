@@ -7,6 +7,7 @@
 //! that cannot trust its disk, or whose Raft has ended, ends the process; one whose data went back in time takes no
 //! part.
 
+mod changes;
 mod codec;
 mod config;
 mod core;
@@ -46,6 +47,7 @@ mod conformance;
 #[cfg(test)]
 mod golden;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,7 +69,7 @@ pub use read::ReadError;
 pub use recall::Unfit;
 pub use service::PeerService;
 pub use status::{Members, Peer, Role, Status};
-pub use view::View;
+pub use view::{Version, View};
 
 /// A running replica. Cheap to clone; all clones are the same replica.
 ///
@@ -208,6 +210,16 @@ impl Replica {
     #[must_use]
     pub fn trust_changes(&self) -> u64 {
         self.core.machine.trust_changes()
+    }
+
+    /// At least the devices whose device, ban or node record differs between two versions of the state. `None` when
+    /// that is not known: too many changed, or a snapshot was installed.
+    #[must_use]
+    pub fn changed_devices(&self, from: Version, to: Version) -> Option<BTreeSet<palyra_state::Id>> {
+        if from.generation != to.generation {
+            return None;
+        }
+        self.core.machine.changes().after(from.index.min(to.index))
     }
 
     /// Follows the journal from the row after `after`; `Cursor::default()` for all of it.

@@ -19,6 +19,7 @@ use palyra_state::{Position, Read, Row, Writes, tables};
 use palyra_storage::{Batch, Engine, Family, Snapshot};
 use tokio::sync::watch;
 
+use crate::changes::Changes;
 use crate::hot::Hot;
 use crate::loans::Loans;
 use crate::log::LogStore;
@@ -53,6 +54,7 @@ struct Shared {
     /// What apply has in memory; taken while it works.
     hot: Mutex<Hot>,
     recent: Arc<Recent>,
+    changes: Changes,
     /// Counts changes of who is let in.
     trust: AtomicU64,
     index: watch::Sender<u64>,
@@ -86,6 +88,7 @@ impl Machine {
             applied: Mutex::new(applied),
             hot: Mutex::default(),
             recent: Arc::default(),
+            changes: Changes::default(),
             trust: AtomicU64::new(1),
             views: Views::default(),
             engine,
@@ -113,6 +116,11 @@ impl Machine {
     /// The newest rows of the journal.
     pub(crate) fn recent(&self) -> &Arc<Recent> {
         &self.shared.recent
+    }
+
+    /// The devices that changed lately.
+    pub(crate) fn changes(&self) -> &Changes {
+        &self.shared.changes
     }
 
     /// States that are being sent.
@@ -184,6 +192,7 @@ impl Machine {
         let mut batch = Batch::new();
         let (writes, hot) = overlay.into_writes();
         let trust = concerns_trust(&writes);
+        self.shared.changes.note(last.index, &writes);
         for (key, value) in writes {
             let key = disk_key(applied.generation, &key);
             match value {

@@ -71,6 +71,13 @@ pub struct View {
     place: Place,
 }
 
+/// Names the state that a view shows, without pinning it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Version {
+    pub(crate) generation: u32,
+    pub(crate) index: u64,
+}
+
 impl View {
     /// Pins the present state of an engine, also of one that no replica runs on.
     ///
@@ -103,6 +110,15 @@ impl View {
             term: id.leader_id.term,
             index: id.index,
         })
+    }
+
+    /// The version of the state that the view shows.
+    #[must_use]
+    pub fn version(&self) -> Version {
+        Version {
+            generation: self.place.generation,
+            index: self.index(),
+        }
     }
 
     fn generation(&self) -> Generation<'_> {

@@ -77,6 +77,8 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::nodes_detach_replica("nodes.detach_replica")]
 #[bench::nodes_detach_many("nodes.detach_many")]
 #[bench::nodes_lapse("nodes.lapse")]
+#[bench::nodes_cordon("nodes.cordon")]
+#[bench::nodes_uncordon("nodes.uncordon")]
 #[bench::dispatch_submit("dispatch.submit")]
 #[bench::dispatch_complete("dispatch.complete")]
 #[bench::dispatch_await_mediation("dispatch.await_mediation")]

@@ -180,6 +180,8 @@ commands! {
         4 DetachReplica(_) "nodes.detach_replica" 3 Never, Need::Replica;
         5 DetachMany(_) "nodes.detach_many" 3 Asked, Need::Replica;
         6 Lapse(_) "nodes.lapse" 3 Asked, Need::Replica;
+        7 Cordon(_) "nodes.cordon" 4 Always, Need::Role(Role::Operator);
+        8 Uncordon(_) "nodes.uncordon" 4 Always, Need::Role(Role::Operator);
     }
     15 Dispatch dispatch {
         1 Submit(_) "dispatch.submit" 3 Always, Need::Role(Role::Operator);

@@ -18,8 +18,8 @@ mod sweeps;
 mod verify;
 
 pub(crate) use follow::{
-    fail, forget, free_slot, note_clean, note_stopping, note_unclean, on_attach, on_detach, on_paired_again,
-    on_revoked, reconciled, take_slot,
+    fail, forget, free_slot, note_clean, note_stopping, note_unclean, on_attach, on_cordon, on_detach,
+    on_paired_again, on_revoked, reconciled, take_slot,
 };
 pub(crate) use rules::apply;
 pub(crate) use store::{due_at, ready_place, slots_of};
@@ -157,6 +157,9 @@ pub struct Worker {
     /// The nonce of the newest statement that was judged: another statement over it is a replay.
     #[prost(message, optional, tag = "25")]
     pub last_nonce: Option<Digest>,
+    /// Its node is cordoned.
+    #[prost(bool, tag = "40")]
+    pub cordoned: bool,
 }
 
 /// A statement that was accepted.

@@ -37,8 +37,7 @@ enum Test {
 }
 
 impl Requirement {
-    fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        let value = labels.get(&self.key);
+    fn matches(&self, value: Option<&str>) -> bool {
         match &self.test {
             Test::Present => value.is_some(),
             Test::Absent => value.is_none(),
@@ -82,7 +81,14 @@ impl Selector {
     /// Whether a node with these labels is meant.
     #[must_use]
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.requirements.iter().all(|asked| asked.matches(labels))
+        self.matches_with(|key| labels.get(key).map(String::as_str))
+    }
+
+    /// [`Selector::matches`] for labels that are not in a map: `value_of` looks one up.
+    pub fn matches_with<'a>(&self, value_of: impl Fn(&str) -> Option<&'a str>) -> bool {
+        self.requirements
+            .iter()
+            .all(|asked| asked.matches(value_of(&asked.key)))
     }
 
     /// The labels that it asks for by name and value: all nodes that are meant have them. Where a label is to have two

@@ -6,9 +6,11 @@
 //! index of its attach; a session ends by the next attach, by a detach that names its epoch, or by
 //! revocation; a status that time alone changes is in the index of due nodes, no other is.
 
+mod cordon;
 mod rules;
 mod status;
 
+pub use cordon::{Cordon, Cordoned, Uncordon};
 pub(crate) use rules::{apply, close_session, count_ban, count_device};
 pub(crate) use status::forget;
 pub use status::{
@@ -164,6 +166,9 @@ pub struct Node {
     /// How many dispatches may wait for it; 0: `limits::OPEN_PER_DEVICE`.
     #[prost(uint32, tag = "36")]
     pub queue_limit: u32,
+    /// Set while the node takes no new work.
+    #[prost(message, optional, boxed, tag = "40")]
+    pub cordon: Option<Box<Cordoned>>,
 }
 
 impl Node {

@@ -35,6 +35,9 @@ pub const HOT: [u8; 8] = [0x02, 0x03, 0x28, 0x29, 0x2A, 0x2B, 0x71, 0x72];
 /// does that, but for certificates whose time is over.
 pub const TRUST: [u8; 2] = [0x20, 0x21];
 
+/// Tags of the tables that lists of nodes and devices are made of. Their keys are device ids.
+pub const BY_DEVICE: [u8; 3] = [DEVICES.tag, BANS.tag, NODES.tag];
+
 /// The cluster.
 pub const CLUSTER: Table<cluster::Cluster> = Table::new(0x10, "cluster");
 /// Replicas by id.

@@ -353,7 +353,9 @@ fn envelopes() -> BTreeMap<String, Envelope> {
         device_id: world.id("n1"),
         name: "web-2".to_owned(),
     };
-    let names = (900..).zip([rename.into()]);
+    let names = (900..)
+        .zip([rename.into()])
+        .chain((950..).zip(later::cordons(world.id("n1"))));
     let later = runs.chain(admins).chain(names);
     for (at, command) in ca.chain(bans).chain(certificates).chain(later) {
         let envelope = Envelope {

@@ -24,6 +24,7 @@ mod pairing;
 mod quic;
 mod revocation;
 mod sandboxes;
+mod selections;
 mod unclean;
 mod workers;
 
@@ -76,6 +77,9 @@ const TESTS: &[Test] = &[
     }),
     ("the_journal_says_who_did_what", |c| {
         Box::pin(lists::the_journal_says_who_did_what(c))
+    }),
+    ("nodes_are_found_and_cordoned", |c| {
+        Box::pin(selections::nodes_are_found_and_cordoned(c))
     }),
     ("the_shell_is_told_what_there_is", |c| {
         Box::pin(lists::the_shell_is_told_what_there_is(c))
@@ -188,6 +192,9 @@ const TESTS: &[Test] = &[
     }),
     ("operators_hold_a_worker", |c| {
         Box::pin(workers::operators_hold_a_worker(c))
+    }),
+    ("workers_are_held_by_selection", |c| {
+        Box::pin(selections::workers_are_held_by_selection(c))
     }),
     ("a_changed_tool_is_never_run", |c| {
         Box::pin(workers::a_changed_tool_is_never_run(c))

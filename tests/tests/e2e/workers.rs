@@ -13,14 +13,14 @@ use palyra_tests::worker::Shop;
 use crate::dispatch::retire;
 
 /// A worker of this test that may be given work.
-struct Working {
+pub(crate) struct Working {
     dir: PathBuf,
-    id: String,
+    pub(crate) id: String,
     agent: Agent,
     shop: Shop,
 }
 
-async fn working(cluster: &Cluster, name: &str, slots: u32) -> Working {
+pub(crate) async fn working(cluster: &Cluster, name: &str, slots: u32) -> Working {
     let shop = Shop::open(cluster, name, slots);
     cluster.admit(&shop).await;
     let dir = cluster.pair_node(name).await;
@@ -110,7 +110,7 @@ async fn lease_is(cluster: &Cluster, id: &str, state: &str) -> LeaseInfo {
 }
 
 /// A run that takes `steps` times 200 ms, permitted and started.
-async fn started(cluster: &Cluster, steps: u32, effect: &str, ttl_ms: u64) -> RunInfo {
+pub(crate) async fn started(cluster: &Cluster, steps: u32, effect: &str, ttl_ms: u64) -> RunInfo {
     let grant = cluster.granted("csv.sum").await;
     let request = StartRequest {
         run_id: grant.run_id,

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use palyra_client::{Class, Client, wall_ms};
+use palyra_proto::bulk::v1::BulkRequest;
+use palyra_proto::common::v1::Query;
 use palyra_proto::node::v1::{
     ClearCloneRequest, CloneSuspicion, GetDeviceRequest, ListDevicesRequest, RotateDeviceRequest, Rotation,
     SetCertificatePolicyRequest,
@@ -41,6 +43,9 @@ pub(crate) struct Rotate {
     /// Wait until the new certificate is in use: a minute, or as --timeout says
     #[arg(long, conflicts_with_all = ["all", "labels"])]
     wait: bool,
+    /// Show what would happen, and change nothing
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
 }
 
 /// Which device is one machine after all.
@@ -75,6 +80,21 @@ struct RotationView {
 
 /// Asks devices to change their certificates.
 pub(crate) async fn rotate(global: &Global, client: &Client, rotate: Rotate) -> Result {
+    if rotate.dry_run {
+        let request = BulkRequest {
+            ids: rotate.device.into_iter().collect(),
+            query: Some(Query {
+                selector: rotate.labels.selector().to_string(),
+                ..Query::default()
+            }),
+            all: rotate.all,
+            dry_run: true,
+            reason: rotate.reason,
+            deadline_ms: rotate.deadline.map_or(0, millis),
+            ..BulkRequest::default()
+        };
+        return crate::bulk::ROTATE.run(global, client, request, true).await;
+    }
     let Some(device) = rotate.device.clone() else {
         return rotate_many(global, client, &rotate).await;
     };
@@ -178,6 +198,7 @@ async fn trusted(client: &Client) -> Result<Vec<String>> {
     let (ids, _) = ALL
         .all(async |page| {
             let request = ListDevicesRequest {
+                query: None,
                 status: "trusted".to_owned(),
                 page: Some(page),
                 read: None,

@@ -1,7 +1,5 @@
 //! A dispatch as it is printed, and what its end means for the exit code.
 
-use std::collections::BTreeMap;
-
 use palyra_client::wall_ms;
 use palyra_proto::dispatch::v1::{AttemptInfo, DispatchInfo, LateInfo, MediationInfo};
 use serde::Serialize;
@@ -108,7 +106,7 @@ impl From<DispatchInfo> for JobView {
         JobView {
             id: info.id,
             device_id: info.device_id,
-            device_name: String::new(),
+            device_name: info.device_name,
             capability: info.capability,
             state: info.state,
             effect: info.effect,
@@ -196,12 +194,6 @@ impl JobView {
             "{} {} after {took} on {node} (job {})",
             self.capability, self.state, self.id
         )
-    }
-
-    /// Adds the name of its node, where it is known.
-    pub(crate) fn named(mut self, names: &BTreeMap<String, String>) -> JobView {
-        self.device_name = names.get(&self.device_id).cloned().unwrap_or_default();
-        self
     }
 
     /// All of it, for people.
@@ -488,10 +480,10 @@ mod tests {
     #[test]
     fn the_list_is_as_every_list() {
         let job = |last, state: &str| {
-            let names = [(id('X'), "camera-at-the-north-entrance".to_owned())].into();
             let info = DispatchInfo {
                 id: id(last),
                 device_id: id('X'),
+                device_name: "camera-at-the-north-entrance".to_owned(),
                 capability: "logs.summary-of-the-day".to_owned(),
                 state: state.to_owned(),
                 submitted_at_ms: 1,
@@ -500,7 +492,7 @@ mod tests {
                 error_message: "it says: no such file".to_owned(),
                 ..DispatchInfo::default()
             };
-            JobView::from(info).named(&names)
+            JobView::from(info)
         };
         check::list(
             &[job('N', "awaiting_local_mediation"), job('P', "failed")],

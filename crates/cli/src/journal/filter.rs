@@ -1,14 +1,15 @@
 //! Which rows of the journal a person means: what was done, to what, by whom, and when.
 //!
-//! Replicas pick out the beginning of an action and one whole subject. The rest is picked out here, so that a cluster
-//! of any release can be asked.
+//! Replicas search by all of it. Feeds, and replicas of the first release, filter by action and one subject only, so
+//! the same filter is applied to their rows here.
 
 use std::collections::BTreeSet;
 
 use clap::Args;
 use palyra_client::ids::is_ulid;
 use palyra_client::{Class, Client};
-use palyra_proto::journal::v1::Row;
+use palyra_proto::common::v1::{Page, Query};
+use palyra_proto::journal::v1::{ListRowsRequest, Row};
 use palyra_proto::pairing::v1::ListCodesRequest;
 
 use crate::failure::{Failure, Result};
@@ -23,6 +24,15 @@ const NAMED: usize = 5;
 /// Which rows are asked for, as it is typed.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 pub(super) struct Ask {
+    /// Only rows with all of these words, in any case: in actor, action, subject or details
+    #[arg(
+        short,
+        long,
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true
+    )]
+    search: String,
     /// Only actions that begin so, for example "identity."
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     action: String,
@@ -49,6 +59,8 @@ pub(super) struct Filter {
     pub(super) subject: String,
     subjects: BTreeSet<String>,
     actors: BTreeSet<String>,
+    /// In lower case.
+    text: String,
     since: Option<Moment>,
     until: Option<Moment>,
 }
@@ -75,6 +87,7 @@ impl Ask {
             since: moment("--since", self.since.as_deref())?,
             until: moment("--until", self.until.as_deref())?,
             action: self.action,
+            text: self.search.to_lowercase(),
         })
     }
 }
@@ -83,6 +96,7 @@ impl Filter {
     /// Whether every row is meant.
     pub(super) fn is_all(&self) -> bool {
         self.action.is_empty()
+            && self.text.is_empty()
             && self.subjects.is_empty()
             && self.actors.is_empty()
             && self.since.is_none()
@@ -100,6 +114,31 @@ impl Filter {
                     .any(|one| self.actors.contains(*one)))
             && self.since.is_none_or(|since| row.at_ms >= since.0)
             && self.until.is_none_or(|until| row.at_ms < until.0)
+            && self.text.split_whitespace().all(|word| {
+                let mut texts = [&row.actor, &row.action, &row.subject]
+                    .into_iter()
+                    .chain(row.detail.values());
+                texts.any(|text| text.to_lowercase().contains(word))
+            })
+    }
+
+    /// The request for one page of the rows that are meant, newest first.
+    pub(super) fn request(&self, after: String, limit: u32, counts: bool) -> ListRowsRequest {
+        ListRowsRequest {
+            read: None,
+            page: Some(Page { after, limit }),
+            action_prefix: self.action.clone(),
+            subject: self.subjects.iter().cloned().collect(),
+            actor: self.actors.iter().cloned().collect(),
+            query: Some(Query {
+                text: self.text.clone(),
+                since_ms: self.since.map_or(0, |since| since.0),
+                until_ms: self.until.map_or(0, |until| until.0.max(1)),
+                descending: true,
+                counts,
+                ..Query::default()
+            }),
+        }
     }
 }
 
@@ -118,7 +157,7 @@ async fn actors(client: &Client, text: &str) -> BTreeSet<String> {
     if text.is_empty() {
         return BTreeSet::new();
     }
-    let devices = known::list(client, Kind::Device).await.unwrap_or_default();
+    let devices = known::devices_like(client, text).await.unwrap_or_default();
     let mut all = called(&devices, text);
     all.insert(text.to_owned());
     all
@@ -134,9 +173,8 @@ async fn subjects(client: &Client, text: &str) -> Result<BTreeSet<String>> {
         return Ok(BTreeSet::from([upper]));
     }
     let mut known = codes(client).await;
-    for kind in [Kind::Device, Kind::Pairing] {
-        known.extend(known::list(client, kind).await.unwrap_or_default());
-    }
+    known.extend(known::devices_like(client, text).await.unwrap_or_default());
+    known.extend(known::list(client, Kind::Pairing).await.unwrap_or_default());
     let mut all = called(&known, text);
     if all.is_empty() && may_be_part(text) {
         for kind in [Kind::Job, Kind::Run, Kind::Lease, Kind::Approval, Kind::Grant] {

@@ -5,6 +5,7 @@
 
 use clap::Args;
 use palyra_client::Client;
+use palyra_proto::common::v1::Query;
 use palyra_proto::node::v1::{ListNodesRequest, NodeInfo};
 use palyra_state::labels::Selector;
 
@@ -42,7 +43,10 @@ pub(crate) async fn nodes(
             let request = ListNodesRequest {
                 status: status.to_owned(),
                 labels: selector.equalities(),
-                selector: selector.to_string(),
+                query: Some(Query {
+                    selector: selector.to_string(),
+                    ..Query::default()
+                }),
                 page: Some(page),
                 read: None,
             };
@@ -53,7 +57,7 @@ pub(crate) async fn nodes(
         .await
 }
 
-fn is_meant(selector: &Selector, node: &NodeInfo) -> bool {
+pub(super) fn is_meant(selector: &Selector, node: &NodeInfo) -> bool {
     selector.is_all() || selector.matches(&node.labels)
 }
 

@@ -38,6 +38,22 @@ pub(crate) struct NodeView {
     /// `null` for as long as it takes, 0 as the cluster has it.
     lost_after_ms: Option<u64>,
     due_at: Moment,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cordon: Option<CordonView>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+struct CordonView {
+    at: Moment,
+    by: String,
+    reason: String,
+}
+
+impl CordonView {
+    fn told(&self, now: u64) -> String {
+        let colon = if self.reason.is_empty() { "" } else { ": " };
+        format!("{} by {}{colon}{}", self.at.told(now), self.by, self.reason)
+    }
 }
 
 /// When a node was last heard, and who says so.
@@ -186,6 +202,11 @@ impl From<NodeInfo> for NodeView {
             conditions: info.conditions.into_iter().map(ConditionView::from).collect(),
             lost_after_ms: Some(info.lost_after_ms).filter(|ms| *ms != u64::MAX),
             due_at: Moment(info.due_at_ms),
+            cordon: info.cordon.map(|cordon| CordonView {
+                at: Moment(cordon.at_ms),
+                by: cordon.by,
+                reason: cordon.reason,
+            }),
         }
     }
 }
@@ -267,6 +288,13 @@ impl NodeView {
             ("node", self.device_id.clone()),
             ("name", self.name.clone()),
             ("status", since + &reason),
+            (
+                "cordoned",
+                self.cordon
+                    .as_ref()
+                    .map(|cordon| cordon.told(now))
+                    .unwrap_or_default(),
+            ),
             ("last seen", self.last_seen.told()),
             ("conditions", conditions.join("\n")),
             ("lost after", self.told_lost_after(now)),
@@ -311,7 +339,7 @@ impl Record for NodeView {
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![
             self.name.clone(),
-            self.status.clone(),
+            self.status.clone() + if self.cordon.is_some() { ",cordoned" } else { "" },
             self.status_since.told(now_ms),
             self.last_seen.told(),
             self.open_dispatches.to_string(),

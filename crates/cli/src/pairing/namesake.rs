@@ -40,6 +40,7 @@ async fn called(client: &Client, name: &str) -> Result<Vec<DeviceInfo>> {
     let (all, _) = ALL
         .all(async |page| {
             let request = ListDevicesRequest {
+                query: None,
                 status: TRUSTED.to_owned(),
                 page: Some(page),
                 read: None,

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::find;
 use super::view::WorkerView;
+use crate::bulk::{self, SELECTED, Selection};
 use crate::failure::{Failure, PARTIAL, PROBLEMS, Result};
 use crate::output::time::{Moment, millis, parse_duration, parse_limit, span};
 use crate::output::{Source, confirm, note};
@@ -38,11 +39,27 @@ pub(crate) struct Target {
     reason: String,
 }
 
+/// A worker or a selection of them, and why.
+#[derive(Debug, Args)]
+pub(crate) struct Targets {
+    /// Device id, name, or the beginning of an id
+    #[arg(required_unless_present = SELECTED, conflicts_with = SELECTED)]
+    worker: Option<String>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Why; kept in the journal
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+}
+
 /// Which worker is quarantined.
 #[derive(Debug, Args)]
 pub(crate) struct Quarantine {
     /// Device id, name, or the beginning of an id
-    worker: String,
+    #[arg(required_unless_present = SELECTED, conflicts_with = SELECTED)]
+    worker: Option<String>,
+    #[command(flatten)]
+    selection: Selection,
     /// Why; kept in the journal
     #[arg(long)]
     reason: String,
@@ -65,7 +82,7 @@ pub(crate) struct Reverify {
 #[derive(Debug, Args)]
 pub(crate) struct Drain {
     #[command(flatten)]
-    target: Target,
+    target: Targets,
     /// How long what runs may go on; an hour without it
     #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
     deadline: Option<Duration>,
@@ -73,7 +90,7 @@ pub(crate) struct Drain {
     #[arg(long, conflicts_with = "deadline")]
     force: bool,
     /// Show what is left until nothing is
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = [SELECTED, "dry_run"])]
     wait: bool,
     /// Do not ask
     #[arg(long)]
@@ -164,7 +181,11 @@ fn confirm_ends(worker: &WorkerInfo, done: &str, again: &str, yes: bool) -> Resu
 /// `palyra worker quarantine`.
 pub(crate) async fn quarantine(global: &Global, client: &Client, ask: Quarantine) -> Result {
     required_reason(&ask.reason)?;
-    let (worker, _) = find(client, ask.worker).await?;
+    let Some(named) = ask.selection.single(ask.worker.as_ref()) else {
+        let request = ask.selection.request(ask.worker, &ask.reason)?;
+        return bulk::QUARANTINE.run(global, client, request, ask.yes).await;
+    };
+    let (worker, _) = find(client, named).await?;
     let again = format!("palyra worker quarantine {} --reason ... --yes", worker.id);
     confirm_ends(&worker, "quarantined", &again, ask.yes)?;
     let request = request(global, &worker.id, &ask.reason, false);
@@ -200,8 +221,12 @@ pub(crate) async fn reverify(global: &Global, client: &Client, ask: Reverify) ->
 }
 
 /// `palyra worker release`.
-pub(crate) async fn release(global: &Global, client: &Client, ask: Target) -> Result {
-    let request = request(global, &ask.worker, &ask.reason, false);
+pub(crate) async fn release(global: &Global, client: &Client, ask: Targets) -> Result {
+    let Some(named) = ask.selection.single(ask.worker.as_ref()) else {
+        let request = ask.selection.request(ask.worker, &ask.reason)?;
+        return bulk::RELEASE.run(global, client, request, true).await;
+    };
+    let request = request(global, &named, &ask.reason, false);
     print(global, client.release_worker(request).await?)
 }
 
@@ -210,7 +235,15 @@ pub(crate) async fn drain(global: &Global, client: &Client, ask: Drain) -> Resul
     if ask.force {
         required_reason(&ask.target.reason)?;
     }
-    let (worker, _) = find(client, ask.target.worker).await?;
+    let Some(named) = ask.target.selection.single(ask.target.worker.as_ref()) else {
+        let mut request = ask
+            .target
+            .selection
+            .request(ask.target.worker, &ask.target.reason)?;
+        (request.deadline_ms, request.force) = (ask.deadline.map_or(0, millis), ask.force);
+        return bulk::DRAIN.run(global, client, request, ask.yes).await;
+    };
+    let (worker, _) = find(client, named).await?;
     if ask.force {
         let again = format!("palyra worker drain {} --force --reason ... --yes", worker.id);
         confirm_ends(&worker, "drained now", &again, ask.yes)?;

@@ -288,6 +288,7 @@ impl WorkerView {
         match self.lifecycle.as_str() {
             "failed" => format!("look at it, then: palyra worker cleanup {id}"),
             "quarantined" => format!("when the cause is gone: palyra worker reverify {id} --reason ..."),
+            "draining" if self.drain.is_none() => format!("palyra node uncordon {id}"),
             "draining" => format!("palyra worker release {id}"),
             "registered" if self.refusal.is_some() => {
                 format!("its statement is refused: palyra worker attest {id}")

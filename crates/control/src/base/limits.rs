@@ -207,8 +207,20 @@ pub const TAIL_ROWS: usize = 256;
 pub const EVENT_BYTES: usize = 256 * 1024;
 /// Most rows that a tail of the newest begins with; who wants more names a cursor.
 pub const NEWEST_ROWS: usize = 4_096;
-/// Bytes of one page of nodes; a page that would have more ends early. A registration may have 30 KiB.
+/// Bytes of one page of a list; a page that would have more ends early. A registration may have 30 KiB.
 pub const PAGE_BYTES: usize = 4 << 20;
+/// Searches that scan at a time; further ones wait, so that apply keeps its share of the processors.
+pub const SEARCHES: usize = 2;
+/// Bytes of the directory of devices: 150,000 to 300,000 nodes, by the size of their labels.
+pub const DIRECTORY_BYTES: usize = 64 << 20;
+/// Bytes of the text of a search.
+pub const QUERY_TEXT: usize = 256;
+/// Bytes of a label selector: enough to name all labels that a node can have.
+pub const QUERY_SELECTOR: usize = 16 << 10;
+/// States that a query may name.
+pub const QUERY_VALUES: usize = 64;
+/// Proposals of one action on a selection that are under way at a time; they share the syncs of the log.
+pub const BULK_PROPOSALS: usize = 64;
 
 const _: () = {
     assert!(ENFORCE_WAIT.as_millis() < ENFORCE_WAIT_MAX.as_millis());

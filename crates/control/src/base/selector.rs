@@ -48,6 +48,11 @@ pub(crate) fn node(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     device(view, selector)
 }
 
+/// [`node`] for a filter, which may be empty.
+pub(crate) fn node_if_named(view: &dyn Read, selector: &str) -> Result<Option<Id>, Error> {
+    (!selector.is_empty()).then(|| node(view, selector)).transpose()
+}
+
 /// Of devices with one name those that are nodes and not gone; all, when there are none.
 fn in_use(view: &dyn Read, named: Vec<Id>) -> Vec<Id> {
     let is_used = |id: &Id| nodes::node(view, *id).is_some_and(|node| node.status() != NodeStatus::Gone);

@@ -38,6 +38,11 @@ pub(crate) fn node_info(view: &dyn Read, record: Node, last_seen: LastSeen) -> w
         conditions: record.conditions.into_iter().map(condition_info).collect(),
         lost_after_ms: record.lost_after,
         due_at_ms: record.due_at,
+        cordon: record.cordon.map(|cordon| wire::CordonInfo {
+            at_ms: cordon.at,
+            by: cordon.by,
+            reason: cordon.reason,
+        }),
         max_concurrency: slots,
         queue_limit: places,
         bound_dispatches: bound_dispatches.into(),

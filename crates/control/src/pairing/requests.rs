@@ -195,7 +195,10 @@ impl Control {
         let next = next_page(&mut items, limit, |seen| seen.id.clone());
         Ok(wire::ListRequestsResponse {
             requests: items,
-            page: Some(PageInfo { next }),
+            page: Some(PageInfo {
+                next,
+                ..PageInfo::default()
+            }),
             read: Some(info),
         })
     }

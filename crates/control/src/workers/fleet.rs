@@ -2,51 +2,43 @@
 //!
 //! What never lives here: what follows from a decision (`apply`). Invariant: a selector names exactly one worker.
 
-use palyra_proto::common::v1::PageInfo;
 use palyra_proto::worker::v1 as wire;
-use palyra_state::fleet::{self as records, Attested, Hold, Lifecycle, Refusal, Statement, Worker};
+use palyra_state::fleet::{self as records, Attested, Hold, Refusal, Statement, Worker};
 use palyra_state::leases::{self, RunState};
-use palyra_state::{Code, Command, Digest, Id, Read, Reject, Reply, nodes};
+use palyra_state::{Code, Command, Digest, Id, Read, Reject, Reply, nodes, tables};
 use prost::Message as _;
 
 use super::leases::lease_info;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
-use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
 use crate::base::selector::device_name;
+use crate::components::lists::{Query, kinds};
 use crate::control::Control;
 
 impl Control {
-    /// Workers by id; `lifecycle` may be empty.
+    /// One page of the workers that match.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad lifecycle or page, and what a read can say.
+    /// [`Error::Invalid`] for a bad query or page, and what a read can say.
     pub async fn list_workers(
         &self,
         _caller: &Caller,
         request: wire::ListWorkersRequest,
     ) -> Result<wire::ListWorkersResponse, Error> {
+        let query = Query::new(
+            &kinds::WORKERS,
+            request.query,
+            request.page.as_ref(),
+            &request.lifecycle,
+        )?;
         let (view, info) = self.read(request.read).await?;
-        let wanted = match request.lifecycle.as_str() {
-            "" => None,
-            text => Some(Lifecycle::parse(text).ok_or_else(|| bad_lifecycle(text))?),
-        };
-        let (limit, after) = (
-            page_size(request.page.as_ref()),
-            page_start(request.page.as_ref())?,
-        );
-        let mut items = match wanted {
-            Some(state) => records::by_lifecycle(&view, state, after, limit + 1),
-            None => records::workers(&view, after, limit + 1),
-        };
-        let next = next_page(&mut items, limit, |worker| worker.id.to_string());
+        let mut found = self.search(&view, query).await;
+        let records = found.records(&view, &tables::WORKERS).into_iter();
+        let workers = records.map(|record| worker_info(&view, record, false)).collect();
         Ok(wire::ListWorkersResponse {
-            workers: items
-                .into_iter()
-                .map(|record| worker_info(&view, record, false))
-                .collect(),
-            page: Some(PageInfo { next }),
+            workers,
+            page: Some(found.page),
             read: Some(info),
         })
     }
@@ -229,16 +221,6 @@ impl Control {
             write: Some(written.info),
         })
     }
-}
-
-fn bad_lifecycle(text: &str) -> Error {
-    let names: Vec<&str> = Lifecycle::ALL.iter().map(|state| state.as_str()).collect();
-    let shown: String = text.chars().take(32).collect();
-    Error::invalid(
-        "lifecycle",
-        format!("{shown:?} is none"),
-        format!("use one of {}", names.join(", ")),
-    )
 }
 
 fn whole_worker(view: &dyn Read, id: Id) -> Result<wire::WorkerInfo, Error> {

@@ -1,16 +1,15 @@
 //! Leases, for operators: look, and revoke.
 
-use palyra_proto::common::v1::PageInfo;
 use palyra_proto::run::v1 as wire;
-use palyra_state::leases::{self as records, Cleanup, Lease, LeaseState, RevokeLease};
-use palyra_state::{Code, Id, Read, Reject};
+use palyra_state::leases::{self as records, Cleanup, Lease, RevokeLease};
+use palyra_state::{Code, Id, Read, Reject, tables};
 
 use crate::base::caller::Caller;
 use crate::base::convert::run::scope;
 use crate::base::error::Error;
-use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
 use crate::base::selector::device_name;
+use crate::components::lists::{Query, kinds};
 use crate::control::Control;
 
 impl Control {
@@ -31,40 +30,29 @@ impl Control {
         })
     }
 
-    /// Leases by id.
+    /// One page of the leases that match.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad filter, and what a read can say.
+    /// [`Error::Invalid`] for a bad query or page, and what a read can say.
     pub async fn list_leases(
         &self,
         _caller: &Caller,
         request: wire::ListLeasesRequest,
     ) -> Result<wire::ListLeasesResponse, Error> {
+        let mut query = Query::new(
+            &kinds::LEASES,
+            request.query,
+            request.page.as_ref(),
+            &request.state,
+        )?;
         let (view, info) = self.read(request.read).await?;
-        let wanted = wanted(&request.state)?;
-        let worker = if request.worker_id.is_empty() {
-            None
-        } else {
-            Some(selector::node(&view, &request.worker_id)?)
-        };
-        let limit = page_size(request.page.as_ref());
-        let mut after = page_start(request.page.as_ref())?;
-        let mut items: Vec<Lease> = Vec::new();
-        while items.len() <= limit {
-            let page = records::leases(&view, after, limit + 1);
-            let Some(last) = page.last() else { break };
-            after = Some(last.id);
-            items.extend(page.into_iter().filter(|lease| {
-                worker.is_none_or(|worker| lease.worker_id == worker) && wanted.contains(&lease.state())
-            }));
-        }
-        let next = next_page(&mut items, limit, |lease| lease.id.to_string());
+        query.node = selector::node_if_named(&view, &request.worker_id)?;
+        let mut found = self.search(&view, query).await;
+        let records = found.records(&view, &tables::LEASES).into_iter();
+        let leases = records.map(|record| lease_info(&view, record)).collect();
         Ok(wire::ListLeasesResponse {
-            leases: items
-                .into_iter()
-                .map(|record| lease_info(&view, record))
-                .collect(),
-            page: Some(PageInfo { next }),
+            leases,
+            page: Some(found.page),
             read: Some(info),
         })
     }
@@ -96,23 +84,6 @@ impl Control {
             lease: Some(lease_of(&self.replica().view(), lease_id)?),
             write: Some(written.info),
         })
-    }
-}
-
-fn wanted(state: &str) -> Result<Vec<LeaseState>, Error> {
-    let one = LeaseState::parse(state).map(|state| vec![state]);
-    match (one, state) {
-        (Some(one), _) => Ok(one),
-        (None, "" | "live") => Ok(vec![LeaseState::Granted, LeaseState::Active, LeaseState::Ending]),
-        (None, "all") => Ok(LeaseState::ALL.to_vec()),
-        (None, other) => {
-            let shown: String = other.chars().take(32).collect();
-            Err(Error::invalid(
-                "state",
-                format!("{shown:?} is no state"),
-                "use granted, active, ending, ended, live or all",
-            ))
-        }
     }
 }
 

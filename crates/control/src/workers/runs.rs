@@ -6,12 +6,11 @@
 
 use std::time::Duration;
 
-use palyra_proto::common::v1::PageInfo;
 use palyra_proto::run::v1 as wire;
 use palyra_state::dispatch::Effect;
 use palyra_state::fleet::Evidence;
 use palyra_state::leases::{self, Attempt, CancelRun, PutArtifact, Run, RunState, StartRun, Waits};
-use palyra_state::{Code, Id, Read, Reject, Reply, limits};
+use palyra_state::{Code, Id, Read, Reject, Reply, limits, tables};
 
 use super::delivery::piece;
 use super::session::digest_of;
@@ -19,9 +18,9 @@ use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::convert::run as convert;
 use crate::base::error::Error;
 use crate::base::limits::DISPATCH_WAIT_MAX;
-use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
 use crate::base::selector::device_name;
+use crate::components::lists::{Query, kinds};
 use crate::control::{Control, bounded_wait};
 
 impl Control {
@@ -168,40 +167,28 @@ impl Control {
         })
     }
 
-    /// Runs by id, without parameters and results.
+    /// One page of the runs that match.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad filter, and what a read can say.
+    /// [`Error::Invalid`] for a bad query or page, and what a read can say.
     pub async fn list_runs(
         &self,
         _caller: &Caller,
         request: wire::ListRunsRequest,
     ) -> Result<wire::ListRunsResponse, Error> {
+        let mut query = Query::new(&kinds::RUNS, request.query, request.page.as_ref(), &request.state)?;
         let (view, info) = self.read(request.read).await?;
-        let state = match request.state.as_str() {
-            "" => None,
-            text => Some(RunState::parse(text).ok_or_else(|| bad_state(text))?),
-        };
-        let limit = page_size(request.page.as_ref());
-        let after = page_start(request.page.as_ref())?;
-        let mut items = if request.worker_id.is_empty() {
-            match state {
-                Some(state) => leases::runs_in_state(&view, state, after, limit + 1),
-                None => leases::runs(&view, after, limit + 1),
-            }
-        } else {
-            let worker = selector::node(&view, &request.worker_id)?;
-            let kept = limits::RUNS_ENDED as usize;
-            let mut found = leases::runs_of_worker(&view, worker, kept);
-            found.retain(|run| after.is_none_or(|after| run.id > after));
-            found.retain(|run| state.is_none_or(|state| run.state() == state));
-            found.sort_by_key(|run| run.id);
-            found
-        };
-        let next = next_page(&mut items, limit, |run| run.id.to_string());
+        // Runs that had an earlier attempt on the worker are listed too.
+        query.ids = selector::node_if_named(&view, &request.worker_id)?.map(|worker| {
+            let runs = leases::runs_of_worker(&view, worker, limits::RUNS_ENDED as usize);
+            runs.iter().map(|run| run.id).collect()
+        });
+        let mut found = self.search(&view, query).await;
+        let records = found.records(&view, &tables::RUNS).into_iter();
+        let runs = records.map(|record| run_info(&view, record)).collect();
         Ok(wire::ListRunsResponse {
-            runs: items.into_iter().map(|record| run_info(&view, record)).collect(),
-            page: Some(PageInfo { next }),
+            runs,
+            page: Some(found.page),
             read: Some(info),
         })
     }

@@ -115,6 +115,9 @@ fn check_target(txn: &Txn<'_>, command: &Submit) -> Result<nodes::Node, Reject> 
     if node.status() == nodes::NodeStatus::Gone {
         return Err(Reject::new(Code::NodeGone, [&id, &node.status_since]));
     }
+    if let Some(cordon) = &node.cordon {
+        return Err(Reject::new(Code::NodeCordoned, [&id, &cordon.by, &cordon.at]));
+    }
     if node.capability(&command.capability).is_none() {
         let name = command
             .capability

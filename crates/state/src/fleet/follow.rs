@@ -221,3 +221,8 @@ pub(super) fn change(txn: &mut Txn<'_>, id: Id, facts: impl FnOnce(&mut Worker))
     facts(&mut after);
     update(txn, &before, after);
 }
+
+/// The worker's node was cordoned, or uncordoned.
+pub(crate) fn on_cordon(txn: &mut Txn<'_>, id: Id, cordoned: bool) {
+    change(txn, id, |worker| worker.cordoned = cordoned);
+}

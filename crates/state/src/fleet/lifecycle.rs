@@ -90,6 +90,8 @@ pub fn of(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &'stati
         (Lifecycle::Orphaned, "lost_with_leases")
     } else if let Some(drain) = &worker.drain {
         (Lifecycle::Draining, hold(drain))
+    } else if worker.cordoned {
+        (Lifecycle::Draining, "cordoned")
     } else if worker.away_since != 0 && worker.lost_at == 0 {
         (Lifecycle::Offline, "lost")
     } else if worker.away_since != 0 {

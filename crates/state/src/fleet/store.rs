@@ -184,6 +184,7 @@ pub(super) fn update(txn: &mut Txn<'_>, before: &Worker, mut after: Worker) -> W
 pub(super) fn insert(txn: &mut Txn<'_>, mut new: Worker) -> Worker {
     // It differs from every lifecycle, so that its first one has a time, a reason and an actor.
     new.lifecycle = -1;
+    new.cordoned = nodes::node(txn, new.id).is_some_and(|node| node.cordon.is_some());
     settle(txn, &mut new);
     list(txn, &new);
     txn.put(&tables::WORKERS, new.id, &new);

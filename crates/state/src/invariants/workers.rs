@@ -90,6 +90,14 @@ fn check_one(r: &dyn Read, worker: &Worker, findings: &mut Findings) {
         worker.due_at,
         fleet::due_at(worker),
     );
+    if let Some(node) = nodes::node(r, worker.id) {
+        findings.equal(
+            "a worker is cordoned with its node",
+            &name,
+            worker.cordoned,
+            node.cordon.is_some(),
+        );
+    }
     let admitted = checked(worker) != 0;
     let trusted = worker.quarantine.is_none() && !worker.barred;
     findings.expect("who is not trusted is not admitted", !admitted || trusted, || {

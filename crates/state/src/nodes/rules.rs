@@ -1,5 +1,6 @@
 //! How nodes register, and how sessions begin and end.
 
+use super::cordon::{cordon, uncordon};
 use super::status::{count_session, insert, turn};
 use super::{
     Action, Attach, Capability, Detach, DetachMany, DetachReplica, Effect, Ended, How, Lapse, Node,
@@ -20,6 +21,8 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::DetachReplica(command) => detach_replica(txn, command),
         Action::DetachMany(command) => detach_many(txn, command),
         Action::Lapse(command) => lapse(txn, command),
+        Action::Cordon(command) => cordon(txn, command),
+        Action::Uncordon(command) => uncordon(txn, command),
     }
 }
 

@@ -395,6 +395,8 @@ pub enum Code {
     GrantTtl = 928,
     /// Grant … rests on a decision of …, who may not decide any more.
     DecisionVoid = 929,
+    /// Node … was cordoned by … at ….
+    NodeCordoned = 1090,
 }
 
 impl Code {

@@ -420,4 +420,7 @@ const LATER: &[Text] = &[
     (Code::DecisionVoid, Class::Denied,
      "grant {0} rests on a decision of {1}, who may not decide any more",
      "ask for another: `palyra grant create --run new --tool <tool>`"),
+    (Code::NodeCordoned, Class::Precondition,
+     "node {0} takes no new jobs: {1} cordoned it at {2@}",
+     "see why with `palyra node describe {0}`; `palyra node uncordon {0}` lifts it"),
 ];

@@ -154,8 +154,17 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         barred: true,
         lost_at: 20,
         last_nonce: Some(digest("last")),
+        cordoned: false,
     };
     add(all, "record.worker", &worker);
+    add(
+        all,
+        "record.worker.cordoned",
+        &Worker {
+            cordoned: true,
+            ..Worker::default()
+        },
+    );
     let totals = Totals {
         by_lifecycle: vec![1, 2, 3, 4, 5, 6, 7, 8, 9],
         slots: 10,

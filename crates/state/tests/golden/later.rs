@@ -135,3 +135,21 @@ pub(super) fn dispatch_commands(world: &mut World) -> Vec<Command> {
         .into(),
     ]
 }
+
+/// A cordon and its end.
+pub(super) fn cordons(device_id: palyra_state::Id) -> [palyra_state::Command; 2] {
+    use palyra_state::nodes::{Cordon, Uncordon};
+    let reason = || "new disks".to_owned();
+    [
+        Cordon {
+            device_id,
+            reason: reason(),
+        }
+        .into(),
+        Uncordon {
+            device_id,
+            reason: reason(),
+        }
+        .into(),
+    ]
+}

@@ -311,6 +311,13 @@ fn node_records(all: &mut BTreeMap<String, Vec<u8>>) {
         ..node.clone()
     };
     add(all, "record.node.fallen_back", &fallen_back);
+    let mut cordoned = node.clone();
+    cordoned.cordon = Some(Box::new(nodes::Cordoned {
+        at: 1,
+        by: text("operator/root"),
+        reason: text("disks"),
+    }));
+    add(all, "record.node.cordoned", &cordoned);
     add(
         all,
         "record.node_totals",

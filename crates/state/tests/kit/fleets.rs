@@ -128,6 +128,9 @@ fn attests(world: &mut World, step: &Step, name: &str) -> (Actor, Command) {
 fn asked(world: &World, step: &Step, worker_id: Id) -> (Actor, Command) {
     let reason = "spring".to_owned();
     let held = fleet::worker(&world.state, worker_id).unwrap_or_default();
+    if (held.cordoned && step.one > 0) || step.actor % 16 == 6 {
+        return super::cordon_command(world, step, worker_id);
+    }
     let command = match step.actor % 8 {
         _ if held.quarantine.is_some() && step.one > 1 => fleet::Reverify { worker_id, reason }.into(),
         _ if held.drain.is_some() && step.one > 1 => fleet::Release { worker_id, reason }.into(),

@@ -328,6 +328,17 @@ fn detach_many_command(world: &mut World, step: &Step) -> (Actor, Command) {
     (replica(1), detach.into())
 }
 
+/// Cordons a node, or lifts its cordon.
+pub(super) fn cordon_command(world: &World, step: &Step, device_id: palyra_state::Id) -> (Actor, Command) {
+    let reason = "disks".to_owned();
+    let cordoned = nodes::node(&world.state, device_id).is_some_and(|node| node.cordon.is_some());
+    if cordoned || step.one == 0 {
+        later(world, operator("root"), nodes::Uncordon { device_id, reason })
+    } else {
+        later(world, operator("root"), nodes::Cordon { device_id, reason })
+    }
+}
+
 fn identity_command(world: &mut World, step: &Step) -> (Actor, Command) {
     let name = format!("n{}", step.two);
     let device_id = world.id(&name);
@@ -349,6 +360,7 @@ fn identity_command(world: &mut World, step: &Step) -> (Actor, Command) {
                 identity::RenameDevice { device_id, name },
             )
         }
+        0 if step.actor < 60 => cordon_command(world, step, device_id),
         0 if step.actor > 100 => {
             let end = commands::end_of_some(world, device_id, step.actor > 150, step.one);
             (operator("root"), end)

@@ -393,6 +393,16 @@ fn nodes_command(args: &mut Args<'_>, name: &str) -> Command {
         }
         .into(),
         "nodes.detach_many" => detach_many(args).into(),
+        "nodes.cordon" => nodes::Cordon {
+            device_id: args.id("device"),
+            reason: args.text("reason"),
+        }
+        .into(),
+        "nodes.uncordon" => nodes::Uncordon {
+            device_id: args.id("device"),
+            reason: args.text("reason"),
+        }
+        .into(),
         "nodes.lapse" => nodes::Lapse {
             ids: args.ids("devices"),
             lost_after: args.number("lost_after"),

@@ -1,0 +1,145 @@
+//! `palyra-bench lists`: how long the first page of a searched list takes in a large fleet, and the memory it costs.
+//!
+//! Times are taken at a client on loopback, so they hold the server's time and a little more.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use palyra_client::Client;
+use palyra_proto::common::v1::{Page, Query};
+use palyra_proto::node::v1::{ListNodesRequest, RenameDeviceRequest};
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::Keep;
+use crate::cluster::Settings;
+use crate::growth::grown::Grown;
+use crate::report::Report;
+use crate::spread::Spread;
+use crate::usage::Usage;
+
+/// The longest median of a first page.
+const FIRST_PAGE_MS: f64 = 50.0;
+/// How much a replica may grow over the second half of the searches.
+const GROWTH_MIB: u64 = 8;
+
+/// Text, selector, states, sort. Each query also counts, so each looks at every node.
+const QUERIES: [[&str; 4]; 5] = [
+    ["", "label0,label1!=x", "offline,suspect", "name"],
+    ["grown-7", "", "", "name"],
+    ["nowhere", "", "", "name"],
+    ["", "!spare", "!gone", "changed"],
+    ["linux", "label3 notin (a,b)", "", "label:label2"],
+];
+
+/// Arguments of `palyra-bench lists`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// How many nodes are registered
+    #[arg(long, default_value = "100000", value_parser = clap::value_parser!(u64).range(100..=1_900_000))]
+    nodes: u64,
+    /// A folder for the cluster, shared with `growth`, so that the next run need not make it
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Nodes on a page
+    #[arg(long, default_value = "100", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    limit: u32,
+    /// How often each query is asked
+    #[arg(long, default_value = "40", value_parser = clap::value_parser!(u32).range(2..=10_000))]
+    rounds: u32,
+}
+
+/// Runs it.
+pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
+    let mut report = Report::new("lists");
+    let mut grown = Grown::start(args.dir.as_deref(), args.nodes, &Settings::new()).await?;
+    grown.cluster.restart_all().await?;
+    let (replica, pid) = grown.cluster.pids().pop().context("no replica runs")?;
+    let client = grown.cluster.client_of(&[replica])?;
+    let resident = || Usage::of(pid).map(|usage| usage.resident_kib / 1024);
+    client.list_nodes(ListNodesRequest::default()).await?;
+    let before = resident()?;
+    let (cold, _) = first_page(&client, QUERIES[0], args.limit).await?;
+    report.fact("nodes", args.nodes);
+    report.fact("first_search_after_start_ms", cold.as_secs_f64() * 1e3);
+    let (built, mut halfway) = (resident()?, 0);
+    let mut found = QUERIES.map(|_| (Spread::new(), 0));
+    for (round, device) in (0..args.rounds).zip(grown.sample.iter().cycle()) {
+        if round == args.rounds / 2 {
+            halfway = resident()?;
+        }
+        for (at, (spread, total)) in found.iter_mut().enumerate() {
+            // A device changes before each search, as in a fleet that is in use.
+            let rename = RenameDeviceRequest {
+                device_id: device.clone(),
+                name: format!("renamed-{round}-{at}"),
+                ..RenameDeviceRequest::default()
+            };
+            client.rename_device(rename).await?;
+            let (took, matches) = first_page(&client, QUERIES[at], args.limit).await?;
+            spread.record(took);
+            *total = matches;
+        }
+    }
+    let mut slowest = 0.0_f64;
+    for (query, (spread, total)) in QUERIES.iter().zip(&found) {
+        let median = spread.quantile_ms(0.5).context("nothing was measured")?;
+        slowest = slowest.max(median);
+        let mut row = query.map(|part| json!(part)).to_vec();
+        row.extend([json!(total), json!(median), json!(spread.max_ms())]);
+        report.row(
+            "first_page",
+            &[
+                "text", "selector", "states", "sort", "matches", "p50_ms", "max_ms",
+            ],
+            row,
+        );
+    }
+    let end = resident()?;
+    let row = [before, built, halfway, end].map(|mib| json!(mib)).to_vec();
+    report.row(
+        "resident_mib",
+        &["before", "after_first_search", "halfway", "end"],
+        row,
+    );
+    let text = format!("the median first page of each query takes at most {FIRST_PAGE_MS} ms");
+    report.promise(&text, slowest <= FIRST_PAGE_MS, format!("{slowest:.1} ms"));
+    let text = format!("the second half of the searches adds at most {GROWTH_MIB} MiB");
+    report.promise(
+        &text,
+        end <= halfway + GROWTH_MIB,
+        format!("{halfway} to {end} MiB"),
+    );
+    grown.end(keep).await?;
+    Ok(report)
+}
+
+/// The time of one first page, and how many nodes match.
+async fn first_page(client: &Client, query: [&str; 4], limit: u32) -> Result<(Duration, u64)> {
+    let [text, selector, states, sort] = query.map(str::to_owned);
+    let request = ListNodesRequest {
+        page: Some(Page {
+            after: String::new(),
+            limit,
+        }),
+        query: Some(Query {
+            text,
+            selector,
+            states: vec![states],
+            sort,
+            counts: true,
+            ..Query::default()
+        }),
+        ..ListNodesRequest::default()
+    };
+    let began = Instant::now();
+    let answer = client.list_nodes(request).await?;
+    let (took, page) = (began.elapsed(), answer.page.unwrap_or_default());
+    let whole = answer.nodes.len() as u64 == page.total.min(limit.into());
+    ensure!(
+        page.query_applied && whole,
+        "the replica did not answer {query:?} with a whole page"
+    );
+    Ok((took, page.total))
+}

@@ -1,0 +1,307 @@
+//! The searchable part of each device and its node, in memory: the tables of a large fleet are too slow to scan.
+//!
+//! The first search that needs the directory builds it, and each later one brings it to its own view. Invariants: the
+//! entries are exactly those of that view, by id; a fleet that needs more than [`DIRECTORY_BYTES`] has no directory
+//! and is searched in the tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use palyra_replica::{Replica, Version, View};
+use palyra_state::identity::{self, Ban, Device, DeviceStatus};
+use palyra_state::nodes::{self, Node, NodeStatus};
+use palyra_state::{Id, Read, tables};
+
+use super::kinds::{CORDONED, REMOVED, scan};
+use super::{Collector, Item};
+use crate::base::limits::DIRECTORY_BYTES;
+
+/// Devices that are joined with their nodes at a time.
+const CHUNK: usize = 256;
+
+/// A device, and its node if it has one.
+#[derive(Debug, PartialEq)]
+pub(super) struct Entry {
+    pub(super) id: Id,
+    /// One line each: the name, each label as `key=value`, and the other texts that are searched.
+    text: Box<str>,
+    name_length: u16,
+    /// The lengths of each label's key and value; both may hold a `=`.
+    labels: Box<[(u16, u16)]>,
+    /// `None` for a device that was removed.
+    trust: Option<DeviceStatus>,
+    /// `None` for a device that is no node.
+    status: Option<NodeStatus>,
+    cordoned: bool,
+    paired_at: u64,
+    trust_since: u64,
+    registered_at: u64,
+    status_since: u64,
+}
+
+const _: () = assert!(palyra_state::limits::NAME_MAX <= u16::MAX as usize);
+
+impl Entry {
+    pub(super) fn read(view: &dyn Read, id: Id) -> Option<Entry> {
+        match identity::device(view, id) {
+            Some(device) => Some(Entry::of(&device, nodes::node(view, id).as_ref())),
+            None => identity::ban(view, id).map(Entry::removed),
+        }
+    }
+
+    fn of(device: &Device, node: Option<&Node>) -> Entry {
+        let mut parts = Vec::with_capacity(32);
+        let mut labels = Vec::with_capacity(node.map_or(0, |node| node.labels.len()));
+        parts.push(device.name.as_str());
+        if let Some(node) = node {
+            for (key, value) in &node.labels {
+                parts.extend(["\n", key, "=", value]);
+                labels.push((key.len() as u16, value.len() as u16));
+            }
+            parts.extend(["\n", &node.platform, "\n", &node.agent_version]);
+            parts.extend(node.capabilities.iter().flat_map(|one| ["\n", &one.name]));
+            parts.extend(node.cordon.iter().flat_map(|cordon| ["\n", &cordon.reason]));
+        }
+        parts.extend(["\n", &device.reason]);
+        Entry {
+            id: device.id,
+            text: parts.concat().into(),
+            name_length: device.name.len() as u16,
+            labels: labels.into(),
+            trust: Some(device.status()),
+            status: node.map(Node::status),
+            cordoned: node.is_some_and(|node| node.cordon.is_some()),
+            paired_at: device.paired_at,
+            trust_since: device.paired_at.max(device.revoked_at),
+            registered_at: node.map_or(0, |node| node.registered_at),
+            status_since: node.map_or(0, |node| node.status_since),
+        }
+    }
+
+    fn removed(ban: Ban) -> Entry {
+        let device = Device {
+            id: ban.id,
+            name: ban.name,
+            reason: ban.reason,
+            ..Device::default()
+        };
+        Entry {
+            trust: None,
+            trust_since: ban.removed_at,
+            ..Entry::of(&device, None)
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.text[..self.name_length.into()]
+    }
+
+    /// The searched texts other than the name.
+    pub(super) fn details(&self) -> &str {
+        &self.text[self.name_length.into()..]
+    }
+
+    pub(super) fn label(&self, key: &str) -> Option<&str> {
+        let mut end = usize::from(self.name_length);
+        for (key_length, value_length) in &self.labels {
+            let start = end + 1;
+            let sign = start + usize::from(*key_length);
+            end = sign + 1 + usize::from(*value_length);
+            if self.text.as_bytes()[start..sign] == *key.as_bytes() {
+                return Some(&self.text[sign + 1..end]);
+            }
+        }
+        None
+    }
+
+    fn bytes(&self) -> usize {
+        size_of::<Entry>() + self.text.len() + size_of_val(&*self.labels)
+    }
+
+    pub(super) fn offer_node(&self, to: &mut Collector<'_>) -> ControlFlow<()> {
+        let Some(status) = self.status else {
+            return ControlFlow::Continue(());
+        };
+        to.offer(&Item {
+            state: status.as_str(),
+            flag: self.cordoned.then_some(CORDONED),
+            created: self.registered_at,
+            changed: self.status_since,
+            texts: &[self.details()],
+            ..self.item()
+        })
+    }
+
+    pub(super) fn offer_device(&self, to: &mut Collector<'_>) -> ControlFlow<()> {
+        to.offer(&Item {
+            state: self.trust.map_or(REMOVED, DeviceStatus::as_str),
+            created: self.paired_at,
+            changed: self.trust_since,
+            texts: &[self.details()],
+            ..self.item()
+        })
+    }
+
+    fn item(&self) -> Item<'_> {
+        Item {
+            id: self.id,
+            name: self.name(),
+            node_id: Some(self.id),
+            node: Some(self),
+            ..Item::default()
+        }
+    }
+}
+
+/// Visits the entries that the tables hold, by id, from the one after `after` on.
+pub(super) fn read_all(
+    view: &dyn Read,
+    mut after: Option<Id>,
+    descending: bool,
+    visit: &mut dyn FnMut(Entry) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    loop {
+        let mut devices = Vec::with_capacity(CHUNK);
+        scan(
+            view,
+            &tables::DEVICES.key(()),
+            after,
+            descending,
+            &mut |_, value| {
+                devices.push(tables::DEVICES.decode(value));
+                go_on(devices.len() < CHUNK)
+            },
+        );
+        // The other two tables are read over the same range of ids.
+        let mut last = devices.get(CHUNK - 1).map(|device| device.id);
+        let within = |id: Id, last: Option<Id>| {
+            last.is_none_or(|last| if descending { id >= last } else { id <= last })
+        };
+        let mut entries = Vec::new();
+        scan(
+            view,
+            &tables::BANS.key(()),
+            after,
+            descending,
+            &mut |id, value| {
+                go_on(within(id, last))?;
+                entries.push(Entry::removed(tables::BANS.decode(value)));
+                go_on(entries.len() < CHUNK)
+            },
+        );
+        last = entries.get(CHUNK - 1).map(|ban| ban.id).or(last);
+        let mut nodes = BTreeMap::new();
+        scan(
+            view,
+            &tables::NODES.key(()),
+            after,
+            descending,
+            &mut |id, value| {
+                go_on(within(id, last))?;
+                nodes.insert(id, tables::NODES.decode(value));
+                ControlFlow::Continue(())
+            },
+        );
+        devices.retain(|device| within(device.id, last));
+        entries.extend(
+            devices
+                .iter()
+                .map(|device| Entry::of(device, nodes.get(&device.id))),
+        );
+        entries.sort_by_key(|entry| entry.id);
+        if descending {
+            entries.reverse();
+        }
+        entries.into_iter().try_for_each(&mut *visit)?;
+        if last.is_none() {
+            return ControlFlow::Continue(());
+        }
+        after = last;
+    }
+}
+
+pub(super) fn go_on(more: bool) -> ControlFlow<()> {
+    if more {
+        ControlFlow::Continue(())
+    } else {
+        ControlFlow::Break(())
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Directory {
+    version: Option<Version>,
+    pub(super) entries: Vec<Entry>,
+    /// The number of devices at which the entries did not fit. No build is tried until there are fewer.
+    too_many: Option<u64>,
+}
+
+impl Directory {
+    /// The entries of `view`; `None` when they do not fit.
+    pub(super) fn at(&mut self, replica: &Replica, view: &View) -> Option<&[Entry]> {
+        let changed = self
+            .version
+            .take()
+            .and_then(|known| replica.changed_devices(known, view.version()));
+        self.refresh(view, changed, DIRECTORY_BYTES).then(|| {
+            self.version = Some(view.version());
+            self.entries.as_slice()
+        })
+    }
+
+    /// Reads the devices that changed, or all when those are not known. Answers whether the entries fit the budget.
+    pub(super) fn refresh(&mut self, view: &dyn Read, changed: Option<BTreeSet<Id>>, budget: usize) -> bool {
+        let totals = nodes::totals(view);
+        let devices = totals.devices + totals.bans;
+        if self.too_many.is_some_and(|too_many| devices >= too_many) {
+            return false;
+        }
+        let fits = match changed {
+            Some(changed) if changed.is_empty() => true,
+            Some(changed) => {
+                self.update(view, changed);
+                self.entries.iter().map(Entry::bytes).sum::<usize>() <= budget
+            }
+            None => {
+                self.entries.clear();
+                self.entries
+                    .reserve_exact((devices as usize).min(budget / size_of::<Entry>()));
+                let mut bytes = 0;
+                let read = read_all(view, None, false, &mut |entry| {
+                    bytes += entry.bytes();
+                    self.entries.push(entry);
+                    go_on(bytes <= budget)
+                });
+                read.is_continue()
+            }
+        };
+        self.too_many = (!fits).then_some(devices);
+        if !fits {
+            self.entries = Vec::new();
+        }
+        fits
+    }
+
+    fn update(&mut self, view: &dyn Read, changed: BTreeSet<Id>) {
+        let (mut added, mut purged) = (Vec::new(), BTreeSet::new());
+        for id in changed {
+            match (
+                self.entries.binary_search_by_key(&id, |entry| entry.id),
+                Entry::read(view, id),
+            ) {
+                (Ok(at), Some(entry)) => self.entries[at] = entry,
+                (Ok(_), None) => purged.extend([id]),
+                (Err(_), entry) => added.extend(entry),
+            }
+        }
+        if !purged.is_empty() {
+            self.entries.retain(|entry| !purged.contains(&entry.id));
+        }
+        if !added.is_empty() {
+            self.entries.append(&mut added);
+            // The stable sort merges two sorted runs in one pass.
+            self.entries.sort_by_key(|entry| entry.id);
+        }
+    }
+}

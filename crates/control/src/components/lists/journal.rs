@@ -1,0 +1,215 @@
+//! The search in the journal, whose rows have cursors in place of ids and lie in the order of time.
+//!
+//! Invariant: a row is redacted before it is matched, so that no filter tells a viewer what is hidden from it.
+
+use std::collections::BTreeSet;
+use std::ops::{ControlFlow, Range};
+
+use palyra_proto::common::v1::PageInfo;
+use palyra_proto::journal::v1::ListRowsRequest;
+use palyra_state::journal::audience;
+use palyra_state::{Cursor, Id, Read, Row, identity, limits, tables};
+
+use super::directory::go_on;
+use super::order::{Field, Order};
+use super::query::{Words, at_most, created, no_labels, quoted, values};
+use crate::base::error::Error;
+use crate::base::limits::PAGE_BYTES;
+use crate::base::pages::page_size;
+
+/// One page of rows.
+pub(crate) struct Rows {
+    pub(crate) rows: Vec<Row>,
+    pub(crate) page: PageInfo,
+    /// The first row held, when the request reaches before it.
+    pub(crate) gap_first: Option<Cursor>,
+}
+
+/// The page that a request asks for; `redacted` for a viewer.
+pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool) -> Result<Rows, Error> {
+    let query = request.query.clone().unwrap_or_default();
+    if !query.selector.trim().is_empty() {
+        return Err(no_labels("rows of the journal"));
+    }
+    if !matches!(
+        Order::parse(&query.sort, false)?.field,
+        Field::Id | Field::Created
+    ) {
+        return Err(Error::invalid(
+            "sort",
+            "the journal is sorted by time only",
+            "leave it out",
+        ));
+    }
+    let (words, actions) = (Words::parse(&query.text)?, Actions::parse(&query.states)?);
+    let subjects = names(view, "subject", &request.subject)?;
+    let actors = names(view, "actor", &request.actor)?;
+    let after = cursor(request.page.as_ref().map_or("", |page| &page.after))?;
+    let limit = page_size(request.page.as_ref());
+    let (mut rows, mut bytes, mut buffer) = (Vec::<Row>::new(), 0, String::new());
+    let mut page = PageInfo {
+        query_applied: true,
+        ..PageInfo::default()
+    };
+    let start = after.filter(|_| !query.counts);
+    scan(view, created(&query), start, query.descending, &mut |value| {
+        let mut row = tables::JOURNAL.decode(value);
+        if redacted {
+            row = audience::for_viewer(&row);
+        }
+        let (kind, name) = row.actor.split_once('/').unwrap_or((&row.actor, ""));
+        let matches = row.action.starts_with(&request.action_prefix)
+            && (subjects.is_empty() || subjects.contains(&row.subject))
+            && (actors.is_empty() || [&row.actor, kind, name].iter().any(|one| actors.contains(*one)))
+            && words.occur(None, texts(&row), &mut buffer);
+        let wanted = matches && actions.wants(&row.action);
+        if matches && query.counts {
+            page.total += u64::from(wanted);
+            *page.counts.entry(row.action.clone()).or_default() += 1;
+        }
+        let beyond = |after| {
+            if query.descending {
+                row.cursor() < after
+            } else {
+                row.cursor() > after
+            }
+        };
+        if wanted && page.next.is_empty() && after.is_none_or(beyond) {
+            bytes += value.len();
+            match rows.last().filter(|_| rows.len() == limit || bytes > PAGE_BYTES) {
+                Some(last) => page.next = format!("{}.{}", last.index, last.ordinal),
+                None => rows.push(row),
+            }
+        }
+        go_on(query.counts || page.next.is_empty())
+    });
+    Ok(Rows {
+        rows,
+        page,
+        gap_first: gap(view, after, query.since_ms),
+    })
+}
+
+/// The texts of a row that are searched.
+fn texts(row: &Row) -> impl Iterator<Item = &str> {
+    [&row.actor, &row.action, &row.subject]
+        .into_iter()
+        .chain(row.detail.values())
+        .map(String::as_str)
+}
+
+/// The `states` of a query, which for rows are actions.
+struct Actions<'a> {
+    wanted: Vec<&'a str>,
+    excluded: Vec<&'a str>,
+}
+
+impl Actions<'_> {
+    fn parse(states: &[String]) -> Result<Actions<'_>, Error> {
+        let (mut wanted, mut excluded) = (Vec::new(), Vec::new());
+        for word in values("states", states)? {
+            let action = word.strip_prefix('!').unwrap_or(word);
+            if word != "all" && audience::audience(action).is_none() {
+                let next = "name whole actions, such as node.attached, or use action_prefix";
+                return Err(Error::invalid(
+                    "states",
+                    format!("{} is no action", quoted(action)),
+                    next,
+                ));
+            }
+            if action == word {
+                wanted.push(action)
+            } else {
+                excluded.push(action)
+            }
+        }
+        Ok(Actions { wanted, excluded })
+    }
+
+    fn wants(&self, action: &str) -> bool {
+        let named = self.wanted.is_empty() || self.wanted.contains(&"all") || self.wanted.contains(&action);
+        named && !self.excluded.contains(&action)
+    }
+}
+
+/// The given names, and the ids of the devices that are called so.
+fn names(view: &dyn Read, field: &'static str, given: &[String]) -> Result<BTreeSet<String>, Error> {
+    at_most(field, given.len(), limits::PAGE_MAX, "values")?;
+    let mut all = BTreeSet::new();
+    for name in given
+        .iter()
+        .filter(|name| !name.is_empty())
+        .collect::<BTreeSet<_>>()
+    {
+        let devices = identity::devices_by_name(view, name, None, limits::PAGE_MAX);
+        all.extend(
+            devices
+                .iter()
+                .map(|device| device.id)
+                .chain(Id::parse(name))
+                .map(|id| id.to_string()),
+        );
+        all.insert(name.clone());
+    }
+    Ok(all)
+}
+
+fn cursor(text: &str) -> Result<Option<Cursor>, Error> {
+    let (index, ordinal) = text.split_once('.').unwrap_or((text, "0"));
+    match (index.parse(), ordinal.parse()) {
+        (Ok(index), Ok(ordinal)) => Ok(Some(Cursor { index, ordinal })),
+        _ if text.is_empty() => Ok(None),
+        _ => Err(Error::invalid(
+            "after",
+            format!("{} is no cursor", quoted(text)),
+            "write INDEX.ORDINAL",
+        )),
+    }
+}
+
+fn gap(view: &dyn Read, after: Option<Cursor>, since_ms: u64) -> Option<Cursor> {
+    let meta = palyra_state::meta(view);
+    let early = since_ms != 0 && time_from(view, meta.journal_first.index) >= since_ms;
+    let missed = after.map_or(early, |after| after < meta.journal_trimmed);
+    (missed && meta.journal_trimmed != Cursor::default()).then_some(meta.journal_first)
+}
+
+/// Visits the encoded rows of a span of time, from the one after `after` on.
+fn scan(
+    view: &dyn Read,
+    times: Range<u64>,
+    after: Option<Cursor>,
+    descending: bool,
+    visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>,
+) {
+    let [from, to] = [times.start, times.end].map(|time| tables::JOURNAL.key(first_index_at(view, time)));
+    let after = after.map(|after| tables::JOURNAL.key((after.index, after.ordinal)));
+    if descending {
+        let to = after.filter(|after| *after < to).unwrap_or(to);
+        view.scan_rev(&from, &to, &mut |_, value| visit(value));
+    } else {
+        let from = from.max([after.unwrap_or_default(), vec![0]].concat());
+        view.scan(&from, &to, &mut |_, value| visit(value));
+    }
+}
+
+/// The log index from which rows are of `time` or later. The state's clock never goes back, so bisection finds it.
+fn first_index_at(view: &dyn Read, time: u64) -> u64 {
+    let meta = palyra_state::meta(view);
+    let (mut low, mut high) = (meta.journal_first.index, meta.journal_last.index + 1);
+    while low < high {
+        let middle = low.midpoint(high);
+        if time_from(view, middle) < time {
+            low = middle + 1
+        } else {
+            high = middle
+        }
+    }
+    low
+}
+
+/// The time of the first row at this log index or behind it.
+fn time_from(view: &dyn Read, index: u64) -> u64 {
+    let rows = tables::JOURNAL.between(view, index, u64::MAX, 1);
+    rows.first().map_or(u64::MAX, |row| row.at_ms)
+}
