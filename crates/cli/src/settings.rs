@@ -158,7 +158,8 @@ impl Settings {
         let table: toml::Table = match toml::from_str(text) {
             Ok(table) => table,
             Err(error) => {
-                settings.problems.push(error.message().to_owned());
+                let cause = palyra_host::text::explain(error.message(), text, error.span());
+                settings.problems.push(cause);
                 return settings;
             }
         };

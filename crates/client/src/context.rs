@@ -97,7 +97,8 @@ impl Contexts {
             Err(error) => return Err(file_error("read", &path, &error)),
         };
         toml::from_str(&text).map_err(|error| {
-            let message = format!("{} is not a contexts file: {}", path.display(), error.message());
+            let cause = palyra_host::text::explain(error.message(), &text, error.span());
+            let message = format!("{} is not a contexts file: {cause}", path.display());
             Error::local(
                 Class::Invalid,
                 message,

@@ -66,6 +66,24 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
     }
 }
 
+/// Returns a parser's `message` about `span` of `text`, and names a character on that line which is easily pasted and
+/// hard to see.
+#[must_use]
+pub fn explain(message: &str, text: &str, span: Option<std::ops::Range<usize>>) -> String {
+    let line = span.and_then(|span| text.lines().nth(text.get(..span.start)?.matches('\n').count()));
+    let found = line.unwrap_or_default().chars().find_map(|symbol| match symbol {
+        '\u{a0}' | '\u{202f}' => Some("a no-break space"),
+        '\u{200b}' | '\u{feff}' => Some("a zero-width space"),
+        '\u{2018}'..='\u{201f}' => Some("a typographic quote"),
+        _ => None,
+    });
+    let message = message.trim();
+    found.map_or_else(
+        || message.to_owned(),
+        |found| format!("{message} (the line holds {found})"),
+    )
+}
+
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, odd) = bytes.as_chunks();
     match char::decode_utf16(pairs.iter().copied().map(unit)).collect() {
@@ -115,5 +133,12 @@ mod tests {
                 "{error}"
             );
         }
+    }
+
+    #[test]
+    fn a_pasted_character_is_named_on_its_own_line_only() {
+        let at = |start| explain("bad", "a = 1\nb =\u{a0}2\n", Some(start..start));
+        assert_eq!(at(6), "bad (the line holds a no-break space)");
+        assert_eq!([at(4), at(99)], ["bad", "bad"]);
     }
 }

@@ -229,7 +229,8 @@ fn entries(path: &Path) -> Result<Vec<(usize, Entry)>> {
     let text = read(path)?;
     let parsed: File = toml::from_str(&text).map_err(|error| {
         let line = error.span().map_or(1, |span| line_of(&text, span.start));
-        invalid(path, line, error.message())
+        let cause = palyra_host::text::explain(error.message(), &text, error.span());
+        invalid(path, line, &cause)
     })?;
     let entries = parsed.capability.into_iter();
     Ok(entries

@@ -218,7 +218,8 @@ impl Home {
             let line = error
                 .span()
                 .map_or(1, |span| text[..span.start].matches('\n').count() + 1);
-            let message = format!("{}:{line}: {}", path.display(), error.message().trim());
+            let cause = palyra_host::text::explain(error.message(), &text, error.span());
+            let message = format!("{}:{line}: {cause}", path.display());
             Error::new(
                 Kind::Usage,
                 "N0303",

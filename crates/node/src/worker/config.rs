@@ -237,7 +237,8 @@ impl Config {
             let line = error
                 .span()
                 .map_or(1, |span| text[..span.start].matches('\n').count() + 1);
-            bad(format!("{}:{line}: {}", path.display(), error.message().trim()))
+            let cause = palyra_host::text::explain(error.message(), &text, error.span());
+            bad(format!("{}:{line}: {cause}", path.display()))
         })?;
         let path = std::path::absolute(path).map_err(|error| Error::io("find", path, &error))?;
         config.checked(path.parent().unwrap_or(Path::new("/")))

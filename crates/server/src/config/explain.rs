@@ -14,9 +14,10 @@ pub(crate) fn explain(error: &toml::de::Error, text: &str, path: &Path) -> Strin
         .iter()
         .filter(|byte| **byte == b'\n')
         .count();
+    let cause = palyra_host::text::explain(&problem(error.message()), text, Some(span));
     match key_at(text, line) {
-        Some(key) => format!("{file}:{}: {key}: {}", line + 1, problem(error.message())),
-        None => format!("{file}:{}: {}", line + 1, problem(error.message())),
+        Some(key) => format!("{file}:{}: {key}: {cause}", line + 1),
+        None => format!("{file}:{}: {cause}", line + 1),
     }
 }
 

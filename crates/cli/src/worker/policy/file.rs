@@ -269,7 +269,8 @@ pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
         let message = format!("{} is no policy: {error}", path.display());
         Failure::usage(message, "palyra worker policy show --template")
     };
-    let file: File = toml::from_str(&text).map_err(|error| wrong(error.to_string().trim_end().to_owned()))?;
+    let file: File = toml::from_str(&text)
+        .map_err(|error| wrong(text::explain(&error.to_string(), &text, error.span())))?;
     file.policy().map_err(wrong)
 }
 
