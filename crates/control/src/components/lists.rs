@@ -208,7 +208,7 @@ impl Collector<'_> {
         let Query {
             order, after, limit, ..
         } = self.query;
-        order.write_key(item, node, &mut self.key);
+        order.write_key(item, node, self.cutoff.as_deref(), &mut self.key);
         let beyond = |bound: &Vec<u8>| order.compare(&self.key, bound).is_gt();
         if !after.as_ref().is_none_or(beyond) || self.cutoff.as_ref().is_some_and(beyond) {
             return;

@@ -66,9 +66,16 @@ impl Order {
         }
     }
 
-    /// Replaces `key` with the item's.
-    pub(super) fn write_key(&self, item: &Item<'_>, node: Option<&Entry>, key: &mut Vec<u8>) {
+    /// Replaces `key` with the item's. A key that lies beyond `cutoff` may be cut short, and still lies beyond it.
+    pub(super) fn write_key(
+        &self,
+        item: &Item<'_>,
+        node: Option<&Entry>,
+        cutoff: Option<&[u8]>,
+        key: &mut Vec<u8>,
+    ) {
         key.clear();
+        let natural = |text, key| self.write_text(text, cutoff, key);
         match &self.field {
             Field::Id => {}
             Field::Name => natural(item.name, key),
@@ -79,6 +86,31 @@ impl Order {
             Field::Label(name) => natural(node.and_then(|node| node.label(name)).unwrap_or(""), key),
         }
         key.extend_from_slice(&item.id.to_bytes());
+    }
+
+    /// Writes a text so that ASCII case does not count and numbers go by value: `web-2` is before `Web-10`. Most items
+    /// of a long list differ from the cutoff in their first bytes, so the rest is not written.
+    fn write_text(&self, text: &str, mut cutoff: Option<&[u8]>, key: &mut Vec<u8>) {
+        let mut rest = text.as_bytes();
+        while let Some(first) = rest.first() {
+            let start = key.len();
+            let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+            if digits == 0 {
+                key.push(first.to_ascii_lowercase());
+            } else {
+                let zeros = rest.iter().take_while(|byte| **byte == b'0').count();
+                key.extend_from_slice(&[b'0', u8::try_from(digits - zeros).unwrap_or(u8::MAX)]);
+                key.extend_from_slice(&rest[zeros..digits]);
+            }
+            rest = &rest[digits.max(1)..];
+            let bound = cutoff.and_then(|cutoff| cutoff.get(start..)).unwrap_or_default();
+            match key[start..].iter().zip(bound).find(|(own, other)| own != other) {
+                Some((own, other)) if (own > other) != self.descending => return,
+                Some(_) => cutoff = None,
+                None => {}
+            }
+        }
+        key.push(0);
     }
 
     /// The beginning of this order's cursors, by which one of another order is told apart.
@@ -125,21 +157,4 @@ impl Order {
                 )
             })
     }
-}
-
-/// Appends a text so that ASCII case does not count and numbers go by value: `web-2` is before `Web-10`.
-fn natural(text: &str, key: &mut Vec<u8>) {
-    let mut rest = text.as_bytes();
-    while let Some(first) = rest.first() {
-        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        if digits == 0 {
-            key.push(first.to_ascii_lowercase());
-        } else {
-            let zeros = rest.iter().take_while(|byte| **byte == b'0').count();
-            key.extend_from_slice(&[b'0', u8::try_from(digits - zeros).unwrap_or(u8::MAX)]);
-            key.extend_from_slice(&rest[zeros..digits]);
-        }
-        rest = &rest[digits.max(1)..];
-    }
-    key.push(0);
 }
