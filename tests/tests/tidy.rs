@@ -120,6 +120,7 @@ fn every_error_code_has_a_page_and_every_page_a_code() {
         .into_iter()
         .filter(|(path, _)| path.starts_with("crates") && path.components().any(|c| c.as_os_str() == "src"))
         .flat_map(|(_, text)| codes(&text))
+        .chain(palyra_state::Code::ALL.iter().map(ToString::to_string))
         .collect();
     let pages: BTreeSet<String> = std::fs::read_dir(root().join("docs/errors"))
         .unwrap()
