@@ -34,7 +34,10 @@ const DEFAULTS: &str = "Your defaults for them: ~/.config/palyra/config.toml, or
 const GROUPS: &[(&str, &[&str])] = &[
     ("Machines", &["node", "device", "pairing"]),
     ("Work", &["job", "run", "worker", "lease", "grant", "approval"]),
-    ("Cluster", &["cluster", "ca", "operator", "token", "journal"]),
+    (
+        "Cluster",
+        &["cluster", "ca", "operator", "token", "session", "journal"],
+    ),
     (
         "This program",
         &[
@@ -106,6 +109,9 @@ pub(crate) enum Command {
     /// What programs show to the HTTP API
     #[command(subcommand, alias = "tokens")]
     Token(crate::token::Verb),
+    /// Browser sessions of operators
+    #[command(subcommand, alias = "sessions")]
+    Session(crate::browser::Verb),
     /// What this user wants everywhere: format, colour, time zone
     #[command(subcommand)]
     Config(crate::settings::Verb),

@@ -150,9 +150,22 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
         Verb::Ls => view::list(global.out(), &client.ca_status(0).await?)?,
         Verb::Export => {
-            // Written anew a moment ago, if the roots have changed.
-            let now = session.context.credential(&session.home)?;
-            global.out().write(&now.roots)?;
+            let roots = match session.stored() {
+                // Written anew a moment ago, if the roots have changed.
+                Ok(stored) => stored.context.credential(&stored.home)?.roots.clone(),
+                Err(_) => {
+                    let roots = client
+                        .ca_status(0)
+                        .await?
+                        .roots
+                        .into_iter()
+                        .filter(|root| root.status != "retired");
+                    palyra_pki::layout::certificates_to_pem(&Vec::from_iter(
+                        roots.map(|root| root.certificate),
+                    ))
+                }
+            };
+            global.out().write(&roots)?;
         }
         Verb::Status { all } => status(global, client, all).await?,
         Verb::Rotate(Rotate::Authority(ask)) => rotate_authority(global, client, ask).await?,

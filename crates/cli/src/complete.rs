@@ -89,8 +89,9 @@ fn ask(kind: Kind) -> Option<Vec<Known>> {
         given("--context", "PALYRA_CONTEXT"),
         given("--endpoint", "PALYRA_ENDPOINTS"),
     );
+    let cacert = given("--cacert", "PALYRA_CACERT").map(std::path::PathBuf::from);
     let found = runtime.block_on(async {
-        let client = known::client(context.as_deref(), endpoints.as_deref()).ok()?;
+        let client = known::client(context.as_deref(), endpoints.as_deref(), cacert.as_deref()).ok()?;
         let list = known::list(&client, kind);
         tokio::time::timeout(PATIENCE, list).await.ok()?.ok()
     });

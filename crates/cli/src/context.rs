@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use palyra_client::context::{Adding, Context, Contexts, read_credential};
+use palyra_client::context::{Adding, ApiSettings, Context, Contexts, read_credential};
 use palyra_client::{Class, Client, ConnectOptions, Endpoints, Error};
 use palyra_pki::moment::date;
 use palyra_pki::{Credential, PeerIdentity};
 use serde::Serialize;
 
+use crate::bearer;
 use crate::failure::{Failure, Result};
 use crate::operator::admins;
 use crate::output::table::{Column, column, facts, text, wide};
@@ -36,7 +37,8 @@ pub(crate) enum Verb {
     },
     /// Adds a context, or changes the replicas of one
     #[command(after_help = "Example:\n  palyra context add prod --credential anna.json\n  \
-                            palyra context add prod --endpoints r1.example:7441,r2.example:7441")]
+                            palyra context add prod --endpoints r1.example:7441,r2.example:7441\n  \
+                            palyra context add ci --api palyra.example:7440 --cacert ca.pem")]
     Add(Add),
     /// Removes a context and the credential in it. The last one that can administer its cluster has to be confirmed
     #[command(after_help = "Example:\n  palyra context rm prod")]
@@ -54,12 +56,15 @@ pub(crate) enum Verb {
 pub(crate) struct Add {
     /// The context's name
     name: String,
-    /// The credential's file, as `palyra operator add` writes it; required for a new context
+    /// The credential's file, as `palyra operator add` writes it; a context without one is for PALYRA_TOKEN
     #[arg(long, value_name = "FILE")]
     credential: Option<PathBuf>,
     /// The replicas; without them those that the credential names
     #[arg(long, value_name = "HOST:PORT")]
     endpoints: Option<String>,
+    /// The HTTP listeners, for PALYRA_TOKEN; without it the port before each replica's. --cacert names their authority
+    #[arg(long, value_name = "HOST:PORT")]
+    api: Option<String>,
     /// Make it the current context
     #[arg(long = "use")]
     make_current: bool,
@@ -94,7 +99,7 @@ pub(crate) fn run(global: &Global, verb: Verb) -> Result {
         }
         Verb::Describe { name } => show(global, name.as_deref()),
         Verb::Add(add) => {
-            let (name, context) = add_context(&home, add)?;
+            let (name, context) = add_with_api(&home, add, global.cacert.as_deref())?;
             let current = Contexts::load(&home)?.current.as_deref() == Some(name.as_str());
             let mut view = view(&name, &context, current);
             let mut pairs = vec![("context", name.clone()), ("replicas", view.endpoints.join(" "))];
@@ -119,6 +124,47 @@ pub(crate) fn run(global: &Global, verb: Verb) -> Result {
     }
 }
 
+/// Adds or changes a context, and then its settings for tokens. All input is read before anything is written.
+fn add_with_api(home: &Path, add: Add, cacert: Option<&Path>) -> Result<(String, Context)> {
+    let authorities = cacert.map(bearer::read_authorities).transpose()?;
+    let known = Contexts::load(home)?.contexts.remove(&add.name);
+    let for_tokens = add.credential.is_none()
+        && known
+            .as_ref()
+            .map_or(add.api.is_some() || cacert.is_some(), Context::is_for_tokens);
+    let listeners = add
+        .api
+        .as_deref()
+        .or(add.endpoints.as_deref().filter(|_| for_tokens));
+    let listeners = listeners
+        .map(bearer::parse_endpoints)
+        .transpose()?
+        .map(|read| read.as_slice().to_vec());
+    let before = known
+        .map(|known| known.api(home))
+        .transpose()?
+        .unwrap_or_default();
+    let (name, context) = match listeners.clone().filter(|_| for_tokens) {
+        Some(listeners) => Contexts::update(home, |contexts| {
+            let context = Context::for_tokens(&add.name, listeners)?;
+            contexts.contexts.insert(add.name.clone(), context.clone());
+            if add.make_current || contexts.current.is_none() {
+                contexts.current = Some(add.name.clone());
+            }
+            Ok((add.name, context))
+        })?,
+        None => add_context(home, add)?,
+    };
+    if listeners.is_some() || authorities.is_some() {
+        let settings = ApiSettings {
+            endpoints: listeners.unwrap_or(before.endpoints),
+            authorities: authorities.unwrap_or(before.authorities),
+        };
+        context.set_api(home, &settings)?;
+    }
+    Ok((name, context))
+}
+
 fn add_context(home: &Path, add: Add) -> Result<(String, Context)> {
     let endpoints = add.endpoints.as_deref().map(Endpoints::parse).transpose()?;
     let endpoints = endpoints.map(|endpoints| endpoints.as_slice().to_vec());
@@ -133,7 +179,7 @@ fn add_context(home: &Path, add: Add) -> Result<(String, Context)> {
             .contexts
             .get(&add.name)
             .map(|context| context.cluster_id.clone());
-        if let Some(known) = known.filter(|known| *known != credential.cluster_id) {
+        if let Some(known) = known.filter(|known| !known.is_empty() && *known != credential.cluster_id) {
             let message = format!(
                 "{:?} is a context of cluster {known}, the credential is of {}",
                 add.name, credential.cluster_id
@@ -215,6 +261,23 @@ fn show(global: &Global, name: Option<&str>) -> Result {
     let contexts = Contexts::load(&home)?;
     let (name, context) = contexts.select(name.or(global.context.as_deref()))?;
     let mut view = view(name, context, contexts.current.as_deref() == Some(name));
+    let api = context.api(&home)?;
+    let trusted = if api.authorities.is_empty() {
+        ""
+    } else {
+        "authorities given by --cacert"
+    };
+    let api = [
+        ("api", api.endpoints.join("\n")),
+        ("api trusts", trusted.to_owned()),
+    ];
+    if context.is_for_tokens() {
+        let pairs = [
+            ("context", name.to_owned()),
+            ("identity", "the token in PALYRA_TOKEN".to_owned()),
+        ];
+        return global.out().plain(&view, &facts(&[pairs, api].concat()));
+    }
     let identity = context.credential(&home).and_then(|credential| {
         let again = format!("palyra context add {name} --credential FILE");
         let read = credential.identity();
@@ -240,6 +303,8 @@ fn show(global: &Global, name: Option<&str>) -> Result {
         ),
         ("cluster", view.cluster_id.clone()),
         ("replicas", view.endpoints.join("\n")),
+        api[0].clone(),
+        api[1].clone(),
         ("credential", context.credential_path(&home).display().to_string()),
         ("identity", told),
         (

@@ -34,6 +34,7 @@ pub(crate) enum Kind {
     Pairing,
     Replica,
     Run,
+    Session,
     Token,
     Tool,
     Worker,
@@ -58,6 +59,7 @@ impl Kind {
             (_, "device") => Kind::Device,
             (_, "worker") => Kind::Worker,
             ("cluster", "to") | (_, "replica") => Kind::Replica,
+            ("session", "id") => Kind::Session,
             ("job", "id") => Kind::Job,
             ("run", "id") => Kind::Run,
             ("lease", "id") => Kind::Lease,
@@ -91,7 +93,14 @@ fn named(name: String, about: &str) -> Known {
 }
 
 /// A client of one context, which leaves nothing behind and tells nothing.
-pub(crate) fn client(context: Option<&str>, endpoints: Option<&str>) -> Result<Client> {
+pub(crate) fn client(
+    context: Option<&str>,
+    endpoints: Option<&str>,
+    cacert: Option<&std::path::Path>,
+) -> Result<Client> {
+    if let Some((client, _)) = crate::bearer::client(context, endpoints, cacert)? {
+        return Ok(client);
+    }
     let home = Global::home()?;
     let contexts = Contexts::load(&home)?;
     let (_, context) = contexts.select(context)?;
@@ -201,9 +210,13 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Known>> {
             client.list_requests(ListRequestsRequest {}).requests,
             |one| known(one.id, one.device_name, one.status)
         ),
-        Kind::Code | Kind::Operator | Kind::Token | Kind::Replica | Kind::Capability | Kind::Tool => {
-            short_list(client, kind).await?
-        }
+        Kind::Code
+        | Kind::Operator
+        | Kind::Session
+        | Kind::Token
+        | Kind::Replica
+        | Kind::Capability
+        | Kind::Tool => short_list(client, kind).await?,
     })
 }
 
@@ -223,6 +236,16 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Known>> {
                 .operators
                 .into_iter()
                 .map(|one| named(one.name, &one.role))
+                .collect()
+        }
+        Kind::Session => {
+            let sessions = client
+                .list_sessions(Default::default())
+                .await?
+                .sessions
+                .into_iter();
+            sessions
+                .map(|one| known(one.id, String::new(), one.operator))
                 .collect()
         }
         Kind::Token => {

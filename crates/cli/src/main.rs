@@ -8,6 +8,8 @@
 
 mod approval;
 mod args;
+mod bearer;
+mod browser;
 mod bulk;
 mod ca;
 mod cluster;
@@ -105,6 +107,7 @@ async fn run(cli: Cli) -> Result {
         Command::Journal(verb) => journal::run(&global, verb).await,
         Command::Operator(verb) => operator::run(&global, verb).await,
         Command::Token(verb) => token::run(&global, verb).await,
+        Command::Session(verb) => browser::run(&global, verb).await,
         Command::Config(verb) => settings::run(&global, verb),
         Command::Options => args::options(&global),
         Command::Context(verb) => context::run(&global, verb),

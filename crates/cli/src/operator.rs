@@ -19,7 +19,7 @@ use crate::failure::{Failure, Result};
 use crate::output::table::{Column, column, wide};
 use crate::output::time::{Moment, millis, parse_limit};
 use crate::output::{Out, Record, Source};
-use crate::session::{Global, Session};
+use crate::session::{ClusterNames, Global, Session};
 use crate::watch::watch;
 
 /// What can be done about operators.
@@ -155,6 +155,7 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     let path = add
         .out
         .unwrap_or_else(|| PathBuf::from(format!("{}.json", add.name)));
+    let cluster = session.cluster_names().await?;
     let place = Place::reserve(&path)?;
     let defect = |what: &dyn std::fmt::Display| {
         Failure::local(
@@ -180,7 +181,7 @@ async fn add_operator(global: &Global, session: &Session, add: Add) -> Result {
     };
     let answer = session.client.add_operator(request).await;
     let answer = answer.map_err(|error| Failure::from(error).look_again(look))?;
-    let credential = credential(session, &answer, &key).map_err(|error| {
+    let credential = credential(cluster, &answer, &key).map_err(|error| {
         // A repeated request is answered with the certificate of the first key, which is gone.
         let next = format!(
             "palyra operator remove {} --reason \"credential lost\", and add it again",
@@ -251,20 +252,19 @@ impl Drop for Place<'_> {
 }
 
 fn credential(
-    session: &Session,
+    cluster: ClusterNames,
     answer: &AddOperatorResponse,
     key: &KeyPair,
 ) -> std::result::Result<Credential, String> {
-    let mine = &session.credential;
     let roots: Vec<Vec<u8>> = answer.roots.iter().map(|root| root.to_vec()).collect();
-    let domain = TrustDomain::new(&mine.trust_domain).map_err(|error| error.to_string())?;
-    let trust = TrustBundle::new(&mine.cluster_id, domain, roots).map_err(|error| error.to_string())?;
+    let domain = TrustDomain::new(&cluster.trust_domain).map_err(|error| error.to_string())?;
+    let trust = TrustBundle::new(&cluster.cluster_id, domain, roots).map_err(|error| error.to_string())?;
     let chain: Vec<Vec<u8>> = answer
         .chain
         .iter()
         .map(|certificate| certificate.to_vec())
         .collect();
-    Credential::new(&trust, session.known_endpoints(), &chain, key).map_err(|error| error.to_string())
+    Credential::new(&trust, cluster.endpoints, &chain, key).map_err(|error| error.to_string())
 }
 
 #[derive(Serialize)]
@@ -331,6 +331,8 @@ struct Identity<'a> {
     operator: OperatorView,
     cluster_id: String,
     context: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<crate::token::TokenView>,
     certificate_not_after: Moment,
 }
 
@@ -344,7 +346,13 @@ pub(crate) async fn whoami(global: &Global) -> Result {
 }
 
 fn print_identity(out: Out, context: &str, answer: WhoAmIResponse) -> Result {
+    let ends = Moment(answer.certificate_not_after_ms).told(wall_ms());
+    let shown = match &answer.token {
+        Some(token) => ("token", format!("{}, from PALYRA_TOKEN; ends {ends}", token.name)),
+        None => ("certificate", format!("ends {ends}")),
+    };
     let identity = Identity {
+        token: answer.token.map(Into::into),
         operator: answer.operator.map(OperatorView::from).unwrap_or_default(),
         cluster_id: answer.cluster_id,
         context,
@@ -355,10 +363,7 @@ fn print_identity(out: Out, context: &str, answer: WhoAmIResponse) -> Result {
         ("role", identity.operator.role.clone()),
         ("cluster", identity.cluster_id.clone()),
         ("context", context.to_owned()),
-        (
-            "certificate",
-            format!("ends {}", identity.certificate_not_after.told(wall_ms())),
-        ),
+        shown,
     ];
     out.one(&identity, Source::from(answer.read), &facts)
 }

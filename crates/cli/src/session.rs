@@ -42,6 +42,9 @@ pub(crate) struct Global {
         value_name = "HOST:PORT"
     )]
     pub(crate) endpoint: Option<String>,
+    /// Authorities to trust when PALYRA_TOKEN is set, as PEM: the cluster's (`palyra ca export`) or the listener's own
+    #[arg(long, global = true, env = "PALYRA_CACERT", value_name = "FILE")]
+    pub(crate) cacert: Option<PathBuf>,
     /// How the answer is printed
     #[arg(
         short,
@@ -115,8 +118,33 @@ impl Global {
         )?)
     }
 
+    fn limited(&self, mut client: Client) -> Client {
+        if let Some(timeout) = self.timeout {
+            client = client.with_timeout(timeout);
+        }
+        if self.local {
+            client = client.with_local_reads();
+        }
+        client.at_least(self.min_index)
+    }
+
     /// A client as the options say, and what belongs to it.
     pub(crate) fn open(&self) -> Result<Session> {
+        let with_token = crate::bearer::client(
+            self.context.as_deref(),
+            self.endpoint.as_deref(),
+            self.cacert.as_deref(),
+        )?;
+        if let Some((client, name)) = with_token {
+            return Ok(Session {
+                client: self.limited(client),
+                name,
+                stored: None,
+                learning: None,
+                following: None,
+                admins: OnceLock::new(),
+            });
+        }
         let home = Global::home()?;
         let contexts = Contexts::load(&home)?;
         let (name, context) = contexts.select(self.context.as_deref())?;
@@ -127,14 +155,11 @@ impl Global {
             Some(endpoints) => endpoints,
             None => Endpoints::kept(&context.endpoints)?,
         };
-        let mut client =
-            Client::new(&credential, Some(endpoints), ConnectOptions::default())?.at_least(self.min_index);
-        if let Some(timeout) = self.timeout {
-            client = client.with_timeout(timeout);
-        }
-        if self.local {
-            client = client.with_local_reads();
-        }
+        let client = self.limited(Client::new(
+            &credential,
+            Some(endpoints),
+            ConnectOptions::default(),
+        )?);
         let stale = wall_ms().saturating_sub(context.learned_at_ms) > LEARN_AFTER_MS;
         let path = context.credential_path(&home);
         let following = (pinned || stale).then(|| {
@@ -147,10 +172,12 @@ impl Global {
         });
         let session = Session {
             client,
-            home,
             name: name.to_owned(),
-            context: context.clone(),
-            credential,
+            stored: Some(Stored {
+                home,
+                context: context.clone(),
+                credential,
+            }),
             learning,
             following,
             admins: OnceLock::new(),
@@ -162,19 +189,33 @@ impl Global {
     }
 }
 
+/// The context whose certificate a session presents.
+#[derive(Debug)]
+pub(crate) struct Stored {
+    /// The folder of contexts.
+    pub(crate) home: PathBuf,
+    /// The context.
+    pub(crate) context: Context,
+    /// Its credential.
+    pub(crate) credential: Credential,
+}
+
+/// The cluster as a new credential names it.
+pub(crate) struct ClusterNames {
+    pub(crate) cluster_id: String,
+    pub(crate) trust_domain: String,
+    pub(crate) endpoints: Vec<String>,
+}
+
 /// An opened context.
 #[derive(Debug)]
 pub(crate) struct Session {
     /// The client.
     pub(crate) client: Client,
-    /// The folder of contexts.
-    pub(crate) home: PathBuf,
-    /// The context's name.
+    /// The context's name; empty when a token is used without one.
     pub(crate) name: String,
-    /// The context.
-    pub(crate) context: Context,
-    /// Its credential.
-    pub(crate) credential: Credential,
+    /// Nothing when a token is used.
+    stored: Option<Stored>,
     learning: Option<JoinHandle<Option<StatusResponse>>>,
     /// Brings the credential up to the cluster's roots. Also with endpoints from elsewhere: it is about whom to trust.
     following: Option<JoinHandle<Option<u64>>>,
@@ -183,6 +224,14 @@ pub(crate) struct Session {
 }
 
 impl Session {
+    /// The context and its credential, for a command that is about them.
+    pub(crate) fn stored(&self) -> Result<&Stored> {
+        self.stored.as_ref().ok_or_else(|| {
+            let message = "this command needs a context's certificate, and PALYRA_TOKEN is set";
+            Failure::local(Class::Denied, message, "unset PALYRA_TOKEN")
+        })
+    }
+
     /// Ends the session; takes along what was learned, if it is there by now, and renews the certificate when it is
     /// near its end.
     pub(crate) async fn close(mut self) {
@@ -199,10 +248,10 @@ impl Session {
 
     /// Says that nobody will be able to administer the cluster soon, unless this session has just seen to it.
     async fn warn_of_last_admin(&mut self, renewed: bool) {
-        let Some(looking) = self.admins.take() else {
+        let (Some(looking), Some(stored)) = (self.admins.take(), &self.stored) else {
             return;
         };
-        let own = self.credential.identity().map(|peer| peer.id.id().to_owned());
+        let own = stored.credential.identity().map(|peer| peer.id.id().to_owned());
         if let Ok(Ok(Some(last))) = tokio::time::timeout(LEARN_GRACE, looking).await
             && !(renewed && own.is_ok_and(|own| own == last.name))
         {
@@ -239,7 +288,8 @@ impl Session {
     /// Brings the credential up to the cluster's trust bundle now. What fails is tried again another time: whether the
     /// cluster waits for this operator is shown by `palyra ca status`.
     pub(crate) async fn follow_trust(&self) {
-        let path = self.context.credential_path(&self.home);
+        let Some(stored) = &self.stored else { return };
+        let path = stored.context.credential_path(&stored.home);
         match self.client.follow_trust(&path).await {
             Ok(Some(generation)) => tell_trust(generation),
             Ok(None) => {}
@@ -252,6 +302,7 @@ impl Session {
     /// Brings the context's replicas in line with the cluster's. What cannot be written is learned another time.
     /// Whoever looks at the cluster's status is also told at the end when its last admin is about to go.
     pub(crate) fn learn(&self, status: &StatusResponse) {
+        let Some(stored) = &self.stored else { return };
         self.look_at_admins();
         let (removed, live): (Vec<_>, Vec<_>) = status
             .replicas
@@ -265,7 +316,7 @@ impl Session {
                 .collect()
         };
         let (removed, live) = (addresses(removed), addresses(live));
-        let _ = Contexts::update(&self.home, |contexts| {
+        let _ = Contexts::update(&stored.home, |contexts| {
             if let Some(context) = contexts.contexts.get_mut(&self.name) {
                 merge(context, &live, &removed);
             }
@@ -273,9 +324,21 @@ impl Session {
         });
     }
 
-    /// Endpoints for somebody who gets a credential from this session.
-    pub(crate) fn known_endpoints(&self) -> Vec<String> {
-        let known = self
+    /// Names and endpoints for somebody who gets a credential from this session.
+    pub(crate) async fn cluster_names(&self) -> Result<ClusterNames> {
+        let Some(stored) = &self.stored else {
+            let status = self.client.status().await?;
+            let live = status
+                .replicas
+                .into_iter()
+                .filter(|replica| replica.status != "removed" && !replica.node_addr.is_empty());
+            return Ok(ClusterNames {
+                cluster_id: status.cluster_id,
+                trust_domain: status.trust_domain,
+                endpoints: live.map(|replica| replica.node_addr).collect(),
+            });
+        };
+        let known = stored
             .context
             .endpoints
             .iter()
@@ -283,7 +346,11 @@ impl Session {
                 Ok(address) => layout::address(address.plain_host(), address.port(), 0),
                 Err(_) => known.clone(),
             });
-        known.collect()
+        Ok(ClusterNames {
+            cluster_id: stored.credential.cluster_id.clone(),
+            trust_domain: stored.credential.trust_domain.clone(),
+            endpoints: known.collect(),
+        })
     }
 }
 

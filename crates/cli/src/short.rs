@@ -129,7 +129,11 @@ pub(crate) async fn widened(
 ) -> Result<Option<Vec<OsString>>> {
     let mut next = None;
     for typed in typed(matches) {
-        let mut client = known::client(global.context.as_deref(), global.endpoint.as_deref())?;
+        let mut client = known::client(
+            global.context.as_deref(),
+            global.endpoint.as_deref(),
+            global.cacert.as_deref(),
+        )?;
         if let Some(timeout) = global.timeout {
             client = client.with_timeout(timeout.min(LOOK));
         }

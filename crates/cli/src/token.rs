@@ -19,7 +19,7 @@ pub(crate) enum Verb {
     /// Makes a token that acts as you, and shows it this once
     #[command(
         visible_alias = "add",
-        after_help = "Example:\n  palyra token create ci --role viewer --ttl 12h\n  \
+        after_help = "Example:\n  palyra token create --name ci --role viewer --ttl 12h\n  \
                       export PALYRA_TOKEN=$(palyra token create ci --role viewer -o name)"
     )]
     Create(Create),
@@ -29,17 +29,20 @@ pub(crate) enum Verb {
     /// Shows what a token may do, and until when; not the token itself
     #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra token describe ci")]
     Describe {
+        /// Whose it is, when several operators have a token of this name
+        #[arg(long)]
+        operator: Option<String>,
         /// The token's name
         name: String,
     },
-    /// Ends a token before its time
+    /// Ends a token, and the tokens that were made with it
     #[command(visible_alias = "remove", after_help = "Example:\n  palyra token revoke ci")]
     Revoke(Revoke),
 }
 
 /// What a token may do.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Role {
+pub(crate) enum Role {
     /// Reads.
     Viewer,
     /// Pairs, dispatches, revokes devices.
@@ -48,14 +51,23 @@ enum Role {
     Admin,
 }
 
+impl Role {
+    /// The role as the cluster spells it.
+    pub(crate) fn name(self) -> String {
+        self.to_possible_value()
+            .map(|role| role.get_name().to_owned())
+            .unwrap_or_default()
+    }
+}
+
 /// What is made.
 #[derive(Debug, Args)]
 pub(crate) struct Create {
     /// What the token is called: a-z, 0-9, '.', '-', '_'
     #[arg(required_unless_present = "named")]
     name: Option<String>,
-    /// The same
-    #[arg(long = "name", value_name = "NAME", hide = true, conflicts_with = "name")]
+    /// The name, as an option
+    #[arg(long = "name", value_name = "NAME", conflicts_with = "name")]
     named: Option<String>,
     /// What the token may do; not more than you
     #[arg(long, value_enum, ignore_case = true, default_value = "viewer")]
@@ -63,6 +75,9 @@ pub(crate) struct Create {
     /// How long it is good, at most a year
     #[arg(long, value_parser = parse_limit, value_name = "DURATION", default_value = "1h")]
     ttl: Duration,
+    /// Let an admin token also add operators, replicas and roots, which outlive it
+    #[arg(long)]
+    issue_credentials: bool,
 }
 
 /// What is ended.
@@ -84,11 +99,11 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let (client, out) = (&session.client, global.out());
     match verb {
         Verb::Create(create) => {
-            let role = create.role.to_possible_value();
             let request = CreateTokenRequest {
                 request_id: global.request_id(),
                 name: create.name.or(create.named).unwrap_or_default(),
-                role: role.map(|role| role.get_name().to_owned()).unwrap_or_default(),
+                role: create.role.name(),
+                issue_credentials: create.issue_credentials,
                 ttl_ms: millis(create.ttl),
             };
             let answer = client.create_token(request).await?;
@@ -117,17 +132,10 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
             let (items, source) = tokens(client).await?;
             out.list(&items, source)?;
         }
-        Verb::Describe { name } => {
+        Verb::Describe { name, operator } => {
             let (items, source) = tokens(client).await?;
-            // An admin sees tokens of others under the same name.
-            let mut found = items.iter().filter(|token| token.name == name).peekable();
-            if found.peek().is_none() {
-                let message = format!("there is no token {name}");
-                return Err(Failure::local(Class::NotFound, message, "palyra token ls"));
-            }
-            for token in found {
-                out.one(token, source, &token.facts())?;
-            }
+            let token = find(&items, &name, operator.as_deref())?;
+            out.one(token, source, &token.facts())?;
         }
         Verb::Revoke(revoke) => {
             let request = RevokeTokenRequest {
@@ -145,6 +153,26 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     }
     session.close().await;
     Ok(())
+}
+
+/// The one token of a name. An admin sees other operators' tokens, which may share it.
+fn find<'a>(items: &'a [TokenView], name: &str, operator: Option<&str>) -> Result<&'a TokenView> {
+    let mut found = items
+        .iter()
+        .filter(|token| token.name == name && operator.is_none_or(|owner| owner == token.operator));
+    match (found.next(), found.next()) {
+        (Some(token), None) => Ok(token),
+        (None, _) => Err(Failure::local(
+            Class::NotFound,
+            format!("there is no token {name}"),
+            "palyra token ls",
+        )),
+        (Some(first), Some(_)) => Err(Failure::local(
+            Class::Conflict,
+            format!("several operators have a token {name}"),
+            format!("palyra token describe {name} --operator {}", first.operator),
+        )),
+    }
 }
 
 async fn tokens(client: &Client) -> Result<(Vec<TokenView>, Source)> {
@@ -169,12 +197,14 @@ struct Ended<'a> {
 
 /// A token as it is printed.
 #[derive(Debug, Clone, Serialize)]
-struct TokenView {
+pub(crate) struct TokenView {
     name: String,
     operator: String,
     role: String,
     created_at: Moment,
     expires_at: Moment,
+    last_used_at: Moment,
+    issue_credentials: bool,
 }
 
 impl From<TokenInfo> for TokenView {
@@ -185,6 +215,8 @@ impl From<TokenInfo> for TokenView {
             role: info.role,
             created_at: Moment(info.created_at_ms),
             expires_at: Moment(info.expires_at_ms),
+            last_used_at: Moment(info.last_used_at_ms),
+            issue_credentials: info.issue_credentials,
         }
     }
 }
@@ -199,6 +231,11 @@ impl TokenView {
             ("role", self.role.clone()),
             ("made", self.created_at.told(now)),
             ("ends", self.expires_at.told(now)),
+            ("last used", self.last_used_at.told(now)),
+            (
+                "issues credentials",
+                if self.issue_credentials { "yes" } else { "no" }.to_owned(),
+            ),
         ]
     }
 }
@@ -210,6 +247,7 @@ impl Record for TokenView {
         column("ROLE"),
         column("CREATED"),
         column("ENDS"),
+        column("LAST USED"),
     ];
 
     fn key(&self) -> String {
@@ -223,6 +261,7 @@ impl Record for TokenView {
             self.role.clone(),
             self.created_at.told(now_ms),
             self.expires_at.told(now_ms),
+            self.last_used_at.told(now_ms),
         ]
     }
 }

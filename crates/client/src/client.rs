@@ -12,6 +12,7 @@ use palyra_proto::common::v1::{Consistency, ReadOptions};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use crate::bearer::{ApiTrust, Token};
 use crate::connect::{ConnectOptions, mutual};
 use crate::error::{Class, Error};
 use crate::pool::{Endpoints, Limits, Pool, Repeat};
@@ -64,6 +65,21 @@ impl Client {
             .map_err(|error| unusable(error.to_string()))?;
         let tls = mutual(trust, identity, None).map_err(|error| unusable(error.to_string()))?;
         Ok(Client::over(Pool::new(&endpoints, tls, options)))
+    }
+
+    /// A client that sends `token` to the HTTP listeners at `endpoints`.
+    pub fn with_token(
+        token: Token,
+        trust: ApiTrust,
+        endpoints: &Endpoints,
+        options: ConnectOptions,
+    ) -> Result<Client, Error> {
+        Ok(Client::over(Pool::with_token(
+            endpoints,
+            trust.into_tls()?,
+            Some(token),
+            options,
+        )))
     }
 
     /// A client over an existing pool.

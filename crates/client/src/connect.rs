@@ -13,16 +13,20 @@ use hyper_util::rt::TokioIo;
 use palyra_pki::tls::{self, ALPN_H2, Clock, SeenServer, SharedIdentity, SharedTrust};
 use palyra_pki::{Address, AddressError, ChainError, SpiffeId, layout};
 use rustls::ClientConfig;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::bearer::Token;
 pub use crate::dial::WrongPort;
 use crate::dial::{self, Asked, Found, Overheard};
 
 /// How long the server's first word is waited for. One that says nothing at first is spoken to all the same.
 const FIRST_WORD: Duration = Duration::from_millis(500);
+
+/// Begins the cause when a connection with a token refuses its server.
+pub(crate) const API_CERTIFICATE: &str = "the listener's certificate";
 
 /// How connections are made and watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -186,31 +190,70 @@ pub async fn reach(
     tls: &Arc<ClientConfig>,
     options: &ConnectOptions,
 ) -> Result<Channel, Missed> {
+    reach_listener(address, tls, options, false).await
+}
+
+/// Connects to a replica's HTTP listener; each request of the channel carries `token`.
+pub(crate) async fn reach_api(
+    address: &str,
+    tls: &Arc<ClientConfig>,
+    options: &ConnectOptions,
+    token: &Token,
+) -> Result<Channel, Missed> {
+    let mut reached = reach_listener(address, tls, options, true).await;
+    // An endpoint that works with a certificate keeps working when a token is set.
+    if let Err(Missed {
+        wrong_port: Some(wrong),
+        ..
+    }) = &reached
+        && let Some(instead) = wrong.instead.clone()
+    {
+        reached = reach_listener(&instead, tls, options, true).await;
+    }
+    let attached = token.attach(reached?).await;
+    attached.map_err(|error| unreachable(address, format!("no HTTP/2: {error}")).into())
+}
+
+async fn reach_listener(
+    address: &str,
+    tls: &Arc<ClientConfig>,
+    options: &ConnectOptions,
+    api: bool,
+) -> Result<Channel, Missed> {
     let fail = |cause| unreachable(address, cause);
     let parsed: Address = address
         .parse()
         .map_err(|error: AddressError| fail(error.told()))?;
-    let opened = tokio::time::timeout(options.connect_timeout, open(&parsed, tls)).await;
+    let opened = tokio::time::timeout(options.connect_timeout, open(&parsed, tls, api)).await;
     let waited = options.connect_timeout.as_millis();
     let opened = opened.unwrap_or_else(|_| Err(fail(format!("no TLS connection within {waited} ms")).into()));
     let stream = opened?;
-    let origin = format!(
-        "http://{}",
-        layout::address(parsed.plain_host(), parsed.port(), 0)
-    );
-    let endpoint = Endpoint::from_shared(origin)
+    let authority = layout::address(parsed.plain_host(), parsed.port(), 0);
+    let mut endpoint = Endpoint::from_shared(format!("http://{authority}"))
         .map_err(|error| fail(format!("not an address: {error}")))?
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true);
+    // A proxy in front of the API may compare the scheme of a request with that of its connection.
+    if api && let Ok(origin) = format!("https://{authority}").parse() {
+        endpoint = endpoint.origin(origin);
+    }
+    let connected = over_stream(&endpoint, stream).await;
+    connected.map_err(|error| fail(format!("no HTTP/2: {error}")).into())
+}
+
+/// A channel over this one stream, which never reconnects.
+pub(crate) async fn over_stream(
+    endpoint: &Endpoint,
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> Result<Channel, tonic::transport::Error> {
     let slot = Arc::new(Mutex::new(Some(TokioIo::new(stream))));
     let once = tower::service_fn(move |_| {
         let taken = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
         let ended = || std::io::Error::new(std::io::ErrorKind::NotConnected, "the connection ended");
         std::future::ready(taken.ok_or_else(ended))
     });
-    let connected = endpoint.connect_with_connector(once).await;
-    connected.map_err(|error| fail(format!("no HTTP/2: {error}")).into())
+    endpoint.connect_with_connector(once).await
 }
 
 fn unreachable(address: &str, cause: String) -> ConnectError {
@@ -222,15 +265,26 @@ fn unreachable(address: &str, cause: String) -> ConnectError {
     }
 }
 
-async fn open(address: &Address, tls: &Arc<ClientConfig>) -> Result<BufReader<TlsStream<Overheard>>, Missed> {
+async fn open(
+    address: &Address,
+    tls: &Arc<ClientConfig>,
+    api: bool,
+) -> Result<BufReader<TlsStream<Overheard>>, Missed> {
     let presents = tls.client_auth_cert_resolver.has_certs();
     let elsewhere = |found| {
-        let wrong_port = WrongPort::new(address, found, presents);
+        let wrong_port = if api {
+            WrongPort::for_api(address, found)
+        } else {
+            WrongPort::new(address, found, presents)
+        };
         let error = unreachable(&address.to_string(), wrong_port.cause.clone());
         let wrong_port = Some(Box::new(wrong_port));
         Missed { error, wrong_port }
     };
     let refused = |error: &std::io::Error| {
+        if api && let Some(rustls::Error::InvalidCertificate(cause)) = tls_error(error) {
+            return untrusted(address, cause).into();
+        }
         let alert = tls_error(error).and_then(|error| Found::by_alert(error, presents));
         alert.map_or_else(|| handshake_error(address, error).into(), elsewhere)
     };
@@ -246,6 +300,10 @@ async fn open(address: &Address, tls: &Arc<ClientConfig>) -> Result<BufReader<Tl
         return Err(elsewhere(Found::Enrolment));
     }
     let mut stream = BufReader::new(stream);
+    // The HTTP listener waits for the client's first bytes to tell the protocol.
+    if api && !asked.happened() {
+        return Ok(stream);
+    }
     // In TLS 1.3 the server looks at our certificate after we are done, and a refusal would come to whichever
     // call is under way then, stripped of its reason by HTTP/2. Our servers speak first: their settings, or
     // why they don't.
@@ -253,6 +311,19 @@ async fn open(address: &Address, tls: &Arc<ClientConfig>) -> Result<BufReader<Tl
         Ok(Ok([])) => Err(unreachable(&address.to_string(), "the connection ended early".to_owned()).into()),
         Ok(Err(error)) => Err(refused(&error)),
         Ok(Ok(_)) | Err(_) => Ok(stream),
+    }
+}
+
+fn untrusted(address: &Address, cause: &rustls::CertificateError) -> ConnectError {
+    let cause = match cause {
+        rustls::CertificateError::UnknownIssuer => {
+            format!("{API_CERTIFICATE} is of no authority that is trusted here")
+        }
+        other => format!("{API_CERTIFICATE} is refused: {other}"),
+    };
+    ConnectError {
+        kind: ConnectErrorKind::WrongServer,
+        ..unreachable(&address.to_string(), cause)
     }
 }
 

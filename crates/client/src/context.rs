@@ -6,6 +6,8 @@
 //! put in place by a rename, so that a crash or a second command never loses a context; a credential that may have
 //! copies is known as such.
 
+mod api;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
@@ -13,6 +15,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+pub use api::ApiSettings;
 use palyra_host::files::{self, Folder, Mode, make_dir, open_append, replace};
 pub use palyra_host::text::{decode as decode_text, read as read_text};
 
@@ -231,6 +234,7 @@ impl Contexts {
             let path = home.join(&removed.credential);
             remove(&path)?;
             remove(&copied_mark(&path))?;
+            remove(&removed.api_path(home))?;
         }
         Ok(removed)
     }
@@ -259,6 +263,14 @@ impl Context {
     /// # Errors
     /// When it can't be read, when others than its owner may read it, or when it is no credential.
     pub fn credential(&self, home: &Path) -> Result<Credential, Error> {
+        if self.is_for_tokens() {
+            let next = "set PALYRA_TOKEN, or give it one: palyra context add NAME --credential FILE";
+            return Err(Error::local(
+                Class::Denied,
+                "this context has no credential",
+                next,
+            ));
+        }
         read_credential(&self.credential_path(home))
     }
 

@@ -168,9 +168,14 @@ impl Asked {
         (Arc::new(config), asked)
     }
 
+    /// Whether the server asked for a certificate.
+    pub(crate) fn happened(&self) -> bool {
+        self.asked.load(Ordering::Relaxed)
+    }
+
     /// Whether there was a certificate to present, and the server did without.
     pub(crate) fn in_vain(&self) -> bool {
-        self.identity.has_certs() && !self.asked.load(Ordering::Relaxed)
+        self.identity.has_certs() && !self.happened()
     }
 }
 
@@ -257,12 +262,21 @@ pub struct WrongPort {
 impl WrongPort {
     /// `presents`: whether this side has a certificate, and looks for the listener of nodes and operators.
     pub(crate) fn new(address: &Address, found: Found, presents: bool) -> WrongPort {
-        let (what, offset) = found.told(address.port());
         let (wanted, who) = if presents {
             (NODE_PORT, "nodes and operators connect to")
         } else {
             (ENROL_PORT, "machines enrol at")
         };
+        WrongPort::instead_of(address, found, wanted, who)
+    }
+
+    /// This side has a token, and looks for the HTTP listener.
+    pub(crate) fn for_api(address: &Address, found: Found) -> WrongPort {
+        WrongPort::instead_of(address, found, HTTP_PORT, "tokens are taken at")
+    }
+
+    fn instead_of(address: &Address, found: Found, wanted: u16, who: &str) -> WrongPort {
+        let (what, offset) = found.told(address.port());
         let beside = |offset| address.port().checked_sub(offset)?.checked_add(wanted);
         let instead = offset.and_then(beside).map(|port| address.at(port).to_string());
         let cause = match &instead {

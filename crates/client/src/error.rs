@@ -376,6 +376,11 @@ impl From<ConnectError> for Error {
                 .with_next("is the replica running, and is the address right? see `palyra context show`"),
             _ if is_about_time => Error::new(Class::Denied, E_NOT_THIS_CLUSTER, message)
                 .with_next("set the clock that is wrong: compare `date -u` here and on the replica"),
+            ConnectErrorKind::WrongServer if error.cause.starts_with(crate::connect::API_CERTIFICATE) => {
+                Error::new(Class::Denied, E_NOT_THIS_CLUSTER, message).with_next(
+                    "check the address, and name the listener's authority: --cacert FILE or PALYRA_CACERT",
+                )
+            }
             ConnectErrorKind::WrongServer => Error::new(Class::Denied, E_NOT_THIS_CLUSTER, message)
                 .with_next("check the address, and which cluster the context is for: `palyra context show`"),
             ConnectErrorKind::Refused => {

@@ -9,6 +9,7 @@
 
 mod approvals;
 mod authorities;
+mod bearer;
 mod bulk;
 mod client;
 pub mod connect;
@@ -30,6 +31,7 @@ mod story;
 mod tokens;
 mod workers;
 
+pub use bearer::{ApiTrust, Token};
 pub use bulk::BulkAction;
 pub use client::{ATTEMPT_TIMEOUT, Client, DEFAULT_TIMEOUT, Mutation};
 pub use connect::{ConnectError, ConnectErrorKind, ConnectOptions, Missed, WrongPort, connect};

@@ -19,7 +19,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::connect::{ConnectError, ConnectErrorKind, ConnectOptions, Missed, reach};
+use crate::bearer::Token;
+use crate::connect::{ConnectError, ConnectErrorKind, ConnectOptions, Missed, reach, reach_api};
 use crate::error::{Class, Error, Failure, classify, never_sent};
 use crate::ids::below;
 use crate::story::{Story, note, unreachable};
@@ -141,6 +142,7 @@ struct Inner {
     slots: RwLock<Vec<Arc<Slot>>>,
     good: AtomicUsize,
     tls: Arc<ClientConfig>,
+    token: Option<Token>,
     options: ConnectOptions,
 }
 
@@ -165,7 +167,18 @@ impl Pool {
     /// A pool over `endpoints`. Connects when it is first used.
     #[must_use]
     pub fn new(endpoints: &Endpoints, tls: Arc<ClientConfig>, options: ConnectOptions) -> Pool {
+        Pool::with_token(endpoints, tls, None, options)
+    }
+
+    /// With a token, the endpoints are HTTP listeners.
+    pub(crate) fn with_token(
+        endpoints: &Endpoints,
+        tls: Arc<ClientConfig>,
+        token: Option<Token>,
+        options: ConnectOptions,
+    ) -> Pool {
         let inner = Inner {
+            token,
             slots: RwLock::default(),
             good: AtomicUsize::new(0),
             tls,
@@ -397,7 +410,10 @@ impl Pool {
         if let Some(channel) = place.as_ref() {
             return Ok(channel.clone());
         }
-        let channel = reach(&slot.address, &self.inner.tls, options).await?;
+        let channel = match &self.inner.token {
+            Some(token) => reach_api(&slot.address, &self.inner.tls, options, token).await?,
+            None => reach(&slot.address, &self.inner.tls, options).await?,
+        };
         *place = Some(channel.clone());
         Ok(channel)
     }

@@ -1,11 +1,13 @@
-//! Calls about tokens, which programs show over HTTP in place of a certificate.
+//! Calls about API tokens and browser sessions.
 
 use std::time::Duration;
 
+use palyra_proto::access::v1::session_service_client::SessionServiceClient;
 use palyra_proto::access::v1::token_service_client::TokenServiceClient;
 use palyra_proto::access::v1::{
-    CreateTokenRequest, CreateTokenResponse, ListTokensRequest, ListTokensResponse, RevokeTokenRequest,
-    RevokeTokenResponse,
+    CreateSignInRequest, CreateSignInResponse, CreateTokenRequest, CreateTokenResponse, ListSessionsRequest,
+    ListSessionsResponse, ListTokensRequest, ListTokensResponse, RevokeSessionRequest, RevokeSessionResponse,
+    RevokeTokenRequest, RevokeTokenResponse,
 };
 
 use crate::client::{Client, Mutation};
@@ -18,6 +20,18 @@ impl Mutation for CreateTokenRequest {
 }
 
 impl Mutation for RevokeTokenRequest {
+    fn request_id(&mut self) -> &mut String {
+        &mut self.request_id
+    }
+}
+
+impl Mutation for CreateSignInRequest {
+    fn request_id(&mut self) -> &mut String {
+        &mut self.request_id
+    }
+}
+
+impl Mutation for RevokeSessionRequest {
     fn request_id(&mut self) -> &mut String {
         &mut self.request_id
     }
@@ -37,14 +51,52 @@ impl Client {
         let request = ListTokensRequest {
             read: request.read.or(Some(self.read_options())),
         };
-        self.read(|channel| async move { TokenServiceClient::new(channel).list_tokens(request).await })
-            .await
+        self.read(|channel| async move {
+            TokenServiceClient::new(channel)
+                .max_decoding_message_size(crate::MAX_ANSWER)
+                .list_tokens(request)
+                .await
+        })
+        .await
     }
 
     /// Ends a token before its time.
     pub async fn revoke_token(&self, request: RevokeTokenRequest) -> Result<RevokeTokenResponse, Error> {
         self.mutate(request, Duration::ZERO, |channel, request| async move {
             TokenServiceClient::new(channel).revoke_token(request).await
+        })
+        .await
+    }
+
+    /// Makes the sign-in secret of a browser session. It is shown this once.
+    pub async fn create_sign_in(&self, request: CreateSignInRequest) -> Result<CreateSignInResponse, Error> {
+        self.mutate(request, Duration::ZERO, |channel, request| async move {
+            SessionServiceClient::new(channel).create_sign_in(request).await
+        })
+        .await
+    }
+
+    /// The caller's sessions; an admin sees everybody's.
+    pub async fn list_sessions(&self, request: ListSessionsRequest) -> Result<ListSessionsResponse, Error> {
+        let request = ListSessionsRequest {
+            read: request.read.or(Some(self.read_options())),
+        };
+        self.read(|channel| async move {
+            SessionServiceClient::new(channel)
+                .max_decoding_message_size(crate::MAX_ANSWER)
+                .list_sessions(request)
+                .await
+        })
+        .await
+    }
+
+    /// Ends a session before its time.
+    pub async fn revoke_session(
+        &self,
+        request: RevokeSessionRequest,
+    ) -> Result<RevokeSessionResponse, Error> {
+        self.mutate(request, Duration::ZERO, |channel, request| async move {
+            SessionServiceClient::new(channel).revoke_session(request).await
         })
         .await
     }

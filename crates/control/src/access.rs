@@ -37,10 +37,20 @@ impl Control {
         _request: wire::WhoAmIRequest,
     ) -> Result<wire::WhoAmIResponse, Error> {
         let view = self.replica().view();
-        let operator = access::operator(&view, peer.id.id())
+        let mut operator = access::operator(&view, peer.id.id())
             .ok_or_else(|| Error::not_found("operator", peer.id.id()))?;
         let read = self.read_info(view.index());
+        let key = palyra_state::Fingerprint::from_bytes(peer.fingerprint);
+        operator.set_role(access::role_with(&view, operator.role(), key));
+        let (shown, now) = (access::token(&view, key), self.now_ms(&view));
         Ok(wire::WhoAmIResponse {
+            token: shown
+                .clone()
+                .filter(|shown| !shown.is_browser())
+                .map(|shown| crate::tokens::token_info((shown, now))),
+            session: shown
+                .filter(access::Token::is_browser)
+                .map(|shown| crate::tokens::session_info((shown, now))),
             operator: Some(operator_info(operator)),
             cluster_id: self.cluster_id().to_string(),
             certificate_not_after_ms: peer.not_after_ms,

@@ -96,6 +96,11 @@ calls! {
         ConfirmCertificate    Viewer   unary  confirm_certificate;
         RevokeCertificate     Admin    unary  revoke_operator_certificate;
     }
+    "palyra.access.v1.SessionService" {
+        CreateSignIn          Viewer   unary  create_sign_in;
+        ListSessions          Viewer   unary  list_browser_sessions;
+        RevokeSession         Viewer   unary  revoke_browser_session;
+    }
     "palyra.access.v1.TokenService" {
         CreateToken           Viewer   unary  create_token;
         ListTokens            Viewer   unary  list_tokens;

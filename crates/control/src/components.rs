@@ -18,6 +18,7 @@ pub(crate) mod readers;
 pub(crate) mod registry;
 pub(crate) mod renewals;
 pub(crate) mod seat;
+pub(crate) mod token_uses;
 pub(crate) mod vault;
 pub(crate) mod waiters;
 pub(crate) mod worker_messages;

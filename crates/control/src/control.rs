@@ -32,6 +32,7 @@ use crate::components::outputs::Outputs;
 use crate::components::polled::Polled;
 use crate::components::readers::Readers;
 use crate::components::registry::Registry;
+use crate::components::token_uses::TokenUses;
 use crate::components::vault::{Authorities, Vault};
 use crate::components::waiters::Waiters;
 use crate::components::workers::Workers;
@@ -88,6 +89,7 @@ struct Inner {
     lists: Lists,
     readers: Arc<Readers>,
     marks: Marks,
+    token_uses: TokenUses,
     outputs: Outputs,
     workers: Workers,
     exchanges: Exchanges,
@@ -152,6 +154,7 @@ impl Control {
                 waiters: Waiters::new(limits.waiters),
                 lists: Lists::default(),
                 marks: Marks::new(),
+                token_uses: TokenUses::default(),
                 readers: Readers::new(limits.readers, limits.readers_per_identity),
                 outputs: Outputs::default(),
                 workers: Workers::new(),
@@ -264,6 +267,10 @@ impl Control {
 
     pub(crate) fn waiters(&self) -> &Waiters {
         &self.inner.waiters
+    }
+
+    pub(crate) fn token_uses(&self) -> &TokenUses {
+        &self.inner.token_uses
     }
 
     pub(crate) fn marks(&self) -> &Marks {

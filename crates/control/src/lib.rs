@@ -79,3 +79,4 @@ pub use pairing::enrol::{BeginPin, FinishPin, Hello, PinBegun, ProofAccepted, Pr
 pub use pairing::requests::Fetched;
 pub use poll::PollAnswer;
 pub use sessions::{AttachRequest, Attached, Inbound, Outgoing, Session};
+pub use tokens::TokenSecret;

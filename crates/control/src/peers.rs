@@ -16,7 +16,7 @@ use prost::Message;
 
 use crate::base::error::Error;
 use crate::components::outputs::{Piece, RELAY_PAUSE};
-use crate::components::peer_messages::{Answer, AskStatus, Call, Enforced};
+use crate::components::peer_messages::{Answer, AskStatus, Call, Enforced, LastUses};
 use crate::control::{Control, WeakControl};
 
 /// The topic of all calls of this layer.
@@ -24,13 +24,13 @@ const TOPIC: &str = "control";
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct CallFrame {
-    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50")]
+    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60")]
     call: Option<Call>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AnswerFrame {
-    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50")]
+    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50, 60")]
     answer: Option<Answer>,
 }
 
@@ -79,6 +79,9 @@ impl Control {
             Call::Status(AskStatus {}) => Answer::Status(self.own_status()),
             Call::Addresses(said) => Answer::Addresses(self.hear_addresses(said)),
             Call::Digest(digest) => Answer::Digest(self.take_digest(from, digest)),
+            Call::LastUses(ask) => Answer::LastUses(LastUses {
+                at_ms: self.token_uses().of(&ask.keys),
+            }),
             Call::Seen(ask) => Answer::Seen(self.seen_ages(&ask)),
             Call::Output(ask) => {
                 let wait = Duration::from_millis(ask.wait_ms).min(self.timings().call_timeout);

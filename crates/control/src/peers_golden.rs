@@ -26,7 +26,7 @@ fn addresses() -> Addresses {
     }
 }
 
-fn calls() -> [(&'static str, Call); 9] {
+fn calls() -> [(&'static str, Call); 10] {
     let id = Id::from_bytes([7; 16]);
     let output = AskOutput {
         dispatch_id: id,
@@ -54,6 +54,12 @@ fn calls() -> [(&'static str, Call); 9] {
         ("call.hand_over", Call::HandOver(HandOver { to: 3 })),
         ("call.take_vote", Call::TakeVote(TakeVote { replica_id: 3 })),
         ("call.digest", Call::Digest(digest)),
+        (
+            "call.last_uses",
+            Call::LastUses(AskLastUses {
+                keys: vec![palyra_state::Fingerprint::from_bytes([7; 32])],
+            }),
+        ),
         ("call.seen", Call::Seen(seen)),
         ("call.output", Call::Output(output.clone())),
         ("call.run_output", Call::RunOutput(output)),
@@ -61,7 +67,7 @@ fn calls() -> [(&'static str, Call); 9] {
     ]
 }
 
-fn answers() -> [(&'static str, Answer); 8] {
+fn answers() -> [(&'static str, Answer); 9] {
     let problem = || HandedOver {
         problem: "no".to_owned(),
     };
@@ -95,6 +101,10 @@ fn answers() -> [(&'static str, Answer); 8] {
         ("answer.handed_over", Answer::HandedOver(problem())),
         ("answer.vote_taken", Answer::VoteTaken(problem())),
         ("answer.digest", Answer::Digest(digest)),
+        (
+            "answer.last_uses",
+            Answer::LastUses(LastUses { at_ms: vec![0, 5] }),
+        ),
         ("answer.seen", Answer::Seen(SeenAges { ages: vec![0, 5] })),
         ("answer.output", Answer::Output(piece)),
         ("answer.addresses", Answer::Addresses(addresses())),

@@ -1,20 +1,86 @@
-//! Tokens: made once, shown once, and taken for the identity of their operator.
+//! API tokens and browser sessions: made once, shown once, and taken for the identity of their operator.
 //!
-//! What never lives here: how a token travels (the server's). Invariant: from [`Control::by_token`] on a token is checked as
-//! a certificate is: on each call, on each message of a stream, and when something of its operator changes.
+//! What never lives here: how a secret travels (the server's). Invariant: from [`Control::identify`] on a token is
+//! checked as a certificate is: on each call, on each message of a stream, and when its operator changes.
 
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::future::join_all;
 use palyra_pki::{PeerIdentity, Role as CertificateRole, SpiffeId};
 use palyra_platform as platform;
 use palyra_proto::access::v1 as wire;
-use palyra_state::access::{self, CreateToken, RevokeToken, Role, Token};
-use palyra_state::{Code, Fingerprint, Reject};
+use palyra_proto::common::v1::{ReadInfo, ReadOptions, WriteInfo};
+use palyra_state::access::{self, CreateToken, OpenSession, RevokeToken, Role, Token, TokenKind};
+use palyra_state::{Code, Fingerprint, Read, Reject, cluster};
 
 use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
+use crate::base::selector::parse_id;
+use crate::components::peer_messages::{Answer, AskLastUses, Call, Enforce};
 use crate::control::Control;
 
-/// Begins each token, so that scanners for lost secrets know one when they see it.
-const BEGINNING: &str = "palyra_";
+/// A token lives for an hour unless more is asked for: one job of a pipeline.
+const TOKEN_TTL_MS: u64 = 3_600_000;
+/// A session lives for a long working day unless more is asked for.
+const SESSION_TTL_MS: u64 = 12 * 3_600_000;
+/// A replica that hangs delays a list or a revocation by no more than this.
+const PEER_WAIT_MS: u64 = 1_000;
+
+/// A secret that a request shows, already hashed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TokenSecret {
+    kind: TokenKind,
+    /// Nothing when the text cannot be a secret of this kind.
+    key: Option<Fingerprint>,
+}
+
+impl TokenSecret {
+    /// Takes any text. A malformed one is refused when it is looked up, like an unknown one.
+    #[must_use]
+    pub fn parse(kind: TokenKind, text: &str) -> TokenSecret {
+        let text = text.trim();
+        let digits = text
+            .strip_prefix(prefix(kind))
+            .filter(|digits| digits.len() == 64);
+        TokenSecret {
+            kind,
+            key: digits.map(|_| access::token_key(text.as_bytes())),
+        }
+    }
+
+    fn look_up(self, state: &dyn Read, now: u64) -> Result<(Fingerprint, Token), Reject> {
+        let found = self.key.and_then(|key| Some((key, access::token(state, key)?)));
+        match (found.filter(|(_, token)| token.kind() == self.kind), self.kind) {
+            (Some((key, token)), _) if now < token.ends_at() => Ok((key, token)),
+            (Some((_, token)), TokenKind::Api) => {
+                Err(Reject::new(Code::TokenExpired, [&token.name, &token.expires_at]))
+            }
+            (None, TokenKind::Api) => Err(Reject::new(Code::TokenUnknown, [])),
+            (_, TokenKind::SignIn) => Err(Reject::new(Code::SignInUnknown, [])),
+            (_, TokenKind::Session) => Err(Reject::new(Code::BrowserSessionEnded, [])),
+        }
+    }
+}
+
+/// The prefix lets scanners for leaked secrets recognise one.
+fn prefix(kind: TokenKind) -> &'static str {
+    match kind {
+        TokenKind::Api => "palyra_",
+        TokenKind::SignIn => "palyra_signin_",
+        TokenKind::Session => "palyra_session_",
+    }
+}
+
+/// A new secret of 256 random bits, and its key.
+fn generate(kind: TokenKind) -> (String, Fingerprint) {
+    let mut random = [0; 32];
+    platform::fill_random(&mut random);
+    let mut text = prefix(kind).to_owned();
+    text.extend(random.iter().map(|byte| format!("{byte:02x}")));
+    let key = access::token_key(text.as_bytes());
+    (text, key)
+}
 
 impl Control {
     /// Makes a token that acts as the caller.
@@ -27,28 +93,109 @@ impl Control {
         caller: &Caller,
         request: wire::CreateTokenRequest,
     ) -> Result<wire::CreateTokenResponse, Error> {
-        let request_id = self.request_id(&request.request_id)?;
-        let role = parse_role(&request.role)?;
-        let mut secret = [0; 32];
-        platform::fill_random(&mut secret);
-        let key = access::token_key(&secret);
+        let (secret, key) = generate(TokenKind::Api);
         let command = CreateToken {
-            name: request.name.clone(),
-            role: role as i32,
+            name: request.name,
+            role: role_or(&request.role, Role::Viewer)? as i32,
             key,
-            ttl_ms: request.ttl_ms,
+            ttl_ms: if request.ttl_ms == 0 {
+                TOKEN_TTL_MS
+            } else {
+                request.ttl_ms
+            },
+            browser: false,
+            issue_credentials: request.issue_credentials,
         };
-        let written = self.propose(request_id, caller.actor(), command).await?;
+        let (record, write) = self.store_token(caller, &request.request_id, command).await?;
+        Ok(wire::CreateTokenResponse {
+            secret,
+            token: Some(token_info((record, 0))),
+            write: Some(write),
+        })
+    }
+
+    /// Makes the secret that [`Control::sign_in`] trades for a session of the caller.
+    ///
+    /// # Errors
+    /// As [`Control::create_token`].
+    pub async fn create_sign_in(
+        &self,
+        caller: &Caller,
+        request: wire::CreateSignInRequest,
+    ) -> Result<wire::CreateSignInResponse, Error> {
+        let (secret, key) = generate(TokenKind::SignIn);
+        let command = CreateToken {
+            name: self.fresh_id().to_string(),
+            role: role_or(&request.role, operator_of(caller)?.1)? as i32,
+            key,
+            ttl_ms: if request.ttl_ms == 0 {
+                SESSION_TTL_MS
+            } else {
+                request.ttl_ms
+            },
+            browser: true,
+            issue_credentials: request.issue_credentials,
+        };
+        let (record, write) = self.store_token(caller, &request.request_id, command).await?;
+        Ok(wire::CreateSignInResponse {
+            secret,
+            session: Some(session_info((record, 0))),
+            write: Some(write),
+        })
+    }
+
+    async fn store_token(
+        &self,
+        caller: &Caller,
+        request_id: &str,
+        command: CreateToken,
+    ) -> Result<(Token, WriteInfo), Error> {
+        let key = command.key;
+        let what = match command.browser {
+            true => "the sign-in secret".to_owned(),
+            false => format!("token {}", command.name),
+        };
+        let written = self
+            .propose(self.request_id(request_id)?, caller.actor(), command)
+            .await?;
         self.applied(written.receipt).await?;
         let record = self.replica().look(|state| access::token(state, key));
-        let record = record.ok_or_else(|| Refusal::ShownOnce {
-            what: format!("token {}", request.name),
-        })?;
-        Ok(wire::CreateTokenResponse {
-            secret: to_text(&secret),
-            token: Some(token_info(record)),
-            write: Some(written.info),
-        })
+        Ok((record.ok_or(Refusal::ShownOnce { what })?, written.info))
+    }
+
+    /// Spends a sign-in secret, and returns the session's secret and how long it lasts.
+    ///
+    /// # Errors
+    /// [`Code::SignInUnknown`]; what a write can say.
+    pub async fn sign_in(&self, secret: TokenSecret, source: IpAddr) -> Result<(String, Duration), Error> {
+        let now = self.replica().look(|state| self.now_ms(state));
+        let (sign_in, record) = self.replica().look(|state| secret.look_up(state, now))?;
+        let (text, key) = generate(TokenKind::Session);
+        let command = OpenSession {
+            sign_in,
+            key,
+            source: source.to_string(),
+        };
+        self.propose(self.fresh_id(), self.as_replica(), command).await?;
+        Ok((text, Duration::from_millis(record.expires_at.saturating_sub(now))))
+    }
+
+    /// Ends the session that has this secret.
+    ///
+    /// # Errors
+    /// [`Code::BrowserSessionEnded`]; what a write can say.
+    pub async fn sign_out(&self, secret: TokenSecret) -> Result<(), Error> {
+        let (_, record) = self
+            .replica()
+            .look(|state| secret.look_up(state, self.now_ms(state)))?;
+        let caller = self.admit_operator_local(&self.identify(secret)?)?;
+        let command = RevokeToken {
+            operator: record.operator,
+            name: record.name,
+            reason: "signed out".to_owned(),
+            browser: true,
+        };
+        self.end_token(&caller, "", command).await.map(drop)
     }
 
     /// The caller's tokens by name; an admin sees everybody's.
@@ -60,23 +207,52 @@ impl Control {
         caller: &Caller,
         request: wire::ListTokensRequest,
     ) -> Result<wire::ListTokensResponse, Error> {
-        let (view, info) = self.read(request.read).await?;
-        let of = match caller {
-            Caller::Operator {
-                role: Role::Admin, ..
-            } => None,
-            Caller::Operator { name, .. } => Some(name.as_str()),
-            Caller::Node { .. } | Caller::Enrol(_) | Caller::Peer(_) => {
-                return Ok(wire::ListTokensResponse::default());
-            }
-        };
-        let now = self.now_ms(&view);
-        let mut tokens = access::tokens(&view, of);
-        tokens.retain(|token| now < token.expires_at);
+        let (found, read) = self.live_tokens(caller, request.read, false).await?;
         Ok(wire::ListTokensResponse {
-            tokens: tokens.into_iter().map(token_info).collect(),
-            read: Some(info),
+            tokens: found.into_iter().map(token_info).collect(),
+            read: Some(read),
         })
+    }
+
+    /// The caller's sessions, oldest first; an admin sees everybody's.
+    ///
+    /// # Errors
+    /// What a read can say.
+    pub async fn list_browser_sessions(
+        &self,
+        caller: &Caller,
+        request: wire::ListSessionsRequest,
+    ) -> Result<wire::ListSessionsResponse, Error> {
+        let (found, read) = self.live_tokens(caller, request.read, true).await?;
+        Ok(wire::ListSessionsResponse {
+            sessions: found.into_iter().map(session_info).collect(),
+            read: Some(read),
+        })
+    }
+
+    /// The tokens or sessions that the caller sees, each with its last use at any replica that answers.
+    async fn live_tokens(
+        &self,
+        caller: &Caller,
+        read: Option<ReadOptions>,
+        browser: bool,
+    ) -> Result<(Vec<(Token, u64)>, ReadInfo), Error> {
+        let (view, info) = self.read(read).await?;
+        let now = self.now_ms(&view);
+        let live = visible(&view, caller)?
+            .into_iter()
+            .filter(|(_, token)| token.is_browser() == browser && now < token.ends_at());
+        let (keys, tokens): (Vec<_>, Vec<_>) = live.unzip();
+        drop(view);
+        let mut last = self.token_uses().of(&keys);
+        for answer in self.ask_members(Call::LastUses(AskLastUses { keys })).await {
+            if let Answer::LastUses(theirs) = answer {
+                for (last, theirs) in last.iter_mut().zip(theirs.at_ms) {
+                    *last = theirs.max(*last);
+                }
+            }
+        }
+        Ok((tokens.into_iter().zip(last).collect(), info))
     }
 
     /// Ends a token before its time. Without an operator it is the caller's own.
@@ -88,33 +264,93 @@ impl Control {
         caller: &Caller,
         request: wire::RevokeTokenRequest,
     ) -> Result<wire::RevokeTokenResponse, Error> {
-        let request_id = self.request_id(&request.request_id)?;
-        let owner = match caller {
-            Caller::Operator { name, .. } if request.operator.is_empty() => name,
-            _ => &request.operator,
+        let operator = if request.operator.is_empty() {
+            operator_of(caller)?.0.to_owned()
+        } else {
+            request.operator
         };
         let command = RevokeToken {
-            operator: owner.to_owned(),
+            operator,
             name: request.name,
             reason: request.reason,
+            browser: false,
         };
-        let written = self.propose(request_id, caller.actor(), command).await?;
-        Ok(wire::RevokeTokenResponse {
-            write: Some(written.info),
-        })
+        let write = self.end_token(caller, &request.request_id, command).await?;
+        Ok(wire::RevokeTokenResponse { write: Some(write) })
     }
 
-    /// Whom a token acts as. Each use of the identity asks anew whether the operator is let in.
+    /// Ends a session, or the sign-in secret that would open it.
     ///
     /// # Errors
-    /// [`Code::TokenUnknown`], also for a text that is no token; [`Code::TokenExpired`].
-    pub fn by_token(&self, text: &str) -> Result<PeerIdentity, Error> {
-        let key = key_of(text).ok_or_else(|| Reject::new(Code::TokenUnknown, []))?;
-        let token = self.replica().look(|state| {
-            let token = access::token(state, key).ok_or_else(|| Reject::new(Code::TokenUnknown, []))?;
-            access::check_token(state, key, &token.operator, self.now_ms(state))?;
-            Ok::<Token, Reject>(token)
-        })?;
+    /// [`Error::Invalid`] for an id that is none; what the state machine refuses.
+    pub async fn revoke_browser_session(
+        &self,
+        caller: &Caller,
+        request: wire::RevokeSessionRequest,
+    ) -> Result<wire::RevokeSessionResponse, Error> {
+        let name = parse_id("id", &request.id)?.to_string();
+        self.barrier().await?;
+        let seen = visible(&self.replica().view(), caller)?;
+        // A session that is not found is proposed all the same, so that a repeated request gets its first answer.
+        let operator = match seen
+            .into_iter()
+            .find(|(_, token)| token.is_browser() && token.name == name)
+        {
+            Some((_, session)) => session.operator,
+            None => operator_of(caller)?.0.to_owned(),
+        };
+        let command = RevokeToken {
+            operator,
+            name,
+            reason: request.reason,
+            browser: true,
+        };
+        let write = self.end_token(caller, &request.request_id, command).await?;
+        Ok(wire::RevokeSessionResponse { write: Some(write) })
+    }
+
+    /// Commits a revocation, and waits until the replicas in reach have applied it.
+    async fn end_token(
+        &self,
+        caller: &Caller,
+        request_id: &str,
+        command: RevokeToken,
+    ) -> Result<WriteInfo, Error> {
+        let written = self
+            .propose(self.request_id(request_id)?, caller.actor(), command)
+            .await?;
+        self.applied(written.receipt).await?;
+        // The subject is empty because the operator's other connections stay.
+        let enforce = Enforce {
+            index: written.index,
+            subject: String::new(),
+            wait_ms: PEER_WAIT_MS,
+        };
+        self.ask_members(Call::Enforce(enforce)).await;
+        Ok(written.info)
+    }
+
+    /// The answers of those other members that answer in time.
+    async fn ask_members(&self, call: Call) -> Vec<Answer> {
+        let mut others = cluster::replicas(&self.replica().view());
+        others.retain(|replica| replica.is_member() && replica.id != self.replica_id());
+        let wait = Duration::from_millis(PEER_WAIT_MS);
+        let asked = others
+            .into_iter()
+            .map(|replica| self.call_peer(replica.id, call.clone(), wait));
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Whom a secret acts as, by what this replica has applied. It counts as a use.
+    ///
+    /// # Errors
+    /// [`Code::TokenUnknown`], [`Code::TokenExpired`], [`Code::SignInUnknown`], [`Code::BrowserSessionEnded`].
+    pub fn identify(&self, secret: TokenSecret) -> Result<PeerIdentity, Error> {
+        let (key, token) = self
+            .replica()
+            .look(|state| secret.look_up(state, self.now_ms(state)))?;
+        let exists = |key| self.replica().look(|state| access::token(state, key).is_some());
+        self.token_uses().note(key, self.replica().log_ms(), exists);
         let id = SpiffeId::new(
             self.trust_domain().clone(),
             CertificateRole::Operator,
@@ -130,6 +366,30 @@ impl Control {
             spki_sha256: [0; 32],
         })
     }
+
+    /// [`Control::identify`] after catching up with the leader: another replica may have made the secret just now.
+    ///
+    /// # Errors
+    /// The same; [`Error::Unavailable`] when this replica cannot know.
+    pub async fn identify_confirmed(&self, secret: TokenSecret) -> Result<PeerIdentity, Error> {
+        if secret.key.is_some() {
+            self.barrier().await?;
+        }
+        self.identify(secret)
+    }
+}
+
+fn operator_of(caller: &Caller) -> Result<(&str, Role), Error> {
+    match caller {
+        Caller::Operator { name, role, .. } => Ok((name, *role)),
+        _ => Err(Reject::new(Code::NotAllowed, [&caller.actor(), &"tokens"]).into()),
+    }
+}
+
+/// The caller's own tokens of all kinds, or everybody's for an admin.
+fn visible(state: &dyn Read, caller: &Caller) -> Result<Vec<(Fingerprint, Token)>, Error> {
+    let (name, role) = operator_of(caller)?;
+    Ok(access::tokens(state, (role < Role::Admin).then_some(name)))
 }
 
 /// A role as people write it.
@@ -140,51 +400,37 @@ pub(crate) fn parse_role(text: &str) -> Result<Role, Error> {
     })
 }
 
-fn to_text(secret: &[u8; 32]) -> String {
-    let mut text = BEGINNING.to_owned();
-    text.extend(secret.iter().map(|byte| format!("{byte:02x}")));
-    text
-}
-
-fn key_of(text: &str) -> Option<Fingerprint> {
-    let digits = text.trim().strip_prefix(BEGINNING)?;
-    if digits.len() != 64 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
+fn role_or(text: &str, default: Role) -> Result<Role, Error> {
+    if text.is_empty() {
+        Ok(default)
+    } else {
+        parse_role(text)
     }
-    let secret: Option<Vec<u8>> = (0..32)
-        .map(|at| u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok())
-        .collect();
-    Some(access::token_key(&secret?))
 }
 
-fn token_info(token: Token) -> wire::TokenInfo {
+pub(crate) fn token_info((token, last_used_at_ms): (Token, u64)) -> wire::TokenInfo {
     wire::TokenInfo {
         role: token.role().as_str().to_owned(),
         name: token.name,
         operator: token.operator,
         created_at_ms: token.created_at,
         expires_at_ms: token.expires_at,
+        last_used_at_ms,
+        issue_credentials: token.issue_credentials,
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_reads_back_to_its_key() {
-        let secret = [0xa7; 32];
-        let text = to_text(&secret);
-        assert_eq!(key_of(&format!(" {text}\r\n")), Some(access::token_key(&secret)));
-        for wrong in [
-            "",
-            "palyra_",
-            &text[7..],
-            &text[..70],
-            &format!("{text}0"),
-            &text.replace('a', "ä"),
-        ] {
-            assert_eq!(key_of(wrong), None, "{wrong}");
-        }
+pub(crate) fn session_info((token, last_used_at_ms): (Token, u64)) -> wire::SessionInfo {
+    let pending = token.kind() == TokenKind::SignIn;
+    wire::SessionInfo {
+        role: token.role().as_str().to_owned(),
+        status: if pending { "pending" } else { "active" }.to_owned(),
+        created_at_ms: token.created_at,
+        expires_at_ms: token.ends_at(),
+        last_used_at_ms,
+        id: token.name,
+        operator: token.operator,
+        source: token.source,
+        issue_credentials: token.issue_credentials,
     }
 }

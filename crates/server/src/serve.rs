@@ -15,7 +15,7 @@ use crate::{gate, status};
 /// Largest HTTP/2 frame, in bytes.
 const FRAME: u32 = 256 * 1024;
 /// Largest list of headers of a request, in bytes.
-const HEADERS: u32 = 16 * 1024;
+pub(crate) const HEADERS: u32 = 16 * 1024;
 /// Streams that a peer may reset before the server has taken them; more end its connection.
 const RESETS: usize = 64;
 
@@ -67,7 +67,7 @@ pub(crate) async fn serve(
     served
 }
 
-fn explained(response: http::Response<Body>, served_by: u64) -> http::Response<Body> {
+pub(crate) fn explained(response: http::Response<Body>, served_by: u64) -> http::Response<Body> {
     let refused = Status::from_header_map(response.headers())
         .as_ref()
         .and_then(status::framing);

@@ -47,6 +47,7 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::access_add_operator("access.add_operator")]
 #[bench::access_recover_admin("access.recover_admin")]
 #[bench::access_create_token("access.create_token")]
+#[bench::access_open_session("access.open_session")]
 #[bench::access_revoke_token("access.revoke_token")]
 #[bench::access_remove_operator("access.remove_operator")]
 #[bench::access_set_role("access.set_role")]

@@ -11,8 +11,10 @@ mod tokens;
 pub use rules::last_admin_certificate;
 pub(crate) use rules::{active, admit, apply, is_last_admin};
 pub use tokens::{
-    CreateToken, RevokeToken, Token, TokenKey, check_token, is_token_key, role_with, token, token_key, tokens,
+    CreateToken, OpenSession, RevokeToken, Token, TokenKey, TokenKind, check_token, is_token_key, role_with,
+    token, token_key, tokens,
 };
+pub(crate) use tokens::{check_issuer, revoke_children};
 
 pub use crate::commands::access::{Action, Command};
 use crate::identity::NewCertificate;

@@ -18,6 +18,8 @@ pub(crate) enum Need {
     ReplicaOr(Role),
     /// An operator with this role.
     Role(Role),
+    /// An admin with a certificate, or with a token that may issue credentials: the result outlives a token.
+    Issuer,
     /// This node.
     Node(Id),
     /// This node, the system, or a replica.
@@ -51,6 +53,10 @@ fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
         | (Need::AnyNode, Actor::Node { .. }) => Ok(()),
         (Need::Role(role) | Need::ReplicaOr(role), Actor::Operator { name, fingerprint }) => {
             has_role(r, name, *fingerprint, role)
+        }
+        (Need::Issuer, Actor::Operator { name, fingerprint }) => {
+            has_role(r, name, *fingerprint, Role::Admin)?;
+            access::check_issuer(r, *fingerprint)
         }
         // A token that could have a certificate signed would outlive its own end, and its role.
         (Need::Certificate(_), Actor::Operator { fingerprint, .. }) if access::is_token_key(*fingerprint) => {

@@ -65,7 +65,7 @@ pub fn apply(base: &dyn Read, pos: Position, at_ms: u64, envelope: &Envelope, en
 
 /// The answer, and whether it is an old one.
 fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Reply, Reject>, bool) {
-    let requester = envelope.actor.dedup_key();
+    let requester = dedup::requester(envelope);
     match dedup::look_up(txn, envelope, requester) {
         Known::New => {}
         Known::Decided(answer) => return (answer, true),

@@ -153,7 +153,8 @@ fn access_is_known(action: &access::Action) -> bool {
         access::Action::CreateToken(command) => access::Role::is_valid(command.role),
         access::Action::RemoveOperator(_)
         | access::Action::RecoverAdmin(_)
-        | access::Action::RevokeToken(_) => true,
+        | access::Action::RevokeToken(_)
+        | access::Action::OpenSession(_) => true,
     }
 }
 

@@ -129,7 +129,7 @@ macro_rules! commands {
 commands! {
     10 Cluster cluster {
         1 Genesis(_) "cluster.genesis" 3 Always, Need::System;
-        2 MintJoinToken(_) "cluster.mint_join_token" 3 Always, Need::Role(Role::Admin);
+        2 MintJoinToken(_) "cluster.mint_join_token" 3 Always, Need::Issuer;
         3 AllocateReplica(_) "cluster.allocate_replica" 3 Always, Need::Replica;
         4 AdmitReplica(_) "cluster.admit_replica" 3 Always, Need::Replica;
         5 SetReplicaStatus(_) "cluster.set_replica_status" 3 Always, Need::Replica;
@@ -139,13 +139,14 @@ commands! {
         20 AnnounceCertificate(_) "cluster.announce_certificate" 3 Always, Need::Replica;
     }
     11 Access access {
-        1 AddOperator(_) "access.add_operator" 3 Always, Need::Role(Role::Admin);
+        1 AddOperator(_) "access.add_operator" 3 Always, Need::Issuer;
         2 RemoveOperator(_) "access.remove_operator" 3 Always, Need::Role(Role::Admin);
-        3 SetRole(_) "access.set_role" 3 Always, Need::Role(Role::Admin);
+        3 SetRole(_) "access.set_role" 3 Always, Need::Issuer;
         // The replica vouches for who asked: root, or its own user.
         4 RecoverAdmin(_) "access.recover_admin" 4 Always, Need::Replica;
         5 CreateToken(_) "access.create_token" 4 Always, Need::Role(Role::Viewer);
         6 RevokeToken(_) "access.revoke_token" 4 Always, Need::Role(Role::Viewer);
+        10 OpenSession(_) "access.open_session" 4 Always, Need::Replica;
     }
     12 Identity identity {
         1 RevokeDevice(_) "identity.revoke_device" 3 Always, Need::Role(Role::Operator);
@@ -193,7 +194,7 @@ commands! {
         7 Wake(_) "dispatch.wake" 3 Asked, Need::Replica;
     }
     16 Ca ca {
-        1 BeginRoot(_) "ca.begin_root" 3 Always, Need::Role(Role::Admin);
+        1 BeginRoot(_) "ca.begin_root" 3 Always, Need::Issuer;
         2 AdvanceRoot(_) "ca.advance_root" 3 Always, Need::Role(Role::Admin);
         3 RevertRoot(_) "ca.revert_root" 3 Always, Need::Role(Role::Admin);
         4 CertifyAuthority(_) "ca.certify_authority" 3 Always, Need::Replica;

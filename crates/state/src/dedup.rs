@@ -6,6 +6,8 @@
 //! time in the id where that is later, so that one whose clock was ahead is not shut out by its own ids. The
 //! floor is kept per actor, so that nobody's ids can shut others out, and it comes from what was forgotten
 //! rather than from the clock, so that a replica whose clock ran ahead cannot either.
+//!
+//! An idempotency key ([`Id::from_key`]) has no order and so no floor: a key that was forgotten names a new request.
 
 use std::ops::ControlFlow;
 
@@ -17,12 +19,14 @@ use crate::meta::Meta;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
-use crate::tables::{REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
+use crate::tables::{REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
 use crate::txn::Txn;
 use crate::{cluster, limits};
 
 /// From this feature level on a replica's sweeps push no operator's answers out.
 const ASKED: u32 = 4;
+/// From this feature level on a request id may be an idempotency key.
+const KEYS: u32 = 4;
 
 /// What was answered to a request.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -101,7 +105,17 @@ fn is_final(answer: &Result<Reply, Reject>) -> bool {
     !matches!(answer, Err(reject) if matches!(reject.kind(), Code::EpochStale | Code::SessionStale))
 }
 
-/// Looks a request of `requester` up, which is [`crate::Actor::dedup_key`] of its actor.
+/// The account that a request is remembered in. An actor's keys have their own, so they never raise its floor.
+pub(crate) fn requester(envelope: &Envelope) -> Id {
+    let actor = envelope.actor.dedup_key();
+    if envelope.request_id.is_key() {
+        Id::from_key(&actor.to_bytes())
+    } else {
+        actor
+    }
+}
+
+/// Looks a request up in the account of its [`requester`].
 pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Known {
     let (id, command) = (envelope.request_id, envelope.command.name());
     if !remembers(txn, envelope) {
@@ -116,6 +130,9 @@ pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Know
             return Known::Unusable(Reject::new(Code::RequestReused, [&id, &seen.command]));
         }
         return Known::Decided(seen.into_answer());
+    }
+    if id.is_key() && cluster::level(txn) >= KEYS {
+        return Known::New;
     }
     let floor = REQUESTERS.get(txn, requester).unwrap_or_default().floor;
     if id <= floor {
@@ -150,7 +167,12 @@ pub(crate) fn remember(
         return;
     }
     let mut record = forget_old(txn, meta, requester);
-    let age = txn.now.max(id.time_ms());
+    let age = if id.is_key() {
+        txn.mark(&REQUEST_KEYS, (requester, txn.index, id));
+        txn.now
+    } else {
+        txn.now.max(id.time_ms())
+    };
     let answer = match answer {
         Ok(reply) => Answer::Reply(Accepted {
             reply: Some(reply.clone()),
@@ -182,7 +204,13 @@ fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id) -> Requester {
     if record.remembered < limits::DEDUP_PER_ACTOR {
         return record;
     }
-    for id in REQUESTS_SEEN.ids(txn, requester, None, 1) {
+    let oldest = if requester.is_key() {
+        let first = REQUEST_KEYS.suffixes(txn, requester, 1).pop();
+        first.and_then(|key| key.last_chunk().copied().map(Id::from_bytes))
+    } else {
+        REQUESTS_SEEN.ids(txn, requester, None, 1).pop()
+    };
+    if let Some(id) = oldest {
         forget(txn, meta, requester, id);
     }
     REQUESTERS.get(txn, requester).unwrap_or_default()
@@ -230,7 +258,11 @@ fn forget(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id, id: Id) {
     txn.delete(&REQUESTS_BY_AGE, (seen.age, id, requester));
     let mut record = REQUESTERS.get(txn, requester).unwrap_or_default();
     record.remembered = record.remembered.saturating_sub(1);
-    record.floor = record.floor.max(id);
+    if id.is_key() {
+        txn.delete(&REQUEST_KEYS, (requester, seen.index, id));
+    } else {
+        record.floor = record.floor.max(id);
+    }
     txn.put(&REQUESTERS, requester, &record);
     meta.requests_seen = meta.requests_seen.saturating_sub(1);
 }

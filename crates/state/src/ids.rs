@@ -62,6 +62,20 @@ impl Id {
         self.hi >> 16
     }
 
+    /// The request id for an idempotency key: the largest time, which no clock shows, and 80 bits of the key's hash.
+    #[must_use]
+    pub fn from_key(key: &[u8]) -> Id {
+        let mut bytes = [0xff; 16];
+        bytes[6..].copy_from_slice(&Digest::of(key).to_bytes()[..10]);
+        Id::from_bytes(bytes)
+    }
+
+    /// Whether [`Id::from_key`] made it, so that its time means nothing.
+    #[must_use]
+    pub fn is_key(self) -> bool {
+        self.time_ms() == u64::MAX >> 16
+    }
+
     /// Whether this is [`Id::ZERO`].
     #[must_use]
     pub fn is_zero(self) -> bool {

@@ -72,12 +72,16 @@ pub const JOIN_TOKEN_TTL_MIN: u64 = 30 * SECOND;
 
 /// Operators, removed ones included.
 pub const OPERATORS: usize = 1_000;
-/// Tokens of one operator.
+/// API tokens of one operator, and as many browser sessions.
 pub const TOKENS: usize = 100;
 /// Shortest life of a token.
 pub const TOKEN_TTL_MIN: u64 = SECOND;
 /// Longest life of a token.
 pub const TOKEN_TTL_MAX: u64 = 366 * DAY;
+/// Life of a sign-in secret: a browser opens in that time, and a link in a terminal's scrollback is dead.
+pub const SIGN_IN_TTL: u64 = 60 * SECOND;
+/// Longest life of a browser session.
+pub const BROWSER_SESSION_TTL_MAX: u64 = 30 * DAY;
 /// Certificates kept for one device or operator.
 pub const CERTIFICATES: usize = 8;
 /// Devices, revoked ones included.

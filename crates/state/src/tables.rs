@@ -23,6 +23,8 @@ pub const REQUESTS_SEEN: Table<dedup::Seen> = Table::new(0x02, "requests_seen");
 pub const REQUESTS_BY_AGE: Table<Present> = Table::new(0x03, "requests_by_age");
 /// What is remembered of each actor's requests.
 pub const REQUESTERS: Table<dedup::Requester> = Table::new(0x04, "requesters");
+/// Remembered idempotency keys by (account, log index, request id): the order in which one actor's are forgotten.
+pub const REQUEST_KEYS: Table<Present> = Table::new(0x0A, "request_keys");
 /// Journal rows by cursor.
 pub const JOURNAL: Table<journal::Row> = Table::new(0x05, "journal");
 
@@ -224,6 +226,7 @@ pub const ALL: &[(u8, &str)] = &[
     REQUESTS_BY_AGE.entry(),
     REQUESTERS.entry(),
     JOURNAL.entry(),
+    REQUEST_KEYS.entry(),
     CLUSTER.entry(),
     REPLICAS.entry(),
     JOIN_TOKENS.entry(),

@@ -347,6 +347,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
         commands::recover_admin("alice").into(),
         commands::create_token("ci", 5).into(),
         commands::revoke_token("alice", "ci").into(),
+        commands::open_session("link", "cookie").into(),
     ];
     let admins = (800..).zip(access);
     let rename = identity::RenameDevice {

@@ -235,3 +235,42 @@ fn forgetting_finds_the_oldest_also_below_what_was_forgotten() {
     by_alice(&mut world, next, "b1").reply.unwrap();
     assert!(!kept(&world, now) && !kept(&world, ahead[4]) && kept(&world, ahead[5]) && kept(&world, next));
 }
+
+#[test]
+fn idempotency_keys_are_forgotten_oldest_first_and_raise_no_floor() {
+    let mut world = World::born();
+    let key = |number: u64| Id::from_key(&number.to_be_bytes());
+    let ask = |world: &mut World, id: Id| {
+        let command = access::SetRole {
+            name: "root".to_owned(),
+            role: access::Role::Admin as i32,
+        };
+        let applied = world.apply(&Envelope::new(id, operator("root"), command));
+        applied
+            .reply
+            .map(|_| applied.duplicate)
+            .map_err(|reject| reject.code())
+    };
+    assert_eq!(
+        ask(&mut world, key(0)),
+        Err("E0902".to_owned()),
+        "as the level 3 answers"
+    );
+    for line in [
+        "r1 cluster.update_replica_addresses id=1 host=r1 level=4",
+        "system cluster.raise_feature_level level=4",
+    ] {
+        let (actor, command, _) = crate::script::parse(&mut world, line);
+        world.accept(actor, command);
+    }
+    let timed = id_at(world.at, 1 << 40);
+    assert_eq!(ask(&mut world, timed), Ok(false));
+    world.checked = false;
+    for number in 0..=limits::DEDUP_PER_ACTOR {
+        assert_eq!(ask(&mut world, key(number)), Ok(false));
+    }
+    assert_eq!(ask(&mut world, key(1)), Ok(true));
+    assert_eq!(ask(&mut world, timed), Ok(true));
+    assert_eq!(ask(&mut world, key(0)), Ok(false), "the oldest key made room");
+    assert!(invariants::check(&world.state).is_empty());
+}

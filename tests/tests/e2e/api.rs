@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use palyra_tests::cluster::{Cluster, eventually};
+use palyra_tests::cluster::{Cluster, binary, eventually};
 use serde_json::Value;
 
 /// What a program needs to call the API.
@@ -36,6 +36,21 @@ impl Api<'_> {
         (body.to_owned(), status.to_owned())
     }
 
+    /// `palyra` as a pipeline runs it: no home and no context.
+    fn palyra(&self, arguments: &[&str]) -> Command {
+        let mut palyra = Command::new(binary("palyra"));
+        palyra
+            .env_clear()
+            .args(arguments)
+            .env("PALYRA_TOKEN", &self.token)
+            .env("PALYRA_CACERT", &self.roots);
+        palyra.env(
+            "PALYRA_ENDPOINTS",
+            format!("127.0.0.1:{}", self.cluster.port(2, 0)),
+        );
+        palyra
+    }
+
     fn json(&self, replica: u64, path: &str, more: &[&str]) -> Value {
         let (body, status) = self.ask(replica, path, more);
         assert_eq!(status, "200", "{path}: {body}");
@@ -56,7 +71,9 @@ pub(crate) async fn curl_does_what_palyra_does(cluster: &mut Cluster) {
     cluster
         .becomes("today's level", |status| status.feature_level >= 4)
         .await;
-    let token = ["token", "create", "curl", "--role", "operator", "-o", "name"];
+    let token = [
+        "token", "create", "--name", "curl", "--role", "operator", "-o", "name",
+    ];
     let token = cluster.palyra(&token).ok().out.trim().to_owned();
     let roots = cluster.path().join("roots.pem");
     std::fs::write(&roots, cluster.palyra(&["ca", "export"]).ok().out).unwrap();
@@ -87,6 +104,19 @@ pub(crate) async fn curl_does_what_palyra_does(cluster: &mut Cluster) {
     let path = format!("/v1/journal?min_index={}", minted["write"]["index"]);
     let (rest, _) = api.ask(3, &path, &[&events[..], &["-H", &seen]].concat());
     assert!(rest.contains("pairing.code_minted"), "{rest}");
+
+    let me = api.palyra(&["whoami", "-o", "json"]).output().unwrap();
+    assert!(me.status.success(), "{me:?}");
+    assert_eq!(
+        serde_json::from_slice::<Value>(&me.stdout).unwrap()["role"],
+        "operator"
+    );
+    let untrusted = api
+        .palyra(&["whoami"])
+        .env_remove("PALYRA_CACERT")
+        .output()
+        .unwrap();
+    assert_eq!(untrusted.status.code(), Some(3), "{untrusted:?}");
 
     let _ = cluster.palyra(&["token", "revoke", "curl"]).ok();
     eventually("every replica refuses the token", async || {

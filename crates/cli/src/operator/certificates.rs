@@ -80,9 +80,10 @@ pub(crate) async fn renew(global: &Global, session: &Session, renew: Renew) -> R
 /// Gets a certificate for a fresh key, puts it in place and uses it. Nothing when another command has done so since
 /// this one began.
 async fn exchange(session: &Session, request_id: String, ttl_ms: u64) -> Result<Option<Credential>> {
-    let path = session.context.credential_path(&session.home);
+    let stored = session.stored()?;
+    let path = stored.context.credential_path(&stored.home);
     let _claim = claim(&path).await?;
-    if session.context.credential(&session.home)?.certificates != session.credential.certificates {
+    if stored.context.credential(&stored.home)?.certificates != stored.credential.certificates {
         return Ok(None);
     }
     let key = KeyPair::generate(&mut fill_random).map_err(|error| unusable(&error.to_string()))?;
@@ -96,7 +97,7 @@ async fn exchange(session: &Session, request_id: String, ttl_ms: u64) -> Result<
         })
         .await?;
     // As it lies there: its roots may have been brought up to date since it was opened.
-    let mine = session.context.credential(&session.home)?;
+    let mine = stored.context.credential(&stored.home)?;
     let trust = mine.trust().map_err(|error| unusable(&error.to_string()))?;
     let chain: Vec<Vec<u8>> = answer.chain.iter().map(|der| der.to_vec()).collect();
     let next = Credential::new(&trust, mine.endpoints.clone(), &chain, &key)
@@ -105,14 +106,14 @@ async fn exchange(session: &Session, request_id: String, ttl_ms: u64) -> Result<
     let text = next.to_json().map_err(|error| unusable(&error.to_string()))?;
     write_private(&path, text.as_bytes())?;
     // The key was made here: nobody else has it.
-    session.context.note_copies(&session.home, false)?;
+    stored.context.note_copies(&stored.home, false)?;
     confirm(session, &next).await?;
     Ok(Some(next))
 }
 
 /// Uses the new certificate: the old one ends.
 async fn confirm(session: &Session, next: &Credential) -> Result {
-    let endpoints = Endpoints::kept(&session.context.endpoints)?;
+    let endpoints = Endpoints::kept(&session.stored()?.context.endpoints)?;
     let client = Client::new(next, Some(endpoints), ConnectOptions::default())?;
     let request = ConfirmCertificateRequest {
         request_id: new_ulid(),
@@ -140,7 +141,10 @@ fn unusable(why: &str) -> Failure {
 /// may have copies stays as it is, since they would all end; that it ends is told. A failure is told too, and fails no
 /// command.
 pub(crate) async fn renew_if_due(session: &Session) -> bool {
-    let Ok(peer) = session.credential.identity() else {
+    let Ok(stored) = session.stored() else {
+        return false;
+    };
+    let Ok(peer) = stored.credential.identity() else {
         return false;
     };
     let (now, life) = (wall_ms(), peer.not_after_ms.saturating_sub(peer.not_before_ms));
@@ -148,7 +152,7 @@ pub(crate) async fn renew_if_due(session: &Session) -> bool {
     if left == 0 || left > life / 3 {
         return false;
     }
-    if session.context.may_have_copies(&session.home) {
+    if stored.context.may_have_copies(&stored.home) {
         note(&format!(
             "the certificate of {} ends in {}; it is not renewed by itself, since the credential came as a file that \
              others may use. To renew it here and end the copies: palyra operator renew",

@@ -27,6 +27,8 @@ pub(crate) enum Call {
     RunOutput(AskOutput),
     #[prost(message, tag = "50")]
     Addresses(Addresses),
+    #[prost(message, tag = "60")]
+    LastUses(AskLastUses),
 }
 
 /// Has everything up to `index` been carried out, and is no connection of `subject` left? Waits for it.
@@ -115,6 +117,8 @@ pub(crate) enum Answer {
     Output(Piece),
     #[prost(message, tag = "50")]
     Addresses(Addresses),
+    #[prost(message, tag = "60")]
+    LastUses(LastUses),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -198,4 +202,18 @@ impl From<Result<(), Error>> for HandedOver {
             problem: problem.unwrap_or_default(),
         }
     }
+}
+
+/// When was each of these tokens last used?
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct AskLastUses {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) keys: Vec<palyra_state::Fingerprint>,
+}
+
+/// The times in the order of the question; 0 for a token that was not used at this replica.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct LastUses {
+    #[prost(uint64, repeated, tag = "1")]
+    pub(crate) at_ms: Vec<u64>,
 }

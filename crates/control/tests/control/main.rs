@@ -24,4 +24,5 @@ mod requests;
 mod revocation;
 mod sessions;
 mod support;
+mod tokens;
 mod workers;

@@ -5,8 +5,7 @@
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -14,44 +13,71 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use futures::future::BoxFuture;
 use futures::stream;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use palyra_control::ConnectionGuard;
+use palyra_control::Error;
 use palyra_state::Checksum;
 use prost_reflect::{DynamicMessage, Value};
-use tokio::time::Sleep;
+use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
+use super::auth::Principal;
 use super::calls::Call;
 use super::json::Shown;
 use super::problem::Problem;
 use super::{Api, rpc, text_of};
-use crate::listener::Peer;
 
 /// Shorter answers are not worth packing.
 const SMALL: usize = 1_024;
 /// Field that says how fresh an answer is. It changes when nothing else does.
 const READ: &str = "read";
+/// A followed journal may have no row for hours. Its call has been accepted, so the headers wait only this long.
+const FIRST_ROW: Duration = Duration::from_millis(250);
+/// An idle event stream sends a comment this often: proxies commonly close one after a minute of silence.
+const KEEPALIVE: Duration = Duration::from_secs(15);
+
+/// A JSON document that never changes. It is compressed once, because anybody may ask for it.
+#[derive(Clone)]
+pub(super) struct Fixed {
+    plain: Bytes,
+    packed: Arc<OnceLock<Option<Bytes>>>,
+}
+
+impl Fixed {
+    pub(super) fn new(text: String) -> Fixed {
+        Fixed {
+            plain: text.into(),
+            packed: Arc::default(),
+        }
+    }
+
+    pub(super) fn answer(&self, asked: &HeaderMap) -> Response {
+        let packed = takes_gzip(asked).then(|| self.packed.get_or_init(|| gzip(&self.plain)).clone());
+        json_response(HeaderMap::new(), self.plain.clone(), packed.flatten())
+    }
+}
 
 impl Api {
     /// Answers a call that has one answer.
     pub(super) async fn once(
         &self,
         call: &Call,
-        peer: Arc<Peer>,
+        principal: &Principal,
         message: &DynamicMessage,
         parts: &Parts,
     ) -> Result<Response, Problem> {
-        let answer = self.ask(call, peer, message).await;
-        let answer = answer.map_err(|status| self.told(&status))?;
+        let answer = self.ask(call, Arc::clone(&principal.peer), message).await;
+        self.confirm_read(call, principal)
+            .map_err(|error| self.fail(&error))?;
+        let answer = answer.map_err(|status| self.refused(&status, message))?;
         let mut text = self.text(&answer, READ);
         let mut headers = HeaderMap::new();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if call.method == Method::GET {
-            let tag = format!("W/\"{}\"", Checksum::of(&text));
-            let same =
-                text_of(&parts.headers, "if-none-match").is_some_and(|known| known.contains(&tag[2..]));
+            let tag = weak_tag(&text);
+            let same = text_of(&parts.headers, "if-none-match")
+                .is_some_and(|known| known == "*" || known.contains(&tag[2..]));
             put(&mut headers, header::ETAG, &tag);
             put(&mut headers, header::CACHE_CONTROL, "private, no-cache");
             if let Some(next) = next_page(&answer, parts) {
@@ -71,31 +97,31 @@ impl Api {
             text.extend_from_slice(&[comma, b"\"read\":", &self.text(read, ""), b"}"].concat());
         }
         text.push(b'\n');
-        let text = packed(text, &parts.headers, &mut headers);
-        Ok((headers, text).into_response())
+        let packed = (text.len() >= SMALL && takes_gzip(&parts.headers)).then(|| gzip(&text));
+        Ok(json_response(headers, text.into(), packed.flatten()))
     }
 
     /// Answers a call that has many.
     pub(super) async fn stream(
         self: &Arc<Self>,
         call: &Arc<Call>,
-        peer: Arc<Peer>,
+        principal: Principal,
         message: &DynamicMessage,
         asked: &HeaderMap,
     ) -> Result<Response, Problem> {
-        let identity = peer
-            .identity
-            .clone()
-            .ok_or_else(|| self.told(&Status::internal("E1015: no identity")))?;
-        let guard = self
-            .control
-            .accept(&identity, &peer.source.to_string())
-            .map_err(|unwelcome| self.fail(&unwelcome.error))?;
-        // Set once: this peer was made for this request.
-        let _ = peer.guard.set(guard.id());
-        let told = |status: Status| self.told(&status);
-        let mut answers = self.follow(call, peer, message).await.map_err(told)?;
-        let first = answers.message().await.map_err(told)?;
+        let ended = self.watch(&principal).map_err(|error| self.fail(&error))?;
+        let told = |status: Status| self.refused(&status, message);
+        let mut answers = self
+            .follow(call, Arc::clone(&principal.peer), message)
+            .await
+            .map_err(told)?;
+        let first = match message.has_field_by_name("follow") {
+            true => timeout(FIRST_ROW, answers.message()).await.unwrap_or(Ok(None)),
+            false => answers.message().await,
+        };
+        let first = first.map_err(told)?;
+        self.confirm_read(call, &principal)
+            .map_err(|error| self.fail(&error))?;
         let wants_events =
             text_of(asked, "accept").is_some_and(|accept| accept.contains("text/event-stream"));
         let form = match &call.answers_with {
@@ -103,16 +129,13 @@ impl Api {
             None if wants_events => Form::Events,
             None => Form::Lines,
         };
-        let left = identity.not_after_ms.saturating_sub(palyra_platform::wall_ms());
         let told = Told {
-            expires: Box::pin(tokio::time::sleep(Duration::from_millis(left))),
             api: Arc::clone(self),
             call: Arc::clone(call),
             form,
             answers,
             first,
-            guard,
-            over: false,
+            ended,
         };
         let headers = [
             (header::CONTENT_TYPE, form.content_type()),
@@ -120,8 +143,18 @@ impl Api {
             // A proxy that gathers what it passes on would keep events back.
             (header::HeaderName::from_static("x-accel-buffering"), "no"),
         ];
-        let body = Body::from_stream(stream::unfold(Box::pin(told), Told::next));
+        let body = Body::from_stream(stream::unfold(Some(told), Told::next));
         Ok((headers, body).into_response())
+    }
+
+    /// The problem for a call that was refused before its first answer.
+    fn refused(&self, status: &Status, request: &DynamicMessage) -> Problem {
+        let read = request.get_field_by_name(READ);
+        let min_index = read.and_then(|read| read.as_message()?.get_field_by_name("min_index")?.as_u64());
+        match min_index.filter(|_| self.control.check_fresh().is_ok()) {
+            Some(min_index) => self.told(status).on_fresh_replica(min_index),
+            None => self.told(status),
+        }
     }
 
     fn told(&self, status: &Status) -> Problem {
@@ -162,47 +195,32 @@ impl Form {
 
 /// A stream that is being written.
 struct Told {
-    /// When the token is over.
-    expires: Pin<Box<Sleep>>,
     api: Arc<Api>,
     call: Arc<Call>,
     form: Form,
     answers: Streaming<Bytes>,
     first: Option<Bytes>,
-    guard: ConnectionGuard,
-    over: bool,
+    ended: BoxFuture<'static, Error>,
 }
 
 impl Told {
-    async fn next(mut self: Pin<Box<Self>>) -> Option<(Result<Bytes, std::io::Error>, Pin<Box<Self>>)> {
-        if self.over {
-            return None;
-        }
-        let answer = match self.first.take() {
-            Some(first) => Ok(Some(first)),
-            None => {
-                let this = &mut *self;
-                tokio::select! {
-                    biased;
-                    _ = this.guard.closed() => Err(Status::unauthenticated("E0208: the token is not good any more")),
-                    () = this.expires.as_mut() => Err(Status::unauthenticated("E0209: the token has expired")),
-                    answer = this.answers.message() => answer,
+    async fn next(told: Option<Told>) -> Option<(Result<Bytes, std::io::Error>, Option<Told>)> {
+        let mut told = told?;
+        let answer = match told.first.take() {
+            Some(first) => Ok(first),
+            None => tokio::select! {
+                biased;
+                error = &mut told.ended => return Some((told.end(&told.api.fail(&error)), None)),
+                answer = told.answers.message() => answer.transpose()?,
+                () = tokio::time::sleep(KEEPALIVE), if told.form == Form::Events => {
+                    return Some((Ok(Bytes::from_static(b":\n\n")), Some(told)));
                 }
-            }
+            },
         };
-        let written = match answer {
-            Ok(None) => return None,
-            Ok(Some(bytes)) => rpc::decoded(&self.call, bytes).map(|message| self.write(&message)),
-            Err(status) => Err(status),
-        };
-        let written = match written {
-            Ok(written) => Ok(written),
-            Err(status) => {
-                self.over = true;
-                self.end(&status)
-            }
-        };
-        Some((written, self))
+        Some(match answer.and_then(|bytes| rpc::decoded(&told.call, bytes)) {
+            Ok(message) => (Ok(told.write(&message)), Some(told)),
+            Err(status) => (told.end(&told.api.told(&status)), None),
+        })
     }
 
     fn write(&self, message: &DynamicMessage) -> Bytes {
@@ -213,11 +231,12 @@ impl Told {
                 if let Some((index, ordinal)) = cursor_of(message) {
                     let _ = writeln!(event, "id: {index}.{ordinal}");
                 }
-                // An event without data moves the reader's place, and wakes nobody.
-                if !message.has_field_by_name("heartbeat") {
-                    let text = self.api.text(message, "");
-                    let _ = writeln!(event, "data: {}", String::from_utf8_lossy(&text));
+                // A named event reaches a page's watchdog, and not its `onmessage`.
+                if message.has_field_by_name("heartbeat") {
+                    event.push_str("event: heartbeat\n");
                 }
+                let text = self.api.text(message, "");
+                let _ = writeln!(event, "data: {}", String::from_utf8_lossy(&text));
                 event.push('\n');
                 event.into()
             }
@@ -230,8 +249,8 @@ impl Told {
     }
 
     /// Says why a stream ends before its time. A file can't say it: it breaks off.
-    fn end(&self, status: &Status) -> Result<Bytes, std::io::Error> {
-        let problem = self.api.told(status).to_json();
+    fn end(&self, problem: &Problem) -> Result<Bytes, std::io::Error> {
+        let problem = problem.to_json();
         match self.form {
             Form::Lines => Ok(format!("{}\n", serde_json::json!({ "error": problem })).into()),
             Form::Events => Ok(format!("event: problem\ndata: {problem}\n\n").into()),
@@ -261,51 +280,55 @@ fn cursor_of(message: &DynamicMessage) -> Option<(u64, u32)> {
     None
 }
 
+/// The `ETag` of an answer. A node's heartbeat age is left out, or no two lists of nodes would ever match.
+fn weak_tag(text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(text);
+    let parts = text.split("\"last_seen_age_ms\":");
+    let stable: String = parts
+        .map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()))
+        .collect();
+    format!("W/\"{}\"", Checksum::of(stable.as_bytes()))
+}
+
 /// The path of the next page, if there is one.
 fn next_page(answer: &DynamicMessage, parts: &Parts) -> Option<String> {
     let page = answer.get_field_by_name("page")?;
     let next = page.as_message()?.get_field_by_name("next")?;
     let next = next.as_str().filter(|next| !next.is_empty())?;
     let query = parts.uri.query().unwrap_or_default();
-    let is_after = |part: &&str| part.starts_with("after=") || part.starts_with("page.after=");
-    let mut path = format!("{}?", parts.uri.path());
-    for part in query
-        .split('&')
-        .filter(|part| !part.is_empty() && !is_after(part))
-    {
-        let _ = write!(path, "{part}&");
-    }
-    path.push_str("after=");
-    for byte in next.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                path.push(char::from(byte))
-            }
-            other => {
-                let _ = write!(path, "%{other:02X}");
-            }
-        }
-    }
-    Some(path)
+    let kept =
+        form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name != "after" && name != "page.after");
+    let query = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(kept)
+        .append_pair("page.after", next)
+        .finish();
+    Some(format!("{}?{query}", parts.uri.path()))
 }
 
-fn packed(text: Vec<u8>, asked: &HeaderMap, headers: &mut HeaderMap) -> Vec<u8> {
-    put(headers, header::VARY, "accept-encoding");
-    let wanted = text_of(asked, "accept-encoding").is_some_and(|accepted| {
-        let mut names = accepted.split(',').map(|name| name.trim().to_ascii_lowercase());
-        names.any(|name| name.starts_with("gzip") && !name.ends_with("q=0"))
-    });
-    if !wanted || text.len() < SMALL {
-        return text;
-    }
+fn takes_gzip(asked: &HeaderMap) -> bool {
+    let accepted = text_of(asked, "accept-encoding").unwrap_or_default();
+    accepted.split(',').any(|coding| {
+        let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
+        name.trim().eq_ignore_ascii_case("gzip") && weight.contains(|digit| matches!(digit, '1'..='9'))
+    })
+}
+
+fn gzip(text: &[u8]) -> Option<Bytes> {
     let mut packer = GzEncoder::new(Vec::with_capacity(text.len() / 4), Compression::fast());
-    match packer.write_all(&text).and_then(|()| packer.finish()) {
-        Ok(packed) => {
-            put(headers, header::CONTENT_ENCODING, "gzip");
-            packed
-        }
-        Err(_) => text,
+    packer
+        .write_all(text)
+        .and_then(|()| packer.finish())
+        .ok()
+        .map(Bytes::from)
+}
+
+fn json_response(mut headers: HeaderMap, plain: Bytes, packed: Option<Bytes>) -> Response {
+    put(&mut headers, header::CONTENT_TYPE, "application/json");
+    put(&mut headers, header::VARY, "accept-encoding");
+    if packed.is_some() {
+        put(&mut headers, header::CONTENT_ENCODING, "gzip");
     }
+    (headers, packed.unwrap_or(plain)).into_response()
 }
 
 fn put(headers: &mut HeaderMap, name: header::HeaderName, value: &str) {

@@ -24,6 +24,18 @@ pub(super) struct Call {
     pub(super) descriptor: MethodDescriptor,
 }
 
+impl Call {
+    /// The names of the fields that the path holds.
+    pub(super) fn in_path(&self) -> impl Iterator<Item = &str> {
+        self.path.split(['{', '}']).skip(1).step_by(2)
+    }
+
+    /// The field after which a feed resumes.
+    pub(super) fn cursor(&self) -> Option<FieldDescriptor> {
+        self.input.get_field_by_name("after").filter(|_| self.streams)
+    }
+}
+
 /// What a call's body is.
 #[derive(Debug)]
 pub(super) enum Takes {
@@ -155,7 +167,7 @@ mod tests {
             .collect();
         assert_eq!(places.len(), calls.len(), "two calls share a path");
         for call in &calls {
-            for field in call.path.split(['{', '}']).skip(1).step_by(2) {
+            for field in call.in_path() {
                 assert!(
                     call.input.get_field_by_name(field).is_some(),
                     "{}: {field}",

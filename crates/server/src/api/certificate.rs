@@ -4,9 +4,9 @@
 //! knows, so the files of one may be named in the configuration. Invariants: files that were replaced are shown from the
 //! next second on; ones that can't be read or don't belong together change nothing, and are logged once.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::SystemTime;
 
 use palyra_pki::tls::{SharedIdentity, provider};
 use rustls::ServerConfig;
@@ -45,8 +45,8 @@ pub(crate) fn config(replica: &Arc<SharedIdentity>, own: Option<Files>) -> anyho
     Ok(Arc::new(config))
 }
 
-/// When the files were written, as far as they are there.
-type Written = [Option<SystemTime>; 2];
+/// Inode and change time of the files. The modification time would miss a `chmod` and a copy that keeps times.
+type Written = [Option<(u64, i64, i64)>; 2];
 
 /// An own certificate that is read again when its files change.
 #[derive(Debug)]
@@ -89,7 +89,11 @@ impl ResolvesServerCert for Own {
 
 impl Files {
     fn written(&self) -> Written {
-        let written = |path: &Path| std::fs::metadata(path).and_then(|file| file.modified()).ok();
+        let written = |path: &Path| {
+            std::fs::metadata(path)
+                .ok()
+                .map(|file| (file.ino(), file.ctime(), file.ctime_nsec()))
+        };
         [written(&self.certificate), written(&self.key)]
     }
 

@@ -14,6 +14,7 @@ use prost_reflect::{
 };
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value as Json;
+use serde_json::value::RawValue;
 
 /// The largest whole number that JavaScript holds exactly: 2^53 - 1.
 const EXACT: u64 = (1 << 53) - 1;
@@ -192,13 +193,18 @@ fn show_bytes<S: Serializer>(holds: Holds, bytes: &[u8], to: S) -> Result<S::Ok,
         Holds::Hash => to.collect_str(&Hex(bytes)),
         Holds::Text => to.serialize_str(&String::from_utf8_lossy(bytes)),
         Holds::Json if bytes.is_empty() => to.serialize_unit(),
-        Holds::Json => match serde_json::from_slice::<Json>(bytes) {
+        Holds::Json => match serde_json::from_slice(bytes).and_then(one_line) {
             Ok(value) => value.serialize(to),
             Err(_) => to.serialize_str(&String::from_utf8_lossy(bytes)),
         },
         Holds::Certificate if bytes.is_empty() => to.serialize_str(""),
         Holds::Certificate => to.serialize_str(&palyra_pki::layout::certificates_to_pem(&[bytes])),
     }
+}
+
+/// JSON as it was written, on one line. A parsed value would round long numbers and sort keys.
+fn one_line(json: &RawValue) -> serde_json::Result<Box<RawValue>> {
+    RawValue::from_string(json.get().replace(['\r', '\n'], ""))
 }
 
 struct Hex<'a>(&'a [u8]);
@@ -215,8 +221,29 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Takes a request's body over. Fields that hold JSON keep their text, digit for digit.
+    pub(super) fn read_body(&self, into: &mut DynamicMessage, text: &[u8]) -> Result<(), Wrong> {
+        if text.is_empty() {
+            return Ok(());
+        }
+        let wrong = |error| Wrong::new("", format!("its body is no JSON object: {error}"));
+        let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(text).map_err(wrong)?;
+        let mut others = serde_json::Map::new();
+        for (name, raw) in fields {
+            match field_of(&into.descriptor(), &name).filter(|field| !field.is_list()) {
+                Some(field) if self.forms.held_by(&field) == Holds::Json => {
+                    into.set_field(&field, Value::Bytes(raw.get().to_owned().into()));
+                }
+                _ => {
+                    others.insert(name, serde_json::from_str(raw.get()).map_err(wrong)?);
+                }
+            }
+        }
+        self.read_object(into, &Json::Object(others), "")
+    }
+
     /// Takes the fields of a JSON object over into a message.
-    pub(super) fn read_object(&self, into: &mut DynamicMessage, json: &Json, at: &str) -> Result<(), Wrong> {
+    fn read_object(&self, into: &mut DynamicMessage, json: &Json, at: &str) -> Result<(), Wrong> {
         let Some(object) = json.as_object() else {
             return Err(Wrong::new(at, format!("it is {}, not an object", kind_of(json))));
         };
@@ -387,6 +414,8 @@ impl Reader<'_> {
                     if let Some(list) = into.get_field_mut(&field).as_list_mut() {
                         list.push(value);
                     }
+                } else if into.has_field(&field) && *into.get_field(&field) != value {
+                    return Err(Wrong::new(name, "it is given twice, and takes one value"));
                 } else {
                     into.set_field(&field, value);
                 }
@@ -421,8 +450,12 @@ impl Reader<'_> {
             return Err(Wrong::new(at, "it holds no pairs"));
         };
         let value = self.read_text(&entry.map_entry_value_field(), text, at)?;
-        if let Some(map) = into.get_field_mut(field).as_map_mut() {
-            map.insert(MapKey::String(key.to_owned()), value);
+        if let Some(map) = into.get_field_mut(field).as_map_mut()
+            && map
+                .insert(MapKey::String(key.to_owned()), value.clone())
+                .is_some_and(|old| old != value)
+        {
+            return Err(Wrong::new(at, "it is given twice, and takes one value"));
         }
         Ok(())
     }
@@ -445,8 +478,8 @@ fn unknown(kind: &MessageDescriptor, at: &str) -> Wrong {
 fn read_bytes(holds: Holds, text: &str, at: &str) -> Result<Vec<u8>, Wrong> {
     let wrong = |what: &str| Wrong::new(at, format!("it is no {what}"));
     match holds {
-        Holds::Json => serde_json::from_str::<Json>(text)
-            .map(|value| value.to_string().into_bytes())
+        Holds::Json => serde_json::from_str::<&RawValue>(text)
+            .map(|value| value.get().as_bytes().to_vec())
             .map_err(|error| Wrong::new(at, format!("it is no JSON: {error}"))),
         Holds::Text => Ok(text.as_bytes().to_vec()),
         Holds::Hash => {

@@ -8,13 +8,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value as Json, json};
 
+use super::browser;
 use super::calls::{Call, Takes};
 use super::json::{Forms, Holds};
+
+/// The statuses of refusals. A 500 is a defect, and so it is not among them.
+const REFUSALS: &[(&str, &str)] = &[
+    ("400", "The request is malformed, or a value is out of range"),
+    (
+        "401",
+        "The token or session is missing, unknown, expired or revoked",
+    ),
+    ("403", "The caller may not do this"),
+    ("404", "There is no such thing"),
+    ("408", "The body did not arrive in time"),
+    ("409", "The request does not fit the present state"),
+    ("410", "The thing has expired"),
+    ("412", "The replica has not reached `min_index`"),
+    ("413", "The body is too large"),
+    ("429", "A limit is reached"),
+    ("503", "The replica has no leader or no quorum; nothing changed"),
+    (
+        "504",
+        "The outcome is unknown: send it again with the same `Idempotency-Key`",
+    ),
+];
 
 /// Describes all calls.
 pub(super) fn document(calls: &[Call], forms: &Forms) -> Json {
     let mut texts = Texts::default();
-    let asked = reachable(calls.iter().map(|call| call.input.clone()));
+    let with_body = calls.iter().filter(|call| matches!(call.body, Takes::Object));
+    let asked = reachable(with_body.map(|call| call.input.clone()));
     let answered = reachable(calls.iter().map(|call| call.output.clone()));
     let mut schemas = Map::new();
     for (name, message) in answered.iter().chain(&asked) {
@@ -24,7 +48,29 @@ pub(super) fn document(calls: &[Call], forms: &Forms) -> Json {
     }
     schemas.insert("Problem".to_owned(), problem());
     let mut paths = Map::new();
+    paths.insert(browser::SIGN_IN.to_owned(), json!({ "post": sign_in() }));
+    let sign_out = cookie_operation(
+        "SignOut",
+        "Ends the session of the cookie, and removes the cookie.",
+    );
+    paths.insert(browser::SIGN_OUT.to_owned(), json!({ "post": sign_out }));
+    let problem =
+        json!({ "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } });
+    let refusal = |(status, text): &(&str, &str)| {
+        (
+            format!("Problem{status}"),
+            json!({ "description": text, "content": problem }),
+        )
+    };
+    let refusals: Map<String, Json> = REFUSALS.iter().map(refusal).collect();
     for call in calls {
+        // A generated client would ask for these fields twice.
+        if let Some(body) = schemas
+            .get_mut(&short(&call.input))
+            .and_then(|schema| schema["properties"].as_object_mut())
+        {
+            body.retain(|name, _| name != "request_id" && call.in_path().all(|part| part != name));
+        }
         let path = paths.entry(call.path.clone()).or_insert_with(|| json!({}));
         path[call.method.as_str().to_ascii_lowercase()] = operation(call, forms, &mut texts);
     }
@@ -37,15 +83,56 @@ pub(super) fn document(calls: &[Call], forms: &Forms) -> Json {
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         "servers": [{ "url": "/" }],
-        "security": [{ "token": [] }],
+        "security": [{ "token": [] }, { "session": [] }],
         "paths": paths,
         "components": {
             "schemas": schemas,
+            "responses": refusals,
             "securitySchemes": {
+                "session": { "type": "apiKey", "in": "cookie", "name": browser::COOKIE },
                 "token": { "type": "http", "scheme": "bearer", "description": "palyra token create NAME" },
             },
         },
     })
+}
+
+fn cookie_operation(name: &str, text: &str) -> Json {
+    let done =
+        json!({ "description": "Done", "headers": { "Set-Cookie": { "schema": { "type": "string" } } } });
+    json!({
+        "operationId": format!("Session_{name}"),
+        "tags": ["Session"],
+        "description": text,
+        "security": [],
+        "responses": responses("204", done),
+    })
+}
+
+fn sign_in() -> Json {
+    let mut operation = cookie_operation("SignIn", "Trades a sign-in secret for a session cookie, once.");
+    let schema = json!({
+        "type": "object",
+        "properties": { "secret": { "type": "string" } },
+        "required": ["secret"],
+        "additionalProperties": false,
+    });
+    operation["requestBody"] =
+        json!({ "required": true, "content": { "application/json": { "schema": schema } } });
+    operation
+}
+
+/// One answer for success, and the refusals.
+fn responses(status: &str, done: Json) -> Json {
+    let mut responses = json!({});
+    responses[status] = done;
+    for (status, _) in REFUSALS {
+        responses[status] = json!({ "$ref": format!("#/components/responses/Problem{status}") });
+    }
+    responses
+}
+
+fn file() -> Json {
+    json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } })
 }
 
 /// These messages with all that they hold, by full name.
@@ -159,16 +246,12 @@ fn operation(call: &Call, forms: &Forms, texts: &mut Texts) -> Json {
         "operationId": format!("{group}_{}", call.descriptor.name()),
         "tags": [group],
         "parameters": parameters(call, forms, texts),
-        "responses": {
-            "200": { "description": "Done", "content": content(call) },
-            "default": {
-                "description": "Refused; nothing changed, unless `unknown` is true",
-                "content": {
-                    "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } },
-                },
-            },
-        },
+        "responses": responses("200", json!({ "description": "Done", "content": content(call) })),
     });
+    if call.method.is_safe() && !call.streams {
+        operation["responses"]["304"] =
+            json!({ "description": "Unchanged since the `ETag` in `If-None-Match`" });
+    }
     let text = texts.of(&call.descriptor.parent_file(), call.descriptor.path());
     if !text.is_empty() {
         operation["description"] = text.into();
@@ -180,7 +263,7 @@ fn operation(call: &Call, forms: &Forms, texts: &mut Texts) -> Json {
                 "schema": { "$ref": format!("#/components/schemas/{}", short(&call.input)) },
             },
         }),
-        Takes::Bytes(_) => json!({ "application/octet-stream": {} }),
+        Takes::Bytes(_) => file(),
     };
     operation["requestBody"] = json!({ "content": body });
     operation
@@ -189,10 +272,11 @@ fn operation(call: &Call, forms: &Forms, texts: &mut Texts) -> Json {
 fn content(call: &Call) -> Json {
     let schema = json!({ "$ref": format!("#/components/schemas/{}", short(&call.output)) });
     if call.answers_with.is_some() {
-        json!({ "application/octet-stream": {} })
+        file()
     } else if call.streams {
-        // A schema is that of one line, or of the data of one event.
-        json!({ "application/x-ndjson": {}, "text/event-stream": {} })
+        // OpenAPI 3.1 has no word for the schema of one line, or of one event's data.
+        let items = json!({ "schema": { "type": "string" }, "x-item-schema": schema });
+        json!({ "application/x-ndjson": items, "text/event-stream": items })
     } else {
         json!({ "application/json": { "schema": schema } })
     }
@@ -200,7 +284,7 @@ fn content(call: &Call) -> Json {
 
 fn parameters(call: &Call, forms: &Forms, texts: &mut Texts) -> Vec<Json> {
     let file = call.input.parent_file();
-    let in_path: BTreeSet<&str> = call.path.split(['{', '}']).skip(1).step_by(2).collect();
+    let in_path: BTreeSet<&str> = call.in_path().collect();
     let mut parameters = Vec::new();
     for field in call.input.fields() {
         let name = field.name();
@@ -208,34 +292,63 @@ fn parameters(call: &Call, forms: &Forms, texts: &mut Texts) -> Vec<Json> {
         if in_path.contains(name) {
             parameters.push(json!({
                 "name": name, "in": "path", "required": true, "description": text,
-                "schema": { "type": "string", "minLength": 1 },
+                "schema": single(&field, forms),
             }));
         } else if name == "request_id" {
             parameters.push(json!({
                 "name": "Idempotency-Key", "in": "header",
-                "description": "A ULID, or a UUID of version 7. Sent again, to any replica, it is answered and not done again.",
-                "schema": { "type": "string" },
+                "description": "A unique text, such as a UUID. A repeated request is answered and not done again.",
+                "schema": { "type": "string", "minLength": 1 },
             }));
         } else if !matches!(call.body, Takes::Object) {
-            in_query(&field, text, forms, texts, &mut parameters);
+            in_query(&field, name, forms, texts, &mut parameters);
         }
+    }
+    shorten(&mut parameters, &call.input);
+    if call.cursor().is_some() {
+        parameters.push(json!({
+            "name": "Last-Event-ID", "in": "header",
+            "description": "The id of the last event that was read, at any replica. It wins over `after`.",
+            "schema": cursor(),
+        }));
     }
     parameters
 }
 
-/// A field as it is written in a query; those of a message that is in the request stand for themselves.
-fn in_query(field: &FieldDescriptor, text: String, forms: &Forms, texts: &mut Texts, to: &mut Vec<Json>) {
+fn cursor() -> Json {
+    json!({ "type": "string", "pattern": "^[0-9]{1,15}(\\.[0-9]{1,9})?$" })
+}
+
+/// Calls `page.limit` just `limit`, where the reader of queries finds it by that name.
+fn shorten(parameters: &mut [Json], input: &MessageDescriptor) {
+    for parameter in parameters {
+        let Some((_, rest)) = parameter["name"].as_str().and_then(|name| name.split_once('.')) else {
+            continue;
+        };
+        let holds = |field: &FieldDescriptor| {
+            field.name() == rest
+                || field
+                    .kind()
+                    .as_message()
+                    .is_some_and(|inner| inner.get_field_by_name(rest).is_some())
+        };
+        if input.get_field_by_name(rest).is_none() && input.fields().filter(holds).count() == 1 {
+            parameter["name"] = rest.into();
+        }
+    }
+}
+
+/// A field as it is written in a query; a message stands there as its fields, with dots between the names.
+fn in_query(field: &FieldDescriptor, name: &str, forms: &Forms, texts: &mut Texts, to: &mut Vec<Json>) {
     let schema = match field.kind() {
         Kind::Message(_) if field.is_map() => {
             json!({ "type": "array", "items": { "type": "string", "pattern": "^[^=]+=" } })
         }
-        Kind::Message(inner) if inner.get_field_by_name("ordinal").is_some() => {
-            json!({ "type": "string", "pattern": "^[0-9]{1,15}(\\.[0-9]{1,9})?$" })
-        }
+        Kind::Message(inner) if inner.get_field_by_name("ordinal").is_some() => cursor(),
+        Kind::Message(_) if field.is_list() => return,
         Kind::Message(inner) => {
             for part in inner.fields() {
-                let text = texts.of(&inner.parent_file(), part.path());
-                in_query(&part, text, forms, texts, to);
+                in_query(&part, &format!("{name}.{}", part.name()), forms, texts, to);
             }
             return;
         }
@@ -243,7 +356,8 @@ fn in_query(field: &FieldDescriptor, text: String, forms: &Forms, texts: &mut Te
         Kind::Bytes if forms.held_by(field) == Holds::Anything => return,
         _ => type_of(field, forms, false),
     };
-    to.push(json!({ "name": field.name(), "in": "query", "description": text, "schema": schema }));
+    let text = texts.of(&field.parent_file(), field.path());
+    to.push(json!({ "name": name, "in": "query", "description": text, "schema": schema }));
 }
 
 fn problem() -> Json {
@@ -258,7 +372,7 @@ fn problem() -> Json {
             "code": { "type": "string" },
             "next": { "type": "string" },
             "retryable": { "type": "boolean", "description": "The same request may be sent again as it is" },
-            "unknown": { "type": "boolean", "description": "It may have been done: send it again with the same Idempotency-Key" },
+            "unknown": { "type": "boolean", "description": "It may have been done" },
             "retry_after_ms": { "type": "integer" },
             "leader_id": { "type": "integer" },
             "served_by": { "type": "integer" },

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
 use palyra_control::Error;
 use palyra_proto::common::v1::ErrorDetail;
+use palyra_state::Code as Refused;
 use prost::Message as _;
 use serde_json::{Value as Json, json};
 use tonic::{Code, Status};
@@ -13,11 +14,20 @@ use tonic::{Code, Status};
 use super::json::Wrong;
 use crate::status;
 
+/// These refusals say that the credential is no good, where the others of their class say that it is not enough.
+const UNAUTHENTICATED: [Refused; 5] = [
+    Refused::OperatorRemoved,
+    Refused::TokenUnknown,
+    Refused::TokenExpired,
+    Refused::BrowserSessionEnded,
+    Refused::SignInUnknown,
+];
+
 /// A refusal.
 #[derive(Debug)]
 pub(super) struct Problem {
     status: StatusCode,
-    detail: ErrorDetail,
+    detail: Box<ErrorDetail>,
 }
 
 impl Problem {
@@ -39,6 +49,30 @@ impl Problem {
         Problem::new(&Error::invalid("request", cause, next), served_by)
     }
 
+    pub(super) fn cross_site(served_by: u64) -> Problem {
+        let detail = ErrorDetail {
+            code: "E1005".to_owned(),
+            message: "a page of another site may not write with this browser session".to_owned(),
+            next: "if the page is yours, add its origin to `http.trusted_origins` in palyrad.toml".to_owned(),
+            served_by,
+            ..ErrorDetail::default()
+        };
+        Problem {
+            status: StatusCode::FORBIDDEN,
+            detail: Box::new(detail),
+        }
+    }
+
+    /// A replica in contact with its quorum is stale only for a `min_index` ahead of it, which is no outage.
+    pub(super) fn on_fresh_replica(mut self, min_index: u64) -> Problem {
+        if self.detail.class == "stale" && min_index > 0 {
+            self.status = StatusCode::PRECONDITION_FAILED;
+            self.detail.message = format!("this replica has not reached min_index {min_index}");
+            "send an index that this cluster has answered with".clone_into(&mut self.detail.next);
+        }
+        self
+    }
+
     pub(super) fn from_status(found: &Status, served_by: u64) -> Problem {
         let told = found.metadata().get_bin(status::TRAILER);
         let told = told.and_then(|bytes| ErrorDetail::decode(bytes.to_bytes().ok()?).ok());
@@ -48,6 +82,7 @@ impl Problem {
             let (code, message) = found
                 .message()
                 .split_once(": ")
+                .filter(|(code, _)| code.len() == 5 && code.starts_with('E'))
                 .unwrap_or(("E1015", found.message()));
             ErrorDetail {
                 code: code.to_owned(),
@@ -57,8 +92,8 @@ impl Problem {
             }
         });
         Problem {
-            status: status_of(found.code(), &detail.class),
-            detail,
+            status: status_of(found.code(), &detail),
+            detail: Box::new(detail),
         }
     }
 
@@ -80,13 +115,19 @@ impl Problem {
     }
 }
 
-fn status_of(code: Code, class: &str) -> StatusCode {
+fn status_of(code: Code, detail: &ErrorDetail) -> StatusCode {
     match code {
+        _ if UNAUTHENTICATED
+            .iter()
+            .any(|known| known.to_string() == detail.code) =>
+        {
+            StatusCode::UNAUTHORIZED
+        }
         Code::InvalidArgument => StatusCode::BAD_REQUEST,
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::NotFound => StatusCode::NOT_FOUND,
-        Code::FailedPrecondition if class == "expired" => StatusCode::GONE,
+        Code::FailedPrecondition if detail.class == "expired" => StatusCode::GONE,
         Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted => StatusCode::CONFLICT,
         Code::OutOfRange => StatusCode::PAYLOAD_TOO_LARGE,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,

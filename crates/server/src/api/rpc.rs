@@ -1,20 +1,29 @@
 //! A call as gRPC makes it, within this process: encoded messages in, encoded messages out.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use axum::response::{IntoResponse, Response};
-use bytes::{Buf, BufMut, Bytes};
+use axum::extract::Request;
+use axum::response::Response;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use hyper::body::Frame;
+use palyra_control::Error;
 use prost::Message as _;
 use prost_reflect::DynamicMessage;
+use tonic::body::Body;
 use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::service::Routes;
 use tonic::{Status, Streaming};
 use tower::ServiceExt as _;
 
 use super::Api;
+use super::auth::{self, Principal};
 use super::calls::Call;
+use crate::grpc::Encoded;
 use crate::listener::Peer;
+use crate::{gate, status};
 
 /// Answers of lists may be large.
 const ANSWER: usize = 16 << 20;
@@ -51,18 +60,73 @@ impl Api {
     fn grpc(&self) -> Grpc<Routes> {
         Grpc::new(self.routes.clone()).max_decoding_message_size(ANSWER)
     }
+
+    /// Serves a gRPC call that came with a bearer token.
+    pub(super) async fn pass_on(&self, request: Request) -> Response {
+        let answered = self.forward(request).await;
+        answered.unwrap_or_else(|error| status::status(&error, self.control.replica_id()).into_http())
+    }
+
+    async fn forward(&self, request: Request) -> Result<Response, Error> {
+        let served_by = self.control.replica_id();
+        let (mut parts, body) = request.into_parts();
+        let principal = self.authenticate(&parts, auth::bearer(&parts)?).await?;
+        let unary = self.calls.get(parts.uri.path()).filter(|call| !call.streams);
+        let ended = unary.is_none().then(|| self.watch(&principal)).transpose()?;
+        parts.extensions.insert(Arc::clone(&principal.peer));
+        let request = gate::hold(Request::from_parts(parts, Body::new(body)), served_by);
+        let Ok(response) = self.routes.clone().oneshot(request).await;
+        let response = crate::serve::explained(response, served_by);
+        if let Some(call) = unary {
+            self.confirm_read(call, &principal)?;
+        }
+        Ok(response.map(|inner| {
+            axum::body::Body::new(Watched {
+                inner,
+                ended,
+                served_by,
+            })
+        }))
+    }
+
+    /// A read has caught up with the leader or has waited, so it may know of a revocation that its beginning did not.
+    /// A write is checked by `apply`.
+    pub(super) fn confirm_read(&self, call: &Call, principal: &Principal) -> Result<(), Error> {
+        if call.method.is_safe() {
+            self.control.identify(principal.secret)?;
+        }
+        Ok(())
+    }
 }
 
-/// A call of gRPC that came here, for whom its token names.
-pub(super) async fn pass_on(
-    routes: Routes,
-    peer: Arc<Peer>,
-    mut request: axum::extract::Request,
-) -> Response {
-    request.extensions_mut().insert(peer);
-    match routes.oneshot(request).await {
-        Ok(response) => response.into_response(),
-        Err(never) => match never {},
+/// A gRPC answer that is cut short with a status when `ended` resolves.
+struct Watched {
+    inner: Body,
+    ended: Option<BoxFuture<'static, Error>>,
+    served_by: u64,
+}
+
+impl hyper::body::Body for Watched {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(ended) = &mut self.ended
+            && let Poll::Ready(error) = ended.as_mut().poll(cx)
+        {
+            (self.inner, self.ended) = (Body::empty(), None);
+            let mut trailers = http::HeaderMap::new();
+            let added = status::status(&error, self.served_by).add_header(&mut trailers);
+            return Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))));
+        }
+        Pin::new(&mut self.inner).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
     }
 }
 
@@ -75,41 +139,4 @@ fn request(peer: Arc<Peer>, message: &DynamicMessage) -> tonic::Request<Bytes> {
     let mut request = tonic::Request::new(Bytes::from(message.encode_to_vec()));
     request.extensions_mut().insert(peer);
     request
-}
-
-/// Passes bytes on: the message is encoded already, or will be decoded elsewhere.
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Encoded;
-    type Decoder = Encoded;
-
-    fn encoder(&mut self) -> Encoded {
-        Encoded
-    }
-
-    fn decoder(&mut self) -> Encoded {
-        Encoded
-    }
-}
-
-impl Encoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
 }

@@ -43,7 +43,11 @@ pub(crate) fn listen(
     let files = files.map(|(certificate, key)| Files { certificate, key });
     let shown = certificate::config(&tls.identity, files)
         .map_err(|error| Failure::new(Code::Usage, format!("[http]: {error:#}")))?;
-    let router = super::router(control.clone(), config.limits.message.get())?;
+    let router = super::router(
+        control.clone(),
+        config.limits.message.get(),
+        config.http.origins(),
+    )?;
     let handshake = Arc::new(move || (Arc::clone(&shown), None));
     let admit = Arc::new(|_: &Arc<Peer>| Ok(Box::pin(std::future::pending()) as Closed));
     let limits = ports::limits(config);
@@ -72,7 +76,10 @@ async fn serve(listener: Listener, router: Router, stop: CancellationToken) {
 
 async fn converse(connection: Connection, router: Router, stop: CancellationToken) {
     let peer = connection.connect_info();
+    let used = CancellationToken::new();
+    let unused = tokio::time::timeout(HEADERS, used.clone().cancelled_owned());
     let service = service_fn(move |mut request: http::Request<Incoming>| {
+        used.cancel();
         request.extensions_mut().insert(Arc::clone(&peer));
         router.clone().oneshot(request.map(Body::new))
     });
@@ -85,10 +92,13 @@ async fn converse(connection: Connection, router: Router, stop: CancellationToke
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE)
+        .max_header_list_size(crate::serve::HEADERS)
         .max_concurrent_streams(STREAMS);
     let mut conversation = std::pin::pin!(builder.serve_connection(TokioIo::new(connection), service));
     let ended = tokio::select! {
         ended = conversation.as_mut() => ended,
+        // The timeouts of hyper begin only when the first bytes have told the protocol.
+        Err(_) = unused => return,
         () = stop.cancelled() => {
             conversation.as_mut().graceful_shutdown();
             conversation.await

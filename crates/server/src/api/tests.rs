@@ -1,5 +1,7 @@
 //! The API as programs use it, over the services of a cluster of one.
 
+mod access;
+
 use std::io::Read as _;
 use std::sync::OnceLock;
 
@@ -7,7 +9,7 @@ use axum::body::Body;
 use http::Request as HttpRequest;
 use palyra_proto::DESCRIPTORS;
 use palyra_state::cluster::{Addresses, UpdateReplicaAddresses};
-use palyra_state::{Actor, Envelope, limits};
+use palyra_state::{Actor, Envelope, Id, limits};
 use serde_json::{Value as Json, json};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +18,7 @@ use tower::ServiceExt as _;
 use super::*;
 use crate::gate;
 use crate::grpc::tests::{Fixture, removal};
+use crate::listener::Peer;
 
 /// A cluster whose replicas all know tokens, and the API in front of it.
 struct Served {
@@ -57,7 +60,12 @@ impl Served {
         let id = Id::from_bytes(palyra_platform::new_ulid_bytes());
         let announce = Envelope::new(id, Actor::Replica { id: 1 }, announce);
         fixture.replica.propose(announce).await.unwrap().reply.unwrap();
-        let router = router(fixture.control.clone(), 1 << 20).unwrap();
+        let router = router(
+            fixture.control.clone(),
+            1 << 20,
+            vec!["https://proxy.example".to_owned()],
+        )
+        .unwrap();
         Served { fixture, router }
     }
 
@@ -113,6 +121,34 @@ async fn read(response: Response) -> Answer {
     }
 }
 
+/// A call's path, with a value for each field that is a number, a hash and a name at once.
+fn path_of(call: &Call) -> String {
+    let fill = |path: String, name: &str| path.replace(&format!("{{{name}}}"), "77");
+    call.in_path().fold(call.path.clone(), fill)
+}
+
+#[test]
+fn json_within_json_keeps_its_digits_and_its_order() {
+    let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
+    let forms = &Forms::of(&pool);
+    let kind = pool
+        .get_message_by_name("palyra.dispatch.v1.InvokeRequest")
+        .unwrap();
+    let message = &mut prost_reflect::DynamicMessage::new(kind);
+    let body = b"{\"payload\": {\"z\":123456789012345678901234567890,\r\n\"a\":1.10}}";
+    super::json::Reader { forms }.read_body(message, body).unwrap();
+    let shown = serde_json::to_string(&super::json::Shown {
+        message,
+        forms,
+        without: "",
+    })
+    .unwrap();
+    assert!(
+        shown.contains(r#"{"z":123456789012345678901234567890,"a":1.10}"#),
+        "{shown}"
+    );
+}
+
 #[test]
 fn the_description_is_the_committed_one() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
@@ -149,13 +185,13 @@ async fn a_call_has_the_same_answer_as_over_grpc() {
     assert_eq!(minted.status, StatusCode::OK, "{}", minted.json());
 
     let listed = served
-        .ask("GET", "/v1/tokens?consistency=local", &token, "")
+        .ask("GET", "/v1/operators?consistency=local", &token, "")
         .await;
-    let tokens = listed.json();
-    assert_eq!(tokens["tokens"][0]["operator"], "root");
-    assert_eq!(tokens["read"]["served_by"], 1);
+    let operators = listed.json();
+    assert_eq!(operators["operators"][0]["name"], "root");
+    assert_eq!(operators["read"]["served_by"], 1);
     let tag = listed.header("etag").to_owned();
-    let again = HttpRequest::get("/v1/tokens").header("authorization", format!("Bearer {token}"));
+    let again = HttpRequest::get("/v1/operators").header("authorization", format!("Bearer {token}"));
     let again = served.send(again.header("if-none-match", tag), "").await;
     assert_eq!(again.status(), StatusCode::NOT_MODIFIED);
 }
@@ -182,6 +218,17 @@ async fn refusals_are_problems_with_their_code() {
             400,
             "E1014",
         ),
+        (
+            "GET",
+            "/v1/nodes?limit=1&limit=2",
+            token.as_str(),
+            "",
+            400,
+            "E1014",
+        ),
+        ("GET", "/v1/journal?subject=%ff", token.as_str(), "", 400, "E1014"),
+        ("GET", "/v1/nodes/%ff", token.as_str(), "", 400, "E1014"),
+        ("GET", "/v1/events?device=none", token.as_str(), "", 404, "E1016"),
         ("GET", "/v1/nodes?limit=many", token.as_str(), "", 400, "E1014"),
     ] {
         let answer = served.ask(method, path, token, body).await;
@@ -205,11 +252,7 @@ async fn no_call_fails_for_what_it_is_sent() {
         if call.streams {
             continue;
         }
-        let mut path = String::new();
-        for part in call.path.split('/').skip(1) {
-            path += if part.starts_with('{') { "/x" } else { "/" };
-            path += if part.starts_with('{') { "" } else { part };
-        }
+        let path = path_of(&call);
         for body in ["", "{}", "[]", "{\"id\": 7}", "null"] {
             let answer = served.ask(call.method.as_str(), &path, &token, body).await;
             let fault = answer.status == StatusCode::INTERNAL_SERVER_ERROR;
@@ -227,30 +270,18 @@ async fn a_repeated_request_is_not_done_again() {
         let request = request.header("authorization", format!("Bearer {token}"));
         read(served.send(request, "{}").await).await
     };
-    let key = uuid_now();
-    assert_eq!(mint(&key).await.status, StatusCode::OK);
-    assert_eq!(mint(&key).await.json()["code"], "E1024", "a PIN is shown once");
-    let random = mint("6f1c2f0e-8a35-4d0b-9a51-0d5a8f9a1c11").await;
-    assert_eq!(
-        random.status,
-        StatusCode::BAD_REQUEST,
-        "it says nothing of its time"
-    );
-}
-
-/// A UUID of version 7.
-fn uuid_now() -> String {
-    let mut bytes = palyra_platform::new_ulid_bytes();
-    bytes[6] = 0x70 | bytes[6] & 0x0f;
-    let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    [
-        &text[..8],
-        &text[8..12],
-        &text[12..16],
-        &text[16..20],
-        &text[20..],
-    ]
-    .join("-")
+    let ulid = Id::from_bytes(palyra_platform::new_ulid_bytes()).to_string();
+    for key in [
+        "6f1c2f0e-8a35-4d0b-9a51-0d5a8f9a1c11",
+        "deploy 17",
+        &"k".repeat(300),
+        &ulid,
+    ] {
+        assert_eq!(mint(key).await.status, StatusCode::OK, "{key}");
+        let again = mint(&format!("\"{key}\"")).await;
+        assert_eq!(again.json()["code"], "E1024", "a PIN is shown once");
+    }
+    assert_eq!(mint("").await.status, StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
@@ -258,7 +289,8 @@ async fn the_journal_is_told_as_events_from_where_the_reader_was() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let ask = |seen: &str| {
-        let request = HttpRequest::get("/v1/journal").header("authorization", format!("Bearer {token}"));
+        let request =
+            HttpRequest::get("/v1/journal?after=0.0").header("authorization", format!("Bearer {token}"));
         let request = request.header("accept", "text/event-stream");
         served.send(request.header("last-event-id", seen), "")
     };

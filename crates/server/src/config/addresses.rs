@@ -175,6 +175,7 @@ impl Config {
             &told.peers,
             &listens.quic,
             &told.quic,
+            &listens.http,
         ];
         let addresses = addresses
             .into_iter()

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use palyra_pki::Address;
 use serde::Deserialize;
 
 /// What the API shows to those who connect. Without files it is the certificate of the replica, which who trusts the
@@ -13,6 +14,8 @@ pub(crate) struct HttpSection {
     pub(crate) certificate: Option<PathBuf>,
     /// Its key; PEM.
     pub(crate) key: Option<PathBuf>,
+    /// Origins besides the listener's own whose pages may write with a session cookie, such as a proxy's.
+    trusted_origins: Vec<String>,
 }
 
 impl HttpSection {
@@ -23,12 +26,58 @@ impl HttpSection {
         }
     }
 
+    /// The trusted origins as browsers spell them.
+    pub(crate) fn origins(&self) -> Vec<String> {
+        self.trusted_origins
+            .iter()
+            .filter_map(|text| origin(text))
+            .collect()
+    }
+
     pub(super) fn check(&self) -> Result<(), super::Problem> {
+        if let Some(wrong) = self.trusted_origins.iter().find(|text| origin(text).is_none()) {
+            let cause = format!("{wrong:?} is no origin; write https://HOST or https://HOST:PORT");
+            return Err(("http.trusted_origins", cause));
+        }
         let missing = match (&self.certificate, &self.key) {
             (Some(_), None) => "http.key",
             (None, Some(_)) => "http.certificate",
             _ => return Ok(()),
         };
         Err((missing, "certificate and key are set together".to_owned()))
+    }
+}
+
+/// An origin in lower case, without a last slash and without its scheme's usual port.
+fn origin(text: &str) -> Option<String> {
+    let text = text.trim().to_ascii_lowercase();
+    let (scheme, host) = text.trim_end_matches('/').split_once("://")?;
+    let usual = match scheme {
+        _ if host.contains(['/', '*', '@', '?', '#']) => return None,
+        "https" => 443,
+        "http" => 80,
+        _ => return None,
+    };
+    let address = Address::read(host, usual).ok()?.to_string();
+    let host = address.strip_suffix(&format!(":{usual}")).unwrap_or(&address);
+    Some(format!("{scheme}://{host}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origins_are_spelled_as_browsers_send_them() {
+        for (text, spelled) in [
+            (" HTTPS://Ops.Example:443/ ", Some("https://ops.example")),
+            ("https://[::1]:8443", Some("https://[::1]:8443")),
+            ("http://localhost:3000", Some("http://localhost:3000")),
+            ("https://*.example", None),
+            ("https://ops.example/palyra", None),
+            ("null", None),
+        ] {
+            assert_eq!(origin(text).as_deref(), spelled, "{text}");
+        }
     }
 }

@@ -19,6 +19,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::RecoverAdmin(command) => recover(txn, command),
         Action::CreateToken(command) => tokens::create(txn, command),
         Action::RevokeToken(command) => tokens::revoke(txn, command),
+        Action::OpenSession(command) => tokens::open_session(txn, command),
     }
 }
 

@@ -1,12 +1,13 @@
-//! Tokens: what a program shows in place of a certificate.
+//! Tokens: what a program or a browser shows in place of a certificate.
 //!
-//! A token acts as the operator who made it, with a role that is not above the operator's. Invariants: the state holds
-//! the hash of a token's secret, never the secret; a token ends with its operator, in the same entry; one that was made
-//! with another token ends no later than that one.
+//! A token acts as the operator who made it, with a role that is not above the operator's. Browser sessions and their
+//! sign-in secrets are tokens of another [`TokenKind`], so one set of rules ends them all. Invariants: the state holds
+//! the hash of a secret, never the secret; a token ends in the entry that removes its operator or revokes its parent; a
+//! token expires no later than its parent token.
 
 use super::{Role, operator};
 use crate::actor::Actor;
-use crate::ids::{Digest, Fingerprint};
+use crate::ids::{Digest, Fingerprint, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
@@ -17,10 +18,22 @@ use crate::{check, limits};
 /// Begins every token's key, so that a key alone says whether it is a token's or a certificate's.
 const MARK: [u8; 8] = *b"\0token\0\0";
 
+/// What a secret is good for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum TokenKind {
+    /// A program sends it as a bearer token.
+    Api = 0,
+    /// A browser trades it for a session, once. It authorises no call.
+    SignIn = 1,
+    /// A browser sends it as a cookie.
+    Session = 2,
+}
+
 /// A token.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Token {
-    /// Its name, which its operator has for no other.
+    /// Its name, unique among its operator's. A session and its sign-in secret are named by a ULID.
     #[prost(string, tag = "1")]
     pub name: String,
     /// Whom it acts as.
@@ -35,6 +48,37 @@ pub struct Token {
     /// First moment at which it is not good any more.
     #[prost(uint64, tag = "5")]
     pub expires_at: u64,
+    /// What the secret is good for.
+    #[prost(enumeration = "TokenKind", tag = "6")]
+    pub kind: i32,
+    /// The certificate or token that it was made with.
+    #[prost(message, optional, tag = "7")]
+    pub parent: Option<Fingerprint>,
+    /// Whether it may add operators, replicas and roots, which outlive it.
+    #[prost(bool, tag = "8")]
+    pub issue_credentials: bool,
+    /// The address that a session signed in from.
+    #[prost(string, tag = "9")]
+    pub source: String,
+}
+
+impl Token {
+    /// First moment at which the secret is refused. A sign-in's `expires_at` is that of its future session.
+    #[must_use]
+    pub fn ends_at(&self) -> u64 {
+        match self.kind() {
+            TokenKind::SignIn => self
+                .expires_at
+                .min(self.created_at.saturating_add(limits::SIGN_IN_TTL)),
+            TokenKind::Api | TokenKind::Session => self.expires_at,
+        }
+    }
+
+    /// Whether it is a session, or the sign-in secret of one.
+    #[must_use]
+    pub fn is_browser(&self) -> bool {
+        self.kind() != TokenKind::Api
+    }
 }
 
 /// Names the token under (operator, name).
@@ -60,9 +104,29 @@ pub struct CreateToken {
     /// How long it is good.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
+    /// Makes a sign-in secret: `name` is the ULID of the session, and `ttl_ms` the session's life.
+    #[prost(bool, tag = "5")]
+    pub browser: bool,
+    /// See [`Token::issue_credentials`].
+    #[prost(bool, tag = "6")]
+    pub issue_credentials: bool,
 }
 
-/// Ends a token before its time. Actor: its operator, the token itself, or an admin. Reply: `Done`.
+/// Trades a sign-in secret for a session. Actor: replica. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct OpenSession {
+    /// The key of the sign-in secret.
+    #[prost(message, required, tag = "1")]
+    pub sign_in: Fingerprint,
+    /// The key of the session's secret.
+    #[prost(message, required, tag = "2")]
+    pub key: Fingerprint,
+    /// The browser's address.
+    #[prost(string, tag = "3")]
+    pub source: String,
+}
+
+/// Ends a token and those made with it. Actor: its operator, itself, its parent, or an admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeToken {
     /// Whose it is.
@@ -74,6 +138,9 @@ pub struct RevokeToken {
     /// Why; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
+    /// `name` is the ULID of a session.
+    #[prost(bool, tag = "4")]
+    pub browser: bool,
 }
 
 /// What the cluster knows a token by: the hash of its secret, marked as a token's.
@@ -96,14 +163,16 @@ pub fn token(r: &dyn Read, key: Fingerprint) -> Option<Token> {
     TOKENS.get(r, key)
 }
 
-/// Tokens of one operator by name, or of all.
+/// Tokens of one operator by name, or of all, with their keys.
 #[must_use]
-pub fn tokens(r: &dyn Read, of: Option<&str>) -> Vec<Token> {
+pub fn tokens(r: &dyn Read, of: Option<&str>) -> Vec<(Fingerprint, Token)> {
     let keys = match of {
         Some(operator) => TOKENS_OF.list(r, Text(operator), usize::MAX),
         None => TOKENS_OF.list(r, (), usize::MAX),
     };
-    keys.into_iter().filter_map(|found| token(r, found.key)).collect()
+    keys.into_iter()
+        .filter_map(|found| Some((found.key, token(r, found.key)?)))
+        .collect()
 }
 
 /// Whether a token lets its holder in as this operator now.
@@ -111,7 +180,7 @@ pub fn tokens(r: &dyn Read, of: Option<&str>) -> Vec<Token> {
 /// # Errors
 /// [`Code::TokenUnknown`], [`Code::TokenExpired`].
 pub fn check_token(r: &dyn Read, key: Fingerprint, operator: &str, now: u64) -> Result<(), Reject> {
-    match token(r, key).filter(|token| token.operator == operator) {
+    match token(r, key).filter(|token| token.operator == operator && token.kind() != TokenKind::SignIn) {
         None => Err(Reject::new(Code::TokenUnknown, [])),
         Some(token) if now >= token.expires_at => {
             Err(Reject::new(Code::TokenExpired, [&token.name, &token.expires_at]))
@@ -130,34 +199,48 @@ pub fn role_with(r: &dyn Read, operator_role: Role, shown: Fingerprint) -> Role 
     }
 }
 
+/// Refuses a token that was not made to issue credentials. A certificate passes.
+pub(crate) fn check_issuer(r: &dyn Read, shown: Fingerprint) -> Result<(), Reject> {
+    if is_token_key(shown) && !token(r, shown).is_some_and(|token| token.issue_credentials) {
+        return Err(Reject::new(Code::TokenCannotIssue, []));
+    }
+    Ok(())
+}
+
 pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, Reject> {
     let name = command.name.as_str();
     let (owner, shown) = asker(txn, "access.create_token")?;
-    if !check::is_short_name(name) {
-        let cause = format_args!("{} is none: use a-z, 0-9, '.', '-', '_'", check::quoted(name));
-        return Err(check::invalid("the token's name", &cause));
-    }
-    if !is_token_key(command.key) {
-        return Err(check::invalid("the token's key", &"it is no hash of a token"));
-    }
-    if !(limits::TOKEN_TTL_MIN..=limits::TOKEN_TTL_MAX).contains(&command.ttl_ms) {
-        let cause = format_args!("{} ms; a second to a year is allowed", command.ttl_ms);
-        return Err(check::invalid("the token's life", &cause));
-    }
-    let own_role = operator(txn, owner).map_or(Role::Viewer, |operator| operator.role());
-    let role = role_with(txn, own_role, shown);
-    if command.role() > role {
-        return Err(Reject::new(
-            Code::RoleTooLow,
-            [&owner, &role.as_str(), &command.role().as_str()],
-        ));
+    check_fields(command)?;
+    need_role(txn, owner, shown, command.role())?;
+    if command.issue_credentials {
+        check_issuer(txn, shown)?;
     }
     let live = forget_expired(txn, owner);
     if TOKENS_OF.has(txn, (Text(owner), name)) || TOKENS.has(txn, command.key) {
         return Err(Reject::new(Code::TokenExists, [&name]));
     }
-    if live >= limits::TOKENS {
-        return Err(Reject::new(Code::TooManyTokens, [&owner, &limits::TOKENS]));
+    let (kind, full, action, noun) = if command.browser {
+        (
+            TokenKind::SignIn,
+            Code::TooManySessions,
+            "access.sign_in_created",
+            "session",
+        )
+    } else {
+        (
+            TokenKind::Api,
+            Code::TooManyTokens,
+            "access.token_created",
+            "token",
+        )
+    };
+    if live
+        .iter()
+        .filter(|token| token.is_browser() == command.browser)
+        .count()
+        >= limits::TOKENS
+    {
+        return Err(Reject::new(full, [&owner, &limits::TOKENS]));
     }
     let parent_ends = token(txn, shown).map_or(u64::MAX, |parent| parent.expires_at);
     let made = Token {
@@ -166,18 +249,89 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         role: command.role,
         created_at: txn.now,
         expires_at: txn.now.saturating_add(command.ttl_ms).min(parent_ends),
+        kind: kind as i32,
+        parent: Some(shown),
+        issue_credentials: command.issue_credentials,
+        source: String::new(),
     };
-    txn.put(&TOKENS, command.key, &made);
-    txn.put(&TOKENS_OF, (Text(owner), name), &TokenKey { key: command.key });
+    store(txn, command.key, &made);
     txn.emit(
-        "access.token_created",
+        action,
         owner,
         [
-            ("token", made.name.clone()),
+            (noun, made.name.clone()),
             ("role", made.role().as_str().to_owned()),
             ("expires_at", made.expires_at.to_string()),
+            ("issue_credentials", made.issue_credentials.to_string()),
         ],
     );
+    Ok(Reply::done())
+}
+
+fn check_fields(command: &CreateToken) -> Result<(), Reject> {
+    let name = command.name.as_str();
+    if !is_name(name, command.browser) {
+        let cause = format_args!("{} is none: use a-z, 0-9, '.', '-', '_'", check::quoted(name));
+        return Err(check::invalid("the token's name", &cause));
+    }
+    if !is_token_key(command.key) {
+        return Err(check::invalid("the token's key", &"it is no hash of a token"));
+    }
+    let (what, longest, words) = if command.browser {
+        ("the session's life", limits::BROWSER_SESSION_TTL_MAX, "30 days")
+    } else {
+        ("the token's life", limits::TOKEN_TTL_MAX, "a year")
+    };
+    if !(limits::TOKEN_TTL_MIN..=longest).contains(&command.ttl_ms) {
+        let cause = format_args!("{} ms; a second to {words} is allowed", command.ttl_ms);
+        return Err(check::invalid(what, &cause));
+    }
+    if command.issue_credentials && command.role() != Role::Admin {
+        return Err(check::invalid("issue_credentials", &"it needs the role admin"));
+    }
+    Ok(())
+}
+
+fn is_name(name: &str, browser: bool) -> bool {
+    if browser {
+        Id::parse(name).is_some()
+    } else {
+        check::is_short_name(name)
+    }
+}
+
+fn need_role(r: &dyn Read, asker: &str, shown: Fingerprint, needed: Role) -> Result<(), Reject> {
+    let role = operator(r, asker).map_or(Role::Viewer, |operator| operator.role());
+    let role = role_with(r, role, shown);
+    if role < needed {
+        return Err(Reject::new(
+            Code::RoleTooLow,
+            [&asker, &role.as_str(), &needed.as_str()],
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn open_session(txn: &mut Txn<'_>, command: &OpenSession) -> Result<Reply, Reject> {
+    check::text("the source", &command.source, limits::REASON_MAX)?;
+    let sign_in = token(txn, command.sign_in)
+        .filter(|found| found.kind() == TokenKind::SignIn && txn.now < found.ends_at())
+        .ok_or_else(|| Reject::new(Code::SignInUnknown, []))?;
+    if !is_token_key(command.key) || TOKENS.has(txn, command.key) {
+        return Err(check::invalid(
+            "the session's key",
+            &"it is no hash of a new secret",
+        ));
+    }
+    let session = Token {
+        kind: TokenKind::Session as i32,
+        source: command.source.clone(),
+        ..sign_in
+    };
+    txn.delete(&TOKENS, command.sign_in);
+    store(txn, command.key, &session);
+    let detail = [("session", session.name), ("source", session.source)];
+    txn.emit("access.session_opened", &session.operator, detail);
     Ok(Reply::done())
 }
 
@@ -185,56 +339,86 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let (asker, shown) = asker(txn, "access.revoke_token")?;
     let (owner, name) = (command.operator.as_str(), command.name.as_str());
-    let found = Some(name)
-        .filter(|name| check::is_short_name(owner) && check::is_short_name(name))
-        .and_then(|name| TOKENS_OF.get(txn, (Text(owner), name)));
-    let own = found.is_some_and(|found| found.key == shown) || asker == owner && !is_token_key(shown);
-    let role = operator(txn, asker).map_or(Role::Viewer, |operator| operator.role());
-    let role = role_with(txn, role, shown);
-    if !own && role < Role::Admin {
-        return Err(Reject::new(
-            Code::RoleTooLow,
-            [&asker, &role.as_str(), &Role::Admin.as_str()],
-        ));
+    if asker != owner {
+        need_role(txn, asker, shown, Role::Admin)?;
     }
-    let found = found.ok_or_else(|| Reject::new(Code::NoSuchToken, [&check::quoted(name), &owner]))?;
-    txn.delete(&TOKENS, found.key);
-    txn.delete(&TOKENS_OF, (Text(owner), name));
-    txn.emit(
-        "access.token_revoked",
-        owner,
-        [("token", name.to_owned()), ("reason", command.reason.clone())],
-    );
+    let found = Some(name)
+        .filter(|name| check::is_short_name(owner) && is_name(name, command.browser))
+        .and_then(|name| TOKENS_OF.get(txn, (Text(owner), name)))
+        .and_then(|found| Some((found.key, token(txn, found.key)?)))
+        .filter(|(_, found)| found.is_browser() == command.browser);
+    let (key, found) = found.ok_or_else(|| match command.browser {
+        true => Reject::new(Code::NoSuchSession, [&check::quoted(name)]),
+        false => Reject::new(Code::NoSuchToken, [&check::quoted(name), &check::quoted(owner)]),
+    })?;
+    if let Some(acting) = token(txn, shown).filter(|_| key != shown && found.parent != Some(shown)) {
+        // A session made with a certificate is its operator in person. A program must not end the others' tokens.
+        let in_person = acting.is_browser() && acting.parent.is_some_and(|parent| !is_token_key(parent));
+        let needed = if in_person { found.role() } else { Role::Admin };
+        need_role(txn, asker, shown, needed)?;
+    }
+    end(txn, key, &found, &command.reason);
+    revoke_children(txn, owner, key);
     Ok(Reply::done())
+}
+
+/// Ends the tokens that were made with a revoked certificate or token, and their children in turn.
+pub(crate) fn revoke_children(txn: &mut Txn<'_>, owner: &str, revoked: Fingerprint) {
+    let mut rest = tokens(txn, Some(owner));
+    let mut parents = vec![revoked];
+    while let Some(parent) = parents.pop() {
+        for (key, child) in rest.extract_if(.., |(_, token)| token.parent == Some(parent)) {
+            end(txn, key, &child, "the credential that made it was revoked");
+            parents.push(key);
+        }
+    }
+}
+
+fn end(txn: &mut Txn<'_>, key: Fingerprint, token: &Token, reason: &str) {
+    delete(txn, key, token);
+    let (action, noun) = match token.is_browser() {
+        true => ("access.session_revoked", "session"),
+        false => ("access.token_revoked", "token"),
+    };
+    txn.emit(
+        action,
+        &token.operator,
+        [(noun, token.name.clone()), ("reason", reason.to_owned())],
+    );
 }
 
 /// An operator was removed: its tokens end.
 pub(super) fn operator_gone(txn: &mut Txn<'_>, owner: &str) {
-    for (name, key) in of(txn, owner) {
-        txn.delete(&TOKENS, key);
-        txn.delete(&TOKENS_OF, (Text(owner), name.as_str()));
+    for (key, token) in tokens(txn, Some(owner)) {
+        delete(txn, key, &token);
     }
 }
 
-/// Forgets tokens whose time is over, and says how many are left.
-fn forget_expired(txn: &mut Txn<'_>, owner: &str) -> usize {
-    let mut live = 0;
-    for (name, key) in of(txn, owner) {
-        if token(txn, key).is_some_and(|token| txn.now < token.expires_at) {
-            live += 1;
+/// Forgets tokens whose time is over, and returns the others.
+fn forget_expired(txn: &mut Txn<'_>, owner: &str) -> Vec<Token> {
+    let mut live = Vec::new();
+    for (key, token) in tokens(txn, Some(owner)) {
+        if txn.now < token.ends_at() {
+            live.push(token);
         } else {
-            txn.delete(&TOKENS, key);
-            txn.delete(&TOKENS_OF, (Text(owner), name.as_str()));
+            delete(txn, key, &token);
         }
     }
     live
 }
 
-fn of(r: &dyn Read, owner: &str) -> Vec<(String, Fingerprint)> {
-    let all = TOKENS_OF.list(r, Text(owner), usize::MAX);
-    all.into_iter()
-        .filter_map(|found| Some((token(r, found.key)?.name, found.key)))
-        .collect()
+fn store(txn: &mut Txn<'_>, key: Fingerprint, token: &Token) {
+    txn.put(&TOKENS, key, token);
+    txn.put(
+        &TOKENS_OF,
+        (Text(&token.operator), token.name.as_str()),
+        &TokenKey { key },
+    );
+}
+
+fn delete(txn: &mut Txn<'_>, key: Fingerprint, token: &Token) {
+    txn.delete(&TOKENS, key);
+    txn.delete(&TOKENS_OF, (Text(&token.operator), token.name.as_str()));
 }
 
 /// The operator who asks, and what it has shown.

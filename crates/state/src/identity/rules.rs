@@ -428,5 +428,6 @@ fn revoke_operator_certificate(
             ("reason", command.reason.clone()),
         ],
     );
+    access::revoke_children(txn, &certificate.subject, certificate.fingerprint);
     Ok(Reply::done())
 }

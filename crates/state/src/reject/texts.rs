@@ -61,6 +61,16 @@ pub enum Code {
     TooManyTokens = 211,
     /// There is no token … of operator ….
     NoSuchToken = 212,
+    /// This token or session may not issue credentials that outlive it.
+    TokenCannotIssue = 213,
+    /// The browser session has ended.
+    BrowserSessionEnded = 214,
+    /// The sign-in secret was used already, is older than a minute, or is not whole.
+    SignInUnknown = 215,
+    /// There is no browser session ….
+    NoSuchSession = 216,
+    /// Operator … has … browser sessions.
+    TooManySessions = 217,
     /// There is no device ….
     NoSuchDevice = 301,
     /// Device … was revoked.

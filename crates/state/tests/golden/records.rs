@@ -127,8 +127,17 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
         role: access::Role::Operator as i32,
         created_at: 1,
         expires_at: 2,
+        ..access::Token::default()
     };
     add(all, "record.token", &token);
+    let session = access::Token {
+        kind: access::TokenKind::Session as i32,
+        parent: Some(access::token_key(b"parent")),
+        issue_credentials: true,
+        source: text("192.0.2.1"),
+        ..token
+    };
+    add(all, "record.token_session", &session);
     let key = access::token_key(b"ci");
     add(all, "record.token_key", &access::TokenKey { key });
 }

@@ -29,9 +29,14 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
         "access.create_token" => access::CreateToken {
             role,
             ttl_ms: args.has("ttl").map_or(3_600_000, |ttl| super::duration(&ttl)),
-            ..commands::create_token(&operator, 0)
+            issue_credentials: args.has("issue").is_some(),
+            ..match args.has("sign_in") {
+                Some(secret) => commands::create_sign_in(&secret, 0),
+                None => commands::create_token(&operator, 0),
+            }
         }
         .into(),
+        "access.open_session" => commands::open_session(&args.text("sign_in"), &operator).into(),
         "access.revoke_token" => commands::revoke_token(&args.text("of"), &operator).into(),
         "access.set_role" => access::SetRole { name: operator, role }.into(),
         _ => panic!("no such command: {name}"),

@@ -145,11 +145,33 @@ pub fn create_token(name: &str, ttl_ms: u64) -> access::CreateToken {
         role: access::Role::Operator as i32,
         key: access::token_key(name.as_bytes()),
         ttl_ms,
+        browser: false,
+        issue_credentials: false,
+    }
+}
+
+/// The one session that scripts and histories know.
+pub const SESSION: &str = "01J0000000000000000000SESS";
+
+pub fn create_sign_in(secret: &str, ttl_ms: u64) -> access::CreateToken {
+    access::CreateToken {
+        name: SESSION.to_owned(),
+        browser: true,
+        ..create_token(secret, ttl_ms)
+    }
+}
+
+pub fn open_session(secret: &str, cookie: &str) -> access::OpenSession {
+    access::OpenSession {
+        sign_in: access::token_key(secret.as_bytes()),
+        key: access::token_key(cookie.as_bytes()),
+        source: "192.0.2.1".to_owned(),
     }
 }
 
 pub fn revoke_token(operator: &str, name: &str) -> access::RevokeToken {
     access::RevokeToken {
+        browser: name == SESSION,
         operator: operator.to_owned(),
         name: name.to_owned(),
         reason: "left".to_owned(),

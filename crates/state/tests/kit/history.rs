@@ -412,8 +412,13 @@ fn identity_command(world: &mut World, step: &Step) -> (Actor, Command) {
 fn people_command(world: &mut World, step: &Step) -> (Actor, Command) {
     let name = format!("op{}", step.one % 3 + 1);
     let root = operator("root");
+    let signs_in = access::token(&world.state, access::token_key(b"link"));
+    if signs_in.is_some_and(|secret| world.at < secret.ends_at()) {
+        return (replica(1), commands::open_session("link", "cookie").into());
+    }
     match (step.actor >> 2) % 10 {
         0 if step.two > 3 => later(world, replica(1), commands::recover_admin(&name)),
+        3 if step.two > 2 => later(world, root, commands::create_sign_in("link", 60_000)),
         2 if step.two > 3 => later(world, root, commands::create_token(&name, 60_000)),
         2 if step.two > 2 => later(world, root, commands::revoke_token("root", &name)),
         0 => {

@@ -1,0 +1,116 @@
+//! A client that authenticates by `PALYRA_TOKEN`, with or without a context.
+//!
+//! The token is no option, because other users of a machine can read a command line. Invariant: while a token is set,
+//! a context's certificate is neither presented nor changed.
+
+use std::path::Path;
+
+use palyra_client::context::{Context, Contexts, read_text};
+use palyra_client::{ApiTrust, Class, Client, ConnectOptions, Endpoints, Token};
+use palyra_pki::Address;
+use palyra_pki::layout::{BASE_PORT, HTTP_PORT, NODE_PORT};
+
+use crate::failure::{Failure, Result};
+use crate::session::Global;
+
+/// The client for `PALYRA_TOKEN`, with the name of the context that was used, if any; nothing without a token.
+pub(crate) fn client(
+    name: Option<&str>,
+    endpoint: Option<&str>,
+    cacert: Option<&Path>,
+) -> Result<Option<(Client, String)>> {
+    let Some(token) = std::env::var_os("PALYRA_TOKEN").filter(|token| !token.is_empty()) else {
+        return Ok(None);
+    };
+    let token = Token::parse(&token.to_string_lossy())?;
+    let mut endpoints = endpoint.map(parse_endpoints).transpose()?;
+    let mut authorities = Vec::from_iter(cacert.map(read_authorities).transpose()?);
+    let (mut system, mut used) = (cacert.is_none(), String::new());
+    if let Ok(home) = Global::home()
+        && (name.is_some() || endpoints.is_none() || cacert.is_none())
+    {
+        match Contexts::load(&home)?.select(name) {
+            Ok((name, context)) => {
+                let api = context.api(&home)?;
+                if !context.is_for_tokens() {
+                    authorities.push(context.credential(&home)?.roots.clone());
+                }
+                if !api.authorities.is_empty() {
+                    authorities.push(api.authorities);
+                    system = false;
+                }
+                if endpoints.is_none() {
+                    endpoints = Some(listeners(context, &api.endpoints)?);
+                }
+                name.clone_into(&mut used);
+            }
+            Err(error) if name.is_some() => return Err(error.into()),
+            Err(_) => {}
+        }
+    }
+    let endpoints = endpoints.ok_or_else(|| {
+        let message = "PALYRA_TOKEN is set, but no endpoint and no current context say where the cluster is";
+        Failure::local(
+            Class::Invalid,
+            message,
+            "export PALYRA_ENDPOINTS=HOST:7440 PALYRA_CACERT=FILE",
+        )
+    })?;
+    let mut trust = ApiTrust::new(system);
+    for pem in authorities {
+        trust.add(&pem, "the context")?;
+    }
+    Ok(Some((
+        Client::with_token(token, trust, &endpoints, ConnectOptions::default())?,
+        used,
+    )))
+}
+
+/// Reads a list of HTTP listeners. A URL without a port means 443, as it does to every other client.
+pub(crate) fn parse_endpoints(text: &str) -> Result<Endpoints> {
+    let mut all = Vec::new();
+    for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+        let is_url = entry.to_ascii_lowercase().starts_with("https://");
+        let usual = if is_url { 443 } else { BASE_PORT + HTTP_PORT };
+        all.extend_from_slice(Endpoints::usual([entry], usual)?.as_slice());
+    }
+    Ok(Endpoints::new(all)?)
+}
+
+/// The certificates in a file, as PEM.
+pub(crate) fn read_authorities(path: &Path) -> Result<String> {
+    let text = read_text(path).map_err(|error| Failure::file("read", path, &error))?;
+    Ok(ApiTrust::new(false).add(&text, &path.display().to_string())?)
+}
+
+/// A context's HTTP listeners: the named ones, or those beside its listeners for operators.
+fn listeners(context: &Context, named: &[String]) -> Result<Endpoints> {
+    if !named.is_empty() {
+        return Ok(Endpoints::kept(named)?);
+    }
+    let own = Endpoints::kept(&context.endpoints)?;
+    if context.is_for_tokens() {
+        return Ok(own);
+    }
+    let addresses = own
+        .as_slice()
+        .iter()
+        .filter_map(|text| text.parse::<Address>().ok());
+    let beside = |address: Address| {
+        address
+            .at(address.port().saturating_sub(NODE_PORT - HTTP_PORT))
+            .to_string()
+    };
+    Ok(Endpoints::new(addresses.map(beside))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endpoint_without_a_port_has_that_of_the_api_or_of_its_url() {
+        let read = parse_endpoints("r1, https://api.example/,https://r2:7450,").unwrap();
+        assert_eq!(read.as_slice(), ["r1:7440", "api.example:443", "r2:7450"]);
+    }
+}

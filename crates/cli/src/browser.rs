@@ -1,0 +1,231 @@
+//! `palyra session`: browser sessions, and the secrets that sign in to them.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use palyra_client::{Class, Client, wall_ms};
+use palyra_proto::access::v1::{CreateSignInRequest, ListSessionsRequest, RevokeSessionRequest, SessionInfo};
+use serde::Serialize;
+
+use crate::failure::{Failure, Result};
+use crate::output::table::{Column, column, wide};
+use crate::output::time::{Moment, millis, parse_limit};
+use crate::output::{Format, Record, Source};
+use crate::session::Global;
+use crate::token::Role;
+
+/// What can be done about browser sessions.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Makes a secret that signs one browser in as you, within a minute
+    #[command(after_help = "Example:\n  palyra session create --role viewer --ttl 8h")]
+    Create(Create),
+    /// Lists your sessions; an admin sees everybody's
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra session ls")]
+    Ls,
+    /// Shows a session
+    #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra session describe 3J5K7M9A")]
+    Describe {
+        /// The session's id
+        id: String,
+    },
+    /// Ends a session, and the tokens that were made in it
+    #[command(after_help = "Example:\n  palyra session revoke 3J5K7M9A --reason \"laptop lost\"")]
+    Revoke {
+        /// The session's id
+        id: String,
+        /// Why; kept in the journal
+        #[arg(long, default_value = "", hide_default_value = true)]
+        reason: String,
+    },
+}
+
+/// The options of a new session.
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// What the session may do; without it, what you may
+    #[arg(long, value_enum, ignore_case = true)]
+    role: Option<Role>,
+    /// How long the session lasts, at most 30 days
+    #[arg(long, value_parser = parse_limit, value_name = "DURATION", default_value = "12h")]
+    ttl: Duration,
+    /// Let an admin session also add operators, replicas and roots, which outlive it
+    #[arg(long)]
+    issue_credentials: bool,
+}
+
+/// Does what was asked about browser sessions.
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    let session = global.open()?;
+    let (client, out) = (&session.client, global.out());
+    match verb {
+        Verb::Create(options) => create(global, client, options).await?,
+        Verb::Ls => {
+            let (items, source) = sessions(client).await?;
+            out.list(&items, source)?;
+        }
+        Verb::Describe { id } => {
+            let (items, source) = sessions(client).await?;
+            let found = find(&items, &id)?;
+            out.one(found, source, &found.facts())?;
+        }
+        Verb::Revoke { mut id, reason } => {
+            if !palyra_client::ids::is_ulid(&id) {
+                id = find(&sessions(client).await?.0, &id)?.key();
+            }
+            let request = RevokeSessionRequest {
+                request_id: global.request_id(),
+                id: id.clone(),
+                reason,
+            };
+            let answer = client.revoke_session(request).await?;
+            out.one(
+                &serde_json::json!({ "revoked": id }),
+                answer.write.into(),
+                &[("revoked", id)],
+            )?;
+        }
+    }
+    session.close().await;
+    Ok(())
+}
+
+async fn create(global: &Global, client: &Client, options: Create) -> Result {
+    let request = CreateSignInRequest {
+        request_id: global.request_id(),
+        role: options.role.map(Role::name).unwrap_or_default(),
+        ttl_ms: millis(options.ttl),
+        issue_credentials: options.issue_credentials,
+    };
+    let answer = client.create_sign_in(request).await?;
+    let made = Created {
+        secret: answer.secret,
+        about: answer.session.unwrap_or_default().into(),
+    };
+    if global.output == Format::Name {
+        return global.out().write(&format!("{}\n", made.secret));
+    }
+    let facts = [
+        ("secret", made.secret.clone()),
+        ("session", made.about.id.clone()),
+        ("role", made.about.role.clone()),
+        (
+            "next",
+            r#"within a minute: POST /v1/auth/sign-in with {"secret": "..."}"#.to_owned(),
+        ),
+    ];
+    global.out().one(&made, answer.write.into(), &facts)
+}
+
+async fn sessions(client: &Client) -> Result<(Vec<SessionView>, Source)> {
+    let answer = client.list_sessions(ListSessionsRequest::default()).await?;
+    Ok((
+        answer.sessions.into_iter().map(SessionView::from).collect(),
+        answer.read.into(),
+    ))
+}
+
+/// The one session whose id begins with `text`.
+fn find<'a>(items: &'a [SessionView], text: &str) -> Result<&'a SessionView> {
+    let upper = text.trim().to_ascii_uppercase();
+    let mut found = items
+        .iter()
+        .filter(|item| !upper.is_empty() && item.id.starts_with(&upper));
+    let (class, message) = match (found.next(), found.next()) {
+        (Some(item), None) => return Ok(item),
+        (None, _) => (Class::NotFound, format!("there is no browser session {text:?}")),
+        (Some(_), Some(_)) => (
+            Class::Conflict,
+            format!("the ids of several sessions begin with {text:?}"),
+        ),
+    };
+    Err(Failure::local(class, message, "palyra session ls"))
+}
+
+#[derive(Serialize)]
+struct Created {
+    secret: String,
+    #[serde(flatten)]
+    about: SessionView,
+}
+
+/// A session as it is printed.
+#[derive(Debug, Clone, Serialize)]
+struct SessionView {
+    id: String,
+    operator: String,
+    role: String,
+    status: String,
+    source: String,
+    created_at: Moment,
+    expires_at: Moment,
+    last_used_at: Moment,
+    issue_credentials: bool,
+}
+
+impl From<SessionInfo> for SessionView {
+    fn from(info: SessionInfo) -> SessionView {
+        SessionView {
+            id: info.id,
+            operator: info.operator,
+            role: info.role,
+            status: info.status,
+            source: info.source,
+            created_at: Moment(info.created_at_ms),
+            expires_at: Moment(info.expires_at_ms),
+            last_used_at: Moment(info.last_used_at_ms),
+            issue_credentials: info.issue_credentials,
+        }
+    }
+}
+
+impl SessionView {
+    fn facts(&self) -> Vec<(&'static str, String)> {
+        let names = [
+            "operator",
+            "session",
+            "role",
+            "status",
+            "ends",
+            "last used",
+            "made",
+            "signed in from",
+        ];
+        let issues = if self.issue_credentials { "yes" } else { "no" };
+        names
+            .into_iter()
+            .zip(self.cells(wall_ms()))
+            .chain([("issues credentials", issues.to_owned())])
+            .collect()
+    }
+}
+
+impl Record for SessionView {
+    const COLUMNS: &'static [Column] = &[
+        column("OPERATOR"),
+        column("ID"),
+        column("ROLE"),
+        column("STATUS"),
+        column("ENDS"),
+        column("LAST USED"),
+        wide("CREATED"),
+        wide("SOURCE"),
+    ];
+
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+
+    fn cells(&self, now_ms: u64) -> Vec<String> {
+        vec![
+            self.operator.clone(),
+            self.id.clone(),
+            self.role.clone(),
+            self.status.clone(),
+            self.expires_at.told(now_ms),
+            self.last_used_at.told(now_ms),
+            self.created_at.told(now_ms),
+            self.source.clone(),
+        ]
+    }
+}

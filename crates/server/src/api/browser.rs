@@ -1,0 +1,108 @@
+//! Browser sessions over HTTP: signing in and out, the cookie, and the refusal of cross-site writes.
+//!
+//! Invariant: a session's secret travels in the cookie only, where no script reads it.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use http::request::Parts;
+use http::{HeaderMap, StatusCode, header};
+use palyra_control::{Error, TokenSecret};
+use palyra_state::access::TokenKind;
+use serde::Deserialize;
+
+use super::json::Wrong;
+use super::problem::Problem;
+use super::request::json_text;
+use super::{Api, text_of};
+
+pub(super) const SIGN_IN: &str = "/v1/auth/sign-in";
+pub(super) const SIGN_OUT: &str = "/v1/auth/sign-out";
+/// The prefix makes browsers refuse this cookie from plain HTTP and from sibling hosts.
+pub(super) const COOKIE: &str = "__Host-palyra-session";
+/// A sign-in is read before its sender is known, so its body is kept small.
+const SIGN_IN_BODY: usize = 1_024;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SignIn {
+    secret: String,
+}
+
+/// Trades a sign-in secret for a session cookie.
+pub(super) async fn sign_in(State(api): State<Arc<Api>>, request: Request) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    // Another site could otherwise sign its visitor in to a session of its own.
+    api.check_origin(&parts)?;
+    let body = api.body(body, SIGN_IN_BODY).await?;
+    let asked: SignIn = serde_json::from_slice(json_text(&body))
+        .map_err(|_| api.refuse(&Wrong::new("", r#"its body is not {"secret": "..."}"#)))?;
+    let fail = |error| api.fail(&error);
+    let secret = TokenSecret::parse(TokenKind::SignIn, &asked.secret);
+    let principal = api.authenticate(&parts, secret).await.map_err(fail)?;
+    let source = principal.peer.source.ip().to_canonical();
+    let (cookie, life) = api.control.sign_in(secret, source).await.map_err(fail)?;
+    Ok(set_cookie(&cookie, life.as_secs().max(1)))
+}
+
+/// Ends the cookie's session and removes the cookie. A session that has ended already is no error.
+pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Result<Response, Problem> {
+    api.check_origin(&parts)?;
+    if let Some(secret) = session(&parts.headers) {
+        let ended = async {
+            api.authenticate(&parts, secret).await?;
+            api.control.sign_out(secret).await
+        };
+        match ended.await {
+            Ok(()) | Err(Error::Rejected(_)) => {}
+            Err(error) => return Err(api.fail(&error)),
+        }
+    }
+    Ok(set_cookie("", 0))
+}
+
+/// `Lax` lets a link from a chat or an alert open signed in; reads change nothing.
+fn set_cookie(value: &str, seconds: u64) -> Response {
+    let cookie = format!("{COOKIE}={value}; Path=/; Max-Age={seconds}; Secure; HttpOnly; SameSite=Lax");
+    let headers = [
+        (header::SET_COOKIE, cookie.as_str()),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    (StatusCode::NO_CONTENT, headers).into_response()
+}
+
+/// The secret in the session cookie. Other cookies of the host may hold any bytes, and come in several headers.
+pub(super) fn session(headers: &HeaderMap) -> Option<TokenSecret> {
+    let lines = headers.get_all(header::COOKIE).iter();
+    lines
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
+        .find_map(|pair| {
+            let (name, value) = str::from_utf8(pair.trim_ascii()).ok()?.split_once('=')?;
+            (name == COOKIE).then(|| TokenSecret::parse(TokenKind::Session, value))
+        })
+}
+
+impl Api {
+    /// Refuses a write that a page of another origin had the browser send.
+    pub(super) fn check_origin(&self, parts: &Parts) -> Result<(), Problem> {
+        let origin = parts.headers.get(header::ORIGIN);
+        let is_from = |other: &String| {
+            origin.is_some_and(|origin| origin.as_bytes().eq_ignore_ascii_case(other.as_bytes()))
+        };
+        let is_own = match parts.headers.get("sec-fetch-site") {
+            Some(site) => site == "same-origin" || site == "none",
+            // Browsers send at least one of the two headers with a write, so this is a program.
+            None if origin.is_none() => true,
+            None => {
+                let authority = parts.uri.authority().map(http::uri::Authority::as_str);
+                let host = authority.or_else(|| text_of(&parts.headers, "host"));
+                host.is_some_and(|host| is_from(&format!("https://{host}")))
+            }
+        };
+        if parts.method.is_safe() || is_own || self.trusted_origins.iter().any(is_from) {
+            return Ok(());
+        }
+        Err(Problem::cross_site(self.control.replica_id()))
+    }
+}
