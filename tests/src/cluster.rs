@@ -46,8 +46,9 @@ impl Answer {
     /// The first value under `name`, at any depth of the JSON on standard output.
     #[must_use]
     pub fn field(&self, name: &str) -> Value {
-        let value: Value = serde_json::from_str(&self.out)
+        let mut value: Value = serde_json::from_str(&self.out)
             .unwrap_or_else(|error| panic!("no JSON ({error}):\n{}\n{}", self.out, self.err));
+        value.sort_all_objects();
         find(&value, name).unwrap_or_else(|| panic!("no field {name} in {}", self.out))
     }
 

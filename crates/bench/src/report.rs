@@ -150,7 +150,9 @@ impl Report {
             .collect();
         object.insert("promises".to_owned(), json!(promises));
         object.insert("notes".to_owned(), json!(self.notes));
-        Value::Object(object)
+        let mut report = Value::Object(object);
+        report.sort_all_objects();
+        report
     }
 
     fn render_table(&self) -> String {

@@ -344,6 +344,7 @@ fn yaml<T: Serialize>(item: &T) -> Result<String> {
 fn toml_text<T: Serialize>(item: &T) -> Result<String> {
     let mut value = serde_json::to_value(item).map_err(|error| encoding(&error))?;
     without_nulls(&mut value);
+    value.sort_all_objects();
     toml::to_string(&value).map_err(|error| encoding(&error))
 }
 

@@ -13,12 +13,13 @@ use crate::work::Outcome;
 
 /// Runs one. `home` is the folder whose disk is measured, `status` what the agent knows of itself.
 pub(crate) fn run(builtin: Builtin, input: &[u8], home: &Path, status: &AgentStatus) -> Outcome {
-    let answer = match builtin {
+    let mut answer = match builtin {
         Builtin::Echo if is_json(input) => return Outcome::Succeeded(input.to_vec()),
         Builtin::Echo => return Outcome::failed("input_not_json", "the payload is not one JSON value"),
         Builtin::SystemHealth => health(home),
         Builtin::SystemIdentity => identity(status),
     };
+    answer.sort_all_objects();
     Outcome::Succeeded(answer.to_string().into_bytes())
 }
 

@@ -55,7 +55,7 @@ fn examine(db: &Path) -> Result<Verdict, EngineError> {
 
 fn report(verdict: Verdict, as_json: bool) -> Result<(), Failure> {
     let place = |cursor: Cursor| json!({ "index": cursor.index, "ordinal": cursor.ordinal });
-    let (value, sentence, intact) = match verdict {
+    let (mut value, sentence, intact) = match verdict {
         Ok(summary) => (
             json!({
                 "intact": true,
@@ -76,6 +76,7 @@ fn report(verdict: Verdict, as_json: bool) -> Result<(), Failure> {
             false,
         ),
     };
+    value.sort_all_objects();
     println!("{}", if as_json { value.to_string() } else { sentence });
     if intact {
         Ok(())

@@ -299,6 +299,7 @@ pub(crate) fn tell_all(report: &mut Report, compared: &[Compared], workload: &st
 
 /// What is for programs: one comparison is the object itself, several are a list.
 pub(crate) fn put_objects(report: &mut Report, mut objects: Vec<Value>) {
+    objects.iter_mut().for_each(Value::sort_all_objects);
     match (objects.len(), objects.pop()) {
         (1, Some(Value::Object(only))) => only
             .into_iter()

@@ -90,15 +90,15 @@ struct LateView {
     digest: String,
 }
 
-/// JSON as it is; text when it is none; nothing when it is empty.
+/// JSON with sorted keys; text when it is none; nothing when it is empty.
 pub(crate) fn embedded(bytes: &[u8]) -> Option<Value> {
     if bytes.is_empty() {
         return None;
     }
-    Some(
-        serde_json::from_slice(bytes)
-            .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(bytes).into_owned())),
-    )
+    let mut value = serde_json::from_slice(bytes)
+        .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(bytes).into_owned()));
+    value.sort_all_objects();
+    Some(value)
 }
 
 impl From<DispatchInfo> for JobView {
@@ -430,6 +430,12 @@ impl Record for JobView {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn embedded_json_has_sorted_keys() {
+        let value = embedded(br#"{"b":[{"d":1,"c":2}],"a":3}"#).unwrap();
+        assert_eq!(value.to_string(), r#"{"a":3,"b":[{"c":2,"d":1}]}"#);
+    }
     use crate::output::check::{self, id};
 
     fn job(state: &str, result: &'static [u8]) -> JobView {

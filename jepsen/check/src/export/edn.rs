@@ -91,7 +91,8 @@ pub fn value(to: &mut dyn Write, from: &Value) -> io::Result<()> {
         }
         Value::Object(fields) => {
             write!(to, "{{")?;
-            for (at, (field, item)) in fields.iter().enumerate() {
+            let sorted: std::collections::BTreeMap<_, _> = fields.iter().collect();
+            for (at, (field, item)) in sorted.into_iter().enumerate() {
                 if at > 0 {
                     write!(to, ", ")?;
                 }

@@ -234,6 +234,8 @@ impl<'a> Registers<'a> {
     }
 
     fn number(&mut self, value: &Value) -> u32 {
+        let mut value = value.clone();
+        value.sort_all_objects();
         let text = value.to_string();
         if let Some(known) = self.numbers.get(&text) {
             return *known;
