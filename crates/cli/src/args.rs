@@ -36,7 +36,9 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Work", &["job", "run", "worker", "lease", "grant", "approval"]),
     (
         "Cluster",
-        &["cluster", "ca", "operator", "token", "session", "journal"],
+        &[
+            "cluster", "ca", "operator", "policy", "token", "session", "journal",
+        ],
     ),
     (
         "This program",
@@ -106,6 +108,9 @@ pub(crate) enum Command {
     /// Who may operate the cluster
     #[command(subcommand, alias = "operators")]
     Operator(crate::operator::Verb),
+    /// Who may use which capability or tool on which nodes
+    #[command(subcommand, alias = "policies")]
+    Policy(crate::policy::Verb),
     /// What programs show to the HTTP API
     #[command(subcommand, alias = "tokens")]
     Token(crate::token::Verb),

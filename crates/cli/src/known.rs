@@ -49,12 +49,12 @@ impl Kind {
         Some(match (noun, name) {
             (_, "context") | ("context", "name") => Kind::Context,
             ("operator", "name") if verb != "add" => Kind::Operator,
-            ("journal", "actor") | ("token", "operator") => Kind::Operator,
+            ("journal", "actor") | ("token", "operator") | ("policy", "principal") => Kind::Operator,
             ("token", "name") if verb != "create" => Kind::Token,
             ("journal", "subject") => Kind::Device,
             // Questions lie on the machine itself.
             ("node", "id") => return None,
-            ("node", "capability") => Kind::Capability,
+            ("node" | "policy", "capability") => Kind::Capability,
             (_, "node") => Kind::Node,
             (_, "device") => Kind::Device,
             (_, "worker") => Kind::Worker,

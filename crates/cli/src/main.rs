@@ -29,6 +29,7 @@ mod operator;
 mod output;
 mod pages;
 mod pairing;
+mod policy;
 mod run;
 mod search;
 mod session;
@@ -106,6 +107,7 @@ async fn run(cli: Cli) -> Result {
         Command::Grant(verb) => grant::run(&global, verb).await,
         Command::Journal(verb) => journal::run(&global, verb).await,
         Command::Operator(verb) => operator::run(&global, verb).await,
+        Command::Policy(verb) => policy::run(&global, verb).await,
         Command::Token(verb) => token::run(&global, verb).await,
         Command::Session(verb) => browser::run(&global, verb).await,
         Command::Config(verb) => settings::run(&global, verb),

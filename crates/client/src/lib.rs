@@ -21,6 +21,7 @@ mod follow;
 pub mod ids;
 mod mutations;
 pub mod plane;
+mod policy;
 pub mod pool;
 pub mod quic;
 mod revocation;

@@ -186,6 +186,14 @@ calls! {
         Approve               Operator unary  approve;
         Reject                Operator unary  reject;
     }
+    "palyra.policy.v1.PolicyService" {
+        GetAccessPolicy       Viewer   unary  get_access_policy;
+        SetAccessPolicy       Admin    unary  set_access_policy;
+        RemoveAccessPolicy    Admin    unary  remove_access_policy;
+        ListPolicyVersions    Viewer   unary  list_policy_versions;
+        GetPolicySchema       Viewer   unary  get_policy_schema;
+        ExplainPolicy         Viewer   unary  explain_policy;
+    }
     "palyra.run.v1.RunService" {
         Start                 Operator unary  start_run;
         PutArtifact           Operator unary  put_artifact;

@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod connections;
 pub(crate) mod endpoints;
 pub(crate) mod ends;
+pub(crate) mod evaluator;
 pub(crate) mod exchange;
 pub(crate) mod leaving;
 pub(crate) mod lists;

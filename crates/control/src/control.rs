@@ -23,6 +23,7 @@ use crate::components::admission::Admission;
 use crate::components::connections::Connections;
 use crate::components::endpoints::Told;
 use crate::components::ends::Ends;
+use crate::components::evaluator::Policies;
 use crate::components::exchange::Exchanges;
 use crate::components::leaving::Leaving;
 use crate::components::lists::{Found, Lists, Query};
@@ -92,6 +93,7 @@ struct Inner {
     token_uses: TokenUses,
     outputs: Outputs,
     workers: Workers,
+    policies: Policies,
     exchanges: Exchanges,
     polled: Polled,
     authorities: Authorities,
@@ -158,6 +160,7 @@ impl Control {
                 readers: Readers::new(limits.readers, limits.readers_per_identity),
                 outputs: Outputs::default(),
                 workers: Workers::new(),
+                policies: Policies::new(),
                 exchanges: Exchanges::new(limits.exchanges, limits.exchanges_per_source),
                 polled: Polled::default(),
                 authorities: Authorities::new(vault),
@@ -283,6 +286,10 @@ impl Control {
 
     pub(crate) fn outputs(&self) -> &Outputs {
         &self.inner.outputs
+    }
+
+    pub(crate) fn policies(&self) -> &Policies {
+        &self.inner.policies
     }
 
     pub(crate) fn workers(&self) -> &Workers {

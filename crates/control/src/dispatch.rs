@@ -82,8 +82,11 @@ impl Control {
             timeout_ms,
             priority: priority as i32,
             max_attempts: request.max_attempts,
+            verdict: None,
         };
-        let written = self.propose(request_id, caller.actor(), submit.clone()).await?;
+        let written = self
+            .propose_governed(request_id, caller.actor(), submit.clone())
+            .await?;
         let Reply::Submitted(submitted) = written.reply else {
             return Err(self.odd_reply("dispatch.submit"));
         };

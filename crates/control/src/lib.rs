@@ -42,6 +42,7 @@ mod loops;
 mod nodes;
 mod pairing;
 mod peers;
+mod policy;
 mod poll;
 mod removal;
 mod revocation;

@@ -1,1 +1,318 @@
-//! Cedar behind a small API without generics.
+//! Cedar behind a small API without generics, so that no optimised crate instantiates Cedar's code.
+//!
+//! What never lives here: the state, and versions of policies. Invariants: a rule that fails to evaluate denies the
+//! request, where Cedar alone would skip the rule; no text overflows the stack.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod nesting;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::error::Error;
+use std::sync::LazyLock;
+
+use cedar_policy::{
+    AuthorizationError, Authorizer, Context, Entities, Entity, EntityId, EntityTypeName, EntityUid, PolicyId,
+    PolicySet, RestrictedExpression, Schema, ValidationMode, Validator,
+};
+use miette::Diagnostic;
+
+/// The schema that policies are validated against, in Cedar's schema syntax.
+pub const SCHEMA: &str = include_str!("palyra.cedarschema");
+/// Bytes of a policy. The size also bounds how deep the parser's tree can be.
+pub const TEXT_MAX: usize = 64 * 1024;
+/// Rules of a policy; each request is evaluated against all of them.
+const RULES_MAX: usize = 256;
+/// Depth of an expression, in which each `&&` or `||` of a chain counts.
+const DEPTH_MAX: usize = 64;
+/// Bytes of a rule's name, which goes into refusals and the journal.
+const NAME_MAX: usize = 63;
+/// Characters of one message of Cedar's, which may quote the policy. An error has to fit into a gRPC trailer.
+const MESSAGE_MAX: usize = 300;
+/// Cedar recurses, with large frames when it is not optimised. Only the pages that are touched cost memory.
+const STACK: usize = 64 * 1024 * 1024;
+
+static VALIDATOR: LazyLock<Validator> =
+    LazyLock::new(|| Validator::new(SCHEMA.parse::<Schema>().expect("the schema is valid")));
+
+/// The names of the schema's types, parsed once.
+static TYPES: LazyLock<[EntityTypeName; 5]> = LazyLock::new(|| {
+    ["Role", "Operator", "Token", "Node", "Action"].map(|name| name.parse().expect("the name is valid"))
+});
+
+/// An action of the schema.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Action {
+    /// A capability is invoked.
+    Invoke,
+    /// A tool is run.
+    Run,
+}
+
+impl Action {
+    /// The action's name in the schema.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Action::Invoke => "invoke",
+            Action::Run => "run",
+        }
+    }
+}
+
+/// Everything that a decision depends on beside the policy.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    /// The operator's name.
+    pub operator: &'a str,
+    /// The token's name; empty for a call with a certificate.
+    pub token: &'a str,
+    /// The role that the call acts with.
+    pub role: &'a str,
+    /// The action.
+    pub action: Action,
+    /// The capability or the tool.
+    pub name: &'a str,
+    /// The node's device id.
+    pub node_id: &'a str,
+    /// The node's name.
+    pub node_name: &'a str,
+    /// The node's platform.
+    pub platform: &'a str,
+    /// The node's labels.
+    pub labels: &'a BTreeMap<String, String>,
+}
+
+/// A policy's answer to a request. The default denies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decision {
+    /// Whether the request is allowed.
+    pub allowed: bool,
+    /// Names of the rules that decided or failed, sorted; none when no rule matched.
+    pub rules: Vec<String>,
+    /// The cause, when the evaluation failed.
+    pub error: Option<String>,
+}
+
+impl Decision {
+    /// The cause of the decision, as a clause for people.
+    #[must_use]
+    pub fn reason(&self) -> String {
+        match (self.rules.first(), &self.error) {
+            (Some(rule), Some(error)) => format!("rule {rule} failed: {error}"),
+            (None, Some(error)) => format!("the policy failed: {error}"),
+            (Some(rule), None) if self.allowed => format!("rule {rule} permits it"),
+            (Some(rule), None) => format!("rule {rule} forbids it"),
+            (None, None) if self.allowed => "no policy is in force, and the role allows it".to_owned(),
+            (None, None) => "no rule permits it".to_owned(),
+        }
+    }
+}
+
+/// A parsed policy. A rule is named by its `@id`, or `policy0`, `policy1`, … by its position.
+#[derive(Debug)]
+pub struct Policy {
+    text: String,
+    rules: PolicySet,
+}
+
+impl Policy {
+    /// Parses Cedar text.
+    ///
+    /// # Errors
+    /// A message, with line and column where Cedar gives them: bad syntax, a limit, a template, a name used twice.
+    pub fn parse(text: &str) -> Result<Policy, String> {
+        if text.len() > TEXT_MAX {
+            return Err(format!("it has {} bytes; the limit is {TEXT_MAX}", text.len()));
+        }
+        nesting::check(text).map_err(|(offset, cause)| format!("{}: {cause}", position(text, offset)))?;
+        stacker::grow(STACK, || {
+            let rules = PolicySet::from_str_with_depth_limit(text, DEPTH_MAX);
+            let policy = Policy {
+                text: text.to_owned(),
+                rules: rules.map_err(|error| describe(text, &error))?,
+            };
+            policy.check_rules()?;
+            Ok(policy)
+        })
+    }
+
+    fn check_rules(&self) -> Result<(), String> {
+        if self.rules.num_of_templates() > 0 {
+            return Err("it has a template; name an entity in place of ?principal or ?resource".to_owned());
+        }
+        match self.rule_count() {
+            0 => return Err("it has no rule, and would deny everything".to_owned()),
+            count if count > RULES_MAX => {
+                return Err(format!("it has {count} rules; the limit is {RULES_MAX}"));
+            }
+            _ => {}
+        }
+        let mut names = BTreeSet::new();
+        for rule in self.rules.policies() {
+            let name = self.name_of(rule.id());
+            if name.is_empty() || name.len() > NAME_MAX || name.contains(char::is_control) {
+                return Err(format!(
+                    "the @id of {} must be one line of 1 to {NAME_MAX} bytes",
+                    rule.id()
+                ));
+            }
+            if let Some(name) = names.replace(name) {
+                return Err(format!("two rules are named {name:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Validates the policy against [`SCHEMA`] in strict mode, and returns Cedar's warnings.
+    ///
+    /// # Errors
+    /// The error that comes first in the text, with line and column.
+    pub fn validate(&self) -> Result<Vec<String>, String> {
+        stacker::grow(STACK, || {
+            let result = VALIDATOR.validate(&self.rules, ValidationMode::Strict);
+            if let Some(error) = result.validation_errors().min_by_key(|error| offset_of(*error)) {
+                return Err(describe(&self.text, error));
+            }
+            let warnings = result.validation_warnings();
+            Ok(warnings.map(|warning| describe(&self.text, warning)).collect())
+        })
+    }
+
+    /// The number of rules.
+    #[must_use]
+    pub fn rule_count(&self) -> usize {
+        self.rules.num_of_policies()
+    }
+
+    /// The text of the rule with this name.
+    #[must_use]
+    pub fn rule_text(&self, name: &str) -> Option<String> {
+        let rule = self
+            .rules
+            .policies()
+            .find(|rule| self.name_of(rule.id()) == name)?;
+        Some(rule.to_string())
+    }
+
+    /// Type and id of each entity that a rule names.
+    #[must_use]
+    pub fn entities(&self) -> BTreeSet<(String, String)> {
+        let named = self
+            .rules
+            .policies()
+            .flat_map(cedar_policy::Policy::entity_literals);
+        named
+            .map(|uid| (uid.type_name().to_string(), uid.id().unescaped().to_owned()))
+            .collect()
+    }
+
+    /// Allows a request that a rule permits, unless a rule forbids it or fails.
+    #[must_use]
+    pub fn decide(&self, request: &Request<'_>) -> Decision {
+        stacker::grow(STACK, || {
+            self.evaluate(request).unwrap_or_else(|error| Decision {
+                error: Some(shortened(&error.to_string())),
+                ..Decision::default()
+            })
+        })
+    }
+
+    fn evaluate(&self, request: &Request<'_>) -> Result<Decision, Box<dyn Error>> {
+        let (request, entities) = to_cedar(request)?;
+        let response = Authorizer::new().is_authorized(&request, &self.rules, &entities);
+        let diagnostics = response.diagnostics();
+        let failures = diagnostics
+            .errors()
+            .map(|AuthorizationError::PolicyEvaluationError(error)| {
+                (self.name_of(error.policy_id()), error.inner().to_string())
+            });
+        if let Some((rule, error)) = failures.min() {
+            return Ok(Decision {
+                allowed: false,
+                rules: vec![rule],
+                error: Some(shortened(&error)),
+            });
+        }
+        let mut rules: Vec<String> = diagnostics.reason().map(|id| self.name_of(id)).collect();
+        rules.sort();
+        Ok(Decision {
+            allowed: response.decision() == cedar_policy::Decision::Allow,
+            rules,
+            error: None,
+        })
+    }
+
+    fn name_of(&self, id: &PolicyId) -> String {
+        // `Policy::annotation` would run the parser over the key at each call.
+        let mut annotations = self
+            .rules
+            .policy(id)
+            .into_iter()
+            .flat_map(cedar_policy::Policy::annotations);
+        let named = annotations.find(|(key, _)| *key == "id");
+        named.map_or_else(|| id.to_string(), |(_, name)| name.to_owned())
+    }
+}
+
+fn to_cedar(request: &Request<'_>) -> Result<(cedar_policy::Request, Entities), Box<dyn Error>> {
+    let [role, operator, token, node, action] = TYPES.clone();
+    let uid = |kind, id: &str| EntityUid::from_type_name_and_id(kind, EntityId::new(id));
+    let pair = |key: &str, value: &str| (key.to_owned(), RestrictedExpression::new_string(value.to_owned()));
+    // The operator gets the call's role: with its own, an admin's weaker token would be in Role::"admin" too.
+    let mut principal = uid(operator, request.operator);
+    let role = HashSet::from([uid(role, request.role)]);
+    let mut entities = vec![Entity::new_no_attrs(principal.clone(), role)];
+    if !request.token.is_empty() {
+        let owner = HashSet::from([principal]);
+        principal = uid(token, &format!("{}/{}", request.operator, request.token));
+        entities.push(Entity::new_no_attrs(principal.clone(), owner));
+    }
+    let resource = uid(node, request.node_id);
+    let attributes = [
+        pair("name", request.node_name),
+        pair("platform", request.platform),
+    ];
+    let tags = request.labels.iter().map(|(key, value)| pair(key, value));
+    entities.push(Entity::new_with_tags(resource.clone(), attributes, [], tags)?);
+    let key = match request.action {
+        Action::Invoke => "capability",
+        Action::Run => "tool",
+    };
+    let context = Context::from_pairs([pair(key, request.name)])?;
+    let action = uid(action, request.action.as_str());
+    Ok((
+        cedar_policy::Request::new(principal, action, resource, context, None)?,
+        Entities::from_entities(entities, None)?,
+    ))
+}
+
+fn offset_of(diagnostic: &dyn Diagnostic) -> Option<usize> {
+    Some(diagnostic.labels()?.next()?.offset())
+}
+
+fn describe(text: &str, diagnostic: &dyn Diagnostic) -> String {
+    let mut message = diagnostic.to_string();
+    if let Some(span) = diagnostic.labels().and_then(|mut spans| spans.next()) {
+        message = format!("{}: {message}", position(text, span.offset()));
+        message.extend(span.label().map(|label| format!(", {label}")));
+    }
+    message.extend(diagnostic.help().map(|help| format!(" ({help})")));
+    shortened(&message)
+}
+
+fn position(text: &str, offset: usize) -> String {
+    let before = text.get(..offset).unwrap_or(text);
+    let column = before.chars().rev().take_while(|symbol| *symbol != '\n').count();
+    format!("line {}, column {}", before.split('\n').count(), column + 1)
+}
+
+fn shortened(message: &str) -> String {
+    let mut kept = message.replace(char::is_control, " ");
+    if let Some((end, _)) = kept.char_indices().nth(MESSAGE_MAX) {
+        kept.replace_range(end.., "…");
+    }
+    kept
+}

@@ -125,6 +125,9 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::leases_revoke_lease("leases.revoke_lease")]
 #[bench::leases_expire("leases.expire")]
 #[bench::leases_reconcile("leases.reconcile")]
+#[bench::policy_set("policy.set")]
+#[bench::policy_remove("policy.remove")]
+#[bench::policy_permit("policy.permit")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

@@ -11,7 +11,7 @@ use crate::actor::{Actor, WireActor};
 pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
-use crate::{access, approvals, ca, cluster, dispatch, fleet, leases, limits, nodes, pairing};
+use crate::{access, approvals, ca, cluster, dispatch, fleet, leases, limits, nodes, pairing, policy};
 
 /// A request: who asks for what, under which request id.
 #[derive(Clone, Debug, PartialEq)]
@@ -119,6 +119,9 @@ impl Command {
     /// brought the command.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
+        if policy::has_verdict(self) {
+            return policy::LEVEL;
+        }
         self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level)
     }
 
@@ -135,6 +138,7 @@ impl Command {
             Command::Approvals(command) => command.action.as_ref().is_some_and(approvals_is_known),
             Command::Fleet(command) => command.action.as_ref().is_some_and(fleet_is_known),
             Command::Leases(command) => command.action.as_ref().is_some_and(leases_is_known),
+            Command::Policy(command) => command.action.is_some(),
         }
     }
 }

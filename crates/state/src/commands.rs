@@ -242,4 +242,9 @@ commands! {
         9 Expire(_) "leases.expire" 3 Never, Need::Replica;
         10 Reconcile(command) "leases.reconcile" 3 Always, Need::Node(command.worker_id);
     }
+    20 Policy policy {
+        1 Set(_) "policy.set" 4 Always, Need::Role(Role::Admin);
+        2 Remove(_) "policy.remove" 4 Always, Need::Role(Role::Admin);
+        3 Permit(_) "policy.permit" 4 Never, Need::Replica;
+    }
 }

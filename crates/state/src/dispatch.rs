@@ -252,6 +252,9 @@ pub struct Submit {
     /// Most attempts, of those that the capability declares; 0: as declared. `once` work has one.
     #[prost(uint32, tag = "7")]
     pub max_attempts: u32,
+    /// The access policy's verdict, while one is in force.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub verdict: Option<Box<crate::policy::Verdict>>,
 }
 
 /// How the node ended a dispatch.

@@ -31,6 +31,7 @@ pub use queries::{
 pub(crate) use rules::apply;
 pub use runs::{Artifact, Attempt, Cleanup, Limits, Manifest, ManifestEntry, Run, RunState, Scope};
 pub(crate) use select::{fill, next_for};
+pub use select::{queue_heads, suits};
 pub(crate) use store::{forget, queue_key};
 pub(crate) use worker::vouch;
 
@@ -290,6 +291,9 @@ pub struct StartRun {
     /// Labels of the worker's node, all of which must match.
     #[prost(btree_map = "string, string", tag = "12")]
     pub labels: BTreeMap<String, String>,
+    /// The access policy's verdict, while one is in force.
+    #[prost(message, optional, boxed, tag = "13")]
+    pub verdict: Option<Box<crate::policy::Verdict>>,
 }
 
 /// One piece of a file: of an input by the run's operator, of an output by the worker, under its fence.

@@ -30,6 +30,7 @@ pub mod limits;
 mod meta;
 pub mod nodes;
 pub mod pairing;
+pub mod policy;
 mod read;
 mod reject;
 pub mod reply;

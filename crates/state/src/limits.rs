@@ -82,6 +82,14 @@ pub const TOKEN_TTL_MAX: u64 = 366 * DAY;
 pub const SIGN_IN_TTL: u64 = 60 * SECOND;
 /// Longest life of a browser session.
 pub const BROWSER_SESSION_TTL_MAX: u64 = 30 * DAY;
+/// Bytes of an access policy.
+pub const POLICY_TEXT: usize = 64 * 1024;
+/// Versions of the access policy that are kept.
+pub const POLICY_VERSIONS: u64 = 100;
+/// Permits that are kept, of 33 bytes each. One that was evicted delays a run until the leader's next pass.
+pub const PERMITS: u64 = 131_072;
+/// Workers that one entry permits; their ids fit into one detail of its journal row.
+pub const PERMIT_BATCH: usize = 16;
 /// Certificates kept for one device or operator.
 pub const CERTIFICATES: usize = 8;
 /// Devices, revoked ones included.

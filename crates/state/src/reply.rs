@@ -53,7 +53,7 @@ pub enum Reply {
     /// A result came after the end of its dispatch, and was noted.
     #[prost(message, tag = "19")]
     Late(Late),
-    /// The fleet's policy was replaced.
+    /// The fleet's policy or the access policy was replaced.
     #[prost(message, tag = "25")]
     PolicySet(PolicySet),
     /// A challenge is open.

@@ -13,6 +13,7 @@ use crate::ids::{Digest, Id};
 use crate::read::{Read, Visit};
 use crate::{
     access, approvals, ca, cluster, dedup, dispatch, fleet, identity, journal, leases, meta, nodes, pairing,
+    policy,
 };
 
 /// Bookkeeping of the state machine: clock, position, hash, journal head.
@@ -219,6 +220,13 @@ pub const GRANTS_LIVE_OF: Table<Present> = Table::new(0x73, "grants_live_of");
 /// All grants by (state, id).
 pub const GRANTS_BY_STATE: Table<Present> = Table::new(0x74, "grants_by_state");
 
+/// The newest version of the access policy.
+pub const POLICY_HEAD: Table<policy::Head> = Table::new(0x78, "policy_head");
+/// Access policies by version.
+pub const POLICY_VERSIONS: Table<policy::Revision> = Table::new(0x79, "policy_versions");
+/// Permits by the hash of version, principal, tool and worker.
+pub const POLICY_PERMITS: Table<Present> = Table::new(0x7A, "policy_permits");
+
 /// Tag and name of every table, in order of tags.
 pub const ALL: &[(u8, &str)] = &[
     META.entry(),
@@ -310,6 +318,9 @@ pub const ALL: &[(u8, &str)] = &[
     GRANTS_ENDED.entry(),
     GRANTS_LIVE_OF.entry(),
     GRANTS_BY_STATE.entry(),
+    POLICY_HEAD.entry(),
+    POLICY_VERSIONS.entry(),
+    POLICY_PERMITS.entry(),
 ];
 
 // Tags rise strictly: no two tables share one.

@@ -16,6 +16,8 @@ mod leases;
 mod levels;
 #[path = "golden/lives.rs"]
 mod lives;
+#[path = "golden/policy.rs"]
+mod policy;
 #[path = "golden/records.rs"]
 mod records;
 #[path = "golden/replies.rs"]
@@ -81,6 +83,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     all.extend(command_samples());
     all.extend(shape_samples());
     leases::records(&mut all);
+    policy::samples(&mut all);
     for name in Command::ALL {
         assert!(
             all.contains_key(&format!("command.{name}")),

@@ -18,7 +18,7 @@ use proptest::test_runner::RngSeed;
 use prost::Message as _;
 
 /// Commands that are done again rather than remembered: doing them again does nothing.
-const SWEEPS: [&str; 13] = [
+const SWEEPS: [&str; 14] = [
     "approvals.expire",
     "fleet.lapse",
     "fleet.recheck",
@@ -32,6 +32,7 @@ const SWEEPS: [&str; 13] = [
     "pairing.expire",
     "leases.expire",
     "leases.renew",
+    "policy.permit",
 ];
 
 /// Plays a history on a fresh cluster; every step is checked by `World::apply`.

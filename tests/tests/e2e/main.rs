@@ -21,6 +21,7 @@ mod liveness;
 mod moves;
 mod operations;
 mod pairing;
+mod policy;
 mod quic;
 mod revocation;
 mod sandboxes;
@@ -71,6 +72,9 @@ const TESTS: &[Test] = &[
     }),
     ("curl_does_what_palyra_does", |c| {
         Box::pin(api::curl_does_what_palyra_does(c))
+    }),
+    ("a_policy_is_tried_set_explained_and_removed", |c| {
+        Box::pin(policy::a_policy_is_tried_set_explained_and_removed(c))
     }),
     ("a_list_names_what_other_commands_take", |c| {
         Box::pin(lists::a_list_names_what_other_commands_take(c))

@@ -41,6 +41,7 @@ impl Control {
                 continue;
             }
             let since = *since.get_or_insert_with(platform::now);
+            self.permit_waiting_runs();
             tried("statements", self.recheck_workers().await);
             tried("leases", self.expire_leases().await);
             tried("workers", self.lapse_workers(since).await);

@@ -68,8 +68,9 @@ impl Control {
             timeout_ms: request.timeout_ms,
             min_evidence: min_evidence as i32,
             labels: request.labels,
+            verdict: None,
         };
-        let written = self.propose(request_id, caller.actor(), command).await?;
+        let written = self.propose_governed(request_id, caller.actor(), command).await?;
         let Reply::RunStarted(started) = written.reply else {
             return Err(self.odd_reply("leases.start_run"));
         };
@@ -310,6 +311,11 @@ fn wait_info(view: &dyn Read, record: &Run) -> wire::RunInfo {
                 record.tool
             )
         }
+        Waits::Worker { ahead, free, .. } if record.principal.is_some() => format!(
+            "a worker that fits and that the access policy permits: {free} free ones offer {}; \
+             {ahead} runs are before it",
+            record.tool
+        ),
         Waits::Worker { ahead, free, .. } => format!(
             "a worker that fits: {free} free ones offer {}, without its labels or evidence; {ahead} runs are before it",
             record.tool

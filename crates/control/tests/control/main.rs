@@ -20,6 +20,7 @@ mod messages;
 mod names;
 mod operators;
 mod pairing;
+mod policy;
 mod requests;
 mod revocation;
 mod sessions;

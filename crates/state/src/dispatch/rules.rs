@@ -15,7 +15,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply, Submitted};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{check, limits, nodes};
+use crate::{check, limits, nodes, policy};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -44,6 +44,7 @@ fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
         return Err(Reject::new(Code::DispatchExists, [&id]));
     }
     let node = check_target(txn, command)?;
+    policy::check_invoke(txn, command)?;
     // Who finds a free slot passes nobody: while there is one, nothing waits that could have it.
     let session = node.session.clone().unwrap_or_default();
     let bound = session.epoch != 0 && has_room(txn, &node, &command.capability);
@@ -57,6 +58,7 @@ fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
         super::Priority::Normal => String::new(),
         other => other.as_str().to_owned(),
     };
+    let [token, role, version, rule] = policy::audit(txn, command.verdict.as_deref());
     txn.emit(
         "dispatch.submitted",
         id,
@@ -66,6 +68,10 @@ fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
             ("state", new.state().as_str().to_owned()),
             ("deadline_at", new.deadline_at.to_string()),
             ("priority", priority),
+            token,
+            role,
+            version,
+            rule,
         ],
     );
     if bound {

@@ -244,6 +244,9 @@ pub const AUDIENCES: &[Audience] = &[
     operators("pairing.proved", &["source"]),
     operators("pairing.rejected", &[]),
     operators("pairing.request_expired", &[]),
+    operators("policy.permitted", &[]),
+    operators("policy.removed", &[]),
+    operators("policy.set", &[]),
     of("run.cancelling", Nodes::Device, &["device", "lease", "fence"]),
     of(
         "run.file_arrived",

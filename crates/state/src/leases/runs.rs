@@ -312,6 +312,9 @@ pub struct Run {
     /// Size of the log's last lines.
     #[prost(uint32, tag = "34")]
     pub tail_size: u32,
+    /// Its principal, if it was accepted under an access policy: then each of its workers needs a permit.
+    #[prost(message, optional, boxed, tag = "35")]
+    pub principal: Option<Box<crate::policy::Principal>>,
 }
 
 /// A file that arrives, or has arrived.

@@ -14,7 +14,7 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::tables::{self, Key as _, Text};
 use crate::txn::Txn;
-use crate::{limits, nodes};
+use crate::{limits, nodes, policy};
 
 /// Bytes of a key of the queue behind the tool: demand, order, id.
 const PLACE: usize = 8 + 8 + 16;
@@ -63,7 +63,7 @@ pub(crate) fn fill(txn: &mut Txn<'_>, worker_id: Id) {
 
 /// The oldest run that waits and this worker may be given at `now`.
 ///
-/// Runs with equal demands (tool, evidence, labels) are one queue, of which only the first is looked at; of
+/// Runs with equal demands (tool, evidence, labels, principal) are one queue, of which only the first is looked at; of
 /// each tool, the first [`limits::SELECTION`] queues that have runs. Of more than that a search sees only so
 /// many, from a place that changes with each entry, so that none is out of sight for ever.
 pub(crate) fn next_for(r: &dyn Read, now: u64, worker: &Worker) -> Option<Run> {
@@ -84,6 +84,16 @@ pub(crate) fn next_for(r: &dyn Read, now: u64, worker: &Worker) -> Option<Run> {
         }
     }
     best
+}
+
+/// The runs that a free worker looks at, of all trusted tools, oldest first.
+#[must_use]
+pub fn queue_heads(r: &dyn Read) -> Vec<Run> {
+    let tools = fleet::policy(r).unwrap_or_default().capabilities;
+    let ids = tools.iter().flat_map(|tool| heads(r, &tool.name));
+    let mut runs: Vec<Run> = ids.filter_map(|id| run(r, id)).collect();
+    runs.sort_by_key(|run| run.order);
+    runs
 }
 
 /// The first run of each queue of a tool.
@@ -127,6 +137,12 @@ fn heads_from(r: &dyn Read, tool: &str, from: u64) -> Vec<Id> {
 
 /// Whether a worker may be given this run at `now`.
 pub(crate) fn fits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool {
+    suits(r, now, worker, found) && policy::may_place(r, found, worker.id)
+}
+
+/// Whether a worker could be given this run at `now`, the access policy aside.
+#[must_use]
+pub fn suits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool {
     fleet::may_take(r, now, worker, &found.tool, found.min_evidence()) && has_labels(r, worker.id, found)
 }
 

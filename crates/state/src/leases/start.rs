@@ -9,7 +9,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{Reply, RunStarted};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{approvals, check, fleet, limits};
+use crate::{approvals, check, fleet, limits, policy};
 
 pub(super) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reject> {
     let Actor::Operator { name, .. } = txn.actor else {
@@ -21,6 +21,7 @@ pub(super) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
         return Err(Reject::new(Code::RunExists, [&id]));
     }
     check_asked(command)?;
+    policy::check_run(txn, command)?;
     let mut new = opened(txn, command)?;
     check_open(txn, &new)?;
     let grant = approvals::use_grant(txn, id, &command.tool, name)?;
@@ -33,6 +34,7 @@ pub(super) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
     };
     txn.put(&tables::RUN_PARAMS, id, &params);
     put_run(txn, None, &new);
+    let [token, role, version, rule] = policy::audit(txn, command.verdict.as_deref());
     txn.emit(
         "run.submitted",
         id,
@@ -42,8 +44,15 @@ pub(super) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
             ("state", new.state().as_str().to_owned()),
             ("effect", new.effect().as_str().to_owned()),
             ("deadline_at", new.deadline_at.to_string()),
+            token,
+            role,
+            version,
+            rule,
         ],
     );
+    if let Some(verdict) = &command.verdict {
+        policy::add_permits(txn, &verdict.principal, &command.tool, verdict.target.as_slice());
+    }
     select::place(txn, id);
     let state = run(txn, id).map_or(new.state, |run| run.state);
     Ok(Reply::RunStarted(RunStarted {
@@ -136,6 +145,10 @@ fn opened(txn: &Txn<'_>, command: &StartRun) -> Result<Run, Reject> {
         labels: command.labels.clone(),
         order: txn.index,
         params_size: command.params.len() as u32,
+        principal: command
+            .verdict
+            .as_ref()
+            .map(|verdict| Box::new(verdict.principal.clone())),
         ..Run::default()
     })
 }

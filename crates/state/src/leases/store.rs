@@ -35,7 +35,7 @@ impl Run {
 /// What a run waits for of a worker beside its tool, in 8 bytes: runs of one tool and one demand are one
 /// queue. 0: nothing.
 fn demand(run: &Run) -> u64 {
-    if run.labels.is_empty() && run.min_evidence == 0 {
+    if run.labels.is_empty() && run.min_evidence == 0 && run.principal.is_none() {
         return 0;
     }
     let mut text = Vec::new();
@@ -45,6 +45,11 @@ fn demand(run: &Run) -> u64 {
         text.push(0);
         text.extend_from_slice(value.as_bytes());
         text.push(0);
+    }
+    // Principals have queues of their own, so that a run without a permit holds up nobody else's.
+    if let Some(principal) = &run.principal {
+        text.push(0);
+        text.extend(prost::Message::encode_to_vec(principal));
     }
     let digest = Digest::of(&text).to_bytes();
     digest[..8]

@@ -71,6 +71,16 @@ pub enum Code {
     NoSuchSession = 216,
     /// Operator … has … browser sessions.
     TooManySessions = 217,
+    /// Access policy … does not let … …: ….
+    AccessDenied = 220,
+    /// The access policy, the role or the node changed while the request was on its way.
+    VerdictStale = 221,
+    /// The access policy is at version …, not ….
+    AccessPolicyChanged = 222,
+    /// There is no access policy ….
+    NoAccessPolicy = 223,
+    /// Only admins rename devices while an access policy is in force.
+    RenameNeedsAdmin = 224,
     /// There is no device ….
     NoSuchDevice = 301,
     /// Device … was revoked.

@@ -72,6 +72,7 @@ fn start() -> leases::StartRun {
         timeout_ms: 4,
         min_evidence: Evidence::Hardware as i32,
         labels: BTreeMap::from([(text("site"), text("lab"))]),
+        verdict: None,
     }
 }
 
@@ -197,6 +198,7 @@ fn run() -> Run {
         artifact_bytes: 32,
         tried: 1,
         tail_size: 34,
+        principal: None,
     }
 }
 

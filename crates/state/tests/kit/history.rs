@@ -7,6 +7,8 @@ mod approvals;
 mod authorities;
 #[path = "lives.rs"]
 mod lives;
+#[path = "policies.rs"]
+mod policies;
 
 #[path = "fleets.rs"]
 mod fleets;
@@ -98,6 +100,9 @@ fn patient(mut register: nodes::Register, attempts: u32) -> nodes::Register {
 
 /// What a step asks for, and who usually does.
 pub(crate) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
+    if let Some(about_policy) = policies::command(world, step) {
+        return about_policy;
+    }
     let usual = match step.kind % 34 {
         _ if step.kind >= 236 => approvals::command(world, step),
         _ if step.kind >= 200 => fleets::command(world, step),
@@ -121,7 +126,7 @@ pub(crate) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
         },
         _ => usual.0,
     };
-    (actor, usual.1)
+    policies::judged(world, actor, usual.1)
 }
 
 fn pairing_command(world: &mut World, step: &Step) -> (Actor, Command) {

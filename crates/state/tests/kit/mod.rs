@@ -16,6 +16,7 @@ pub mod attack;
 pub mod commands;
 pub mod fleet;
 pub mod large;
+pub mod policy;
 pub mod workers;
 
 /// When every test begins.

@@ -135,7 +135,7 @@ fn progress(world: &mut World, lease: &Lease, step: &Step) -> (Actor, Command) {
     if step.actor.is_multiple_of(4) {
         return (actor, piece(lease.run_id, step, Some(lease)));
     }
-    if step.kind % 5 == 4 && step.actor % 2 == 1 {
+    if step.kind % 5 == 4 && step.actor % 8 != 2 {
         let violate = fleet::Violate {
             worker_id: lease.worker_id,
             lease_id: lease.id,

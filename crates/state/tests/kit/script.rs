@@ -15,6 +15,8 @@ mod dispatch_script;
 mod fleet_script;
 #[path = "lease_script.rs"]
 pub(crate) mod lease_script;
+#[path = "policy_script.rs"]
+mod policy_script;
 
 use palyra_state::cluster::ReplicaStatus;
 use palyra_state::{Actor, Command, Id, access, cluster, identity, nodes, pairing};
@@ -29,7 +31,8 @@ pub(crate) fn parse(world: &mut World, line: &str) -> (Actor, Command, Option<St
     let actor = actor_of(world, actor);
     let mut args = Args { world, args, line };
     let request = args.has("req");
-    let command = command_of(&mut args, name);
+    let mut command = command_of(&mut args, name);
+    policy_script::add_verdict(&mut args, &actor, &mut command);
     (actor, command, request)
 }
 
@@ -146,6 +149,7 @@ fn command_of(args: &mut Args<'_>, name: &str) -> Command {
         "ca" => ca_script::command(args, name),
         "approvals" => approvals_script::command(args, name),
         "leases" => lease_script::command(args, name),
+        "policy" => policy_script::command(args, name),
         "fleet" => fleet_script::command(args, name),
         _ => panic!("no such domain: {name}"),
     }

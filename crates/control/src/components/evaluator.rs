@@ -1,0 +1,177 @@
+//! One version of the policy, parsed, with the decisions that it has made. Everything here may block.
+//!
+//! Invariant: a stored policy that this build cannot parse denies everything.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use palyra_policy::{Action, Decision, Policy, Request};
+use palyra_state::fleet::{self, Evidence, Worker};
+use palyra_state::policy::{self, Principal, Resource};
+use palyra_state::{Digest, Read, limits};
+use tokio::sync::Semaphore;
+
+/// Cached decisions: enough for a few queues that wait in the largest fleet of workers.
+const DECISIONS: usize = 32_768;
+/// Rules that a decision names, which bounds the size of a cached one.
+const RULES_NAMED: usize = 8;
+
+/// The memory of one replica for the access policy.
+pub(crate) struct Policies {
+    newest: Mutex<Arc<Evaluator>>,
+    /// Evaluations at a time; a burst of calls must not take all blocking threads.
+    pub(crate) evaluating: Arc<Semaphore>,
+    /// The leader makes one pass over waiting runs at a time.
+    pub(crate) placing: Arc<Semaphore>,
+}
+
+impl Policies {
+    pub(crate) fn new() -> Policies {
+        Policies {
+            newest: Mutex::new(Arc::new(Evaluator::new(0, None))),
+            evaluating: Arc::new(Semaphore::new(8)),
+            placing: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    /// The evaluator of the view's version. The lock is held while parsing, so that a version is parsed once.
+    pub(crate) fn evaluator(&self, view: &dyn Read) -> Arc<Evaluator> {
+        let head = policy::head(view);
+        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        if newest.version == head.version {
+            return Arc::clone(&newest);
+        }
+        let text = policy::revision(view, head.version).unwrap_or_default().text;
+        let parsed = Arc::new(Evaluator::new(
+            head.version,
+            head.in_force.then(|| Policy::parse(&text)),
+        ));
+        if head.version > newest.version {
+            *newest = Arc::clone(&parsed);
+        }
+        parsed
+    }
+}
+
+/// A request without its node.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Usage {
+    pub(crate) principal: Principal,
+    pub(crate) action: Action,
+    /// The capability or the tool.
+    pub(crate) name: String,
+}
+
+/// Decides by one version of the policy.
+pub(crate) struct Evaluator {
+    pub(crate) version: u64,
+    /// Nothing while no policy is in force.
+    policy: Option<Result<Policy, String>>,
+    decisions: Mutex<BTreeMap<(Digest, Usage), Decision>>,
+}
+
+impl Evaluator {
+    pub(crate) fn new(version: u64, policy: Option<Result<Policy, String>>) -> Evaluator {
+        Evaluator {
+            version,
+            policy,
+            decisions: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn in_force(&self) -> bool {
+        self.policy.is_some()
+    }
+
+    pub(crate) fn rule_text(&self, name: &str) -> Option<String> {
+        self.policy.as_ref()?.as_ref().ok()?.rule_text(name)
+    }
+
+    pub(crate) fn decide(&self, usage: &Usage, node: &Resource) -> Decision {
+        let policy = match &self.policy {
+            Some(Ok(policy)) => policy,
+            Some(Err(error)) => {
+                return Decision {
+                    error: Some(error.clone()),
+                    ..Decision::default()
+                };
+            }
+            None => {
+                return Decision {
+                    allowed: true,
+                    ..Decision::default()
+                };
+            }
+        };
+        // No capability or tool has a longer name, and the cache must not hold a caller's megabytes.
+        if usage.name.len() > limits::NAME_MAX {
+            return Decision::default();
+        }
+        let lock = || self.decisions.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = (node.target().attributes, usage.clone());
+        if let Some(known) = lock().get(&key) {
+            return known.clone();
+        }
+        let mut decision = policy.decide(&Request {
+            operator: &usage.principal.operator,
+            token: &usage.principal.token,
+            role: usage.principal.role().as_str(),
+            action: usage.action,
+            name: &usage.name,
+            node_id: &node.id.to_string(),
+            node_name: &node.name,
+            platform: &node.platform,
+            labels: &node.labels,
+        });
+        decision.rules.truncate(RULES_NAMED);
+        let mut decisions = lock();
+        if decisions.len() >= DECISIONS {
+            decisions.clear();
+        }
+        decisions.insert(key, decision.clone());
+        decision
+    }
+
+    /// The first worker on which a tool is allowed, or else the first on which it is denied. Free workers come first,
+    /// in the order in which apply asks them. Nothing when no worker has the tool, the labels and the evidence.
+    pub(crate) fn find_worker(
+        &self,
+        view: &dyn Read,
+        usage: &Usage,
+        labels: &BTreeMap<String, String>,
+        evidence: Evidence,
+    ) -> Option<(Resource, Decision)> {
+        let free = fleet::candidates(view, &usage.name, limits::SELECTION);
+        let free = free.into_iter().filter_map(|id| fleet::worker(view, id));
+        let mut after = None;
+        let pages = std::iter::from_fn(|| {
+            let page = fleet::workers(view, after, limits::SELECTION);
+            after = Some(page.last()?.id);
+            Some(page)
+        });
+        let offers = |worker: &Worker| {
+            let attested = worker.attested.as_ref().filter(|_| !worker.barred);
+            attested.is_some_and(|attested| {
+                attested.tools.contains(&usage.name) && attested.evidence() >= evidence
+            })
+        };
+        let nodes = free
+            .chain(pages.flatten())
+            .filter(offers)
+            .filter_map(|worker| Resource::of(view, worker.id))
+            .filter(|node| {
+                labels
+                    .iter()
+                    .all(|(name, value)| node.labels.get(name) == Some(value))
+            });
+        let mut denied = None;
+        for node in nodes {
+            let decision = self.decide(usage, &node);
+            if decision.allowed {
+                return Some((node, decision));
+            }
+            denied.get_or_insert((node, decision));
+        }
+        denied
+    }
+}

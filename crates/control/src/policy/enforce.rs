@@ -1,0 +1,183 @@
+//! Verdicts for dispatches and runs, and permits for runs that wait.
+//!
+//! Invariants: a denial is proposed like any verdict, because only apply knows whether the request id has an answer
+//! already; a cluster that never had a policy starts no task and no thread here.
+
+use std::sync::Arc;
+
+use palyra_platform as platform;
+use palyra_policy::{Action, Decision};
+use palyra_state::dispatch::Submit;
+use palyra_state::leases::{self, StartRun};
+use palyra_state::policy::{self, Permit, Principal, Resource, Verdict};
+use palyra_state::{Actor, Code, Command, Id, Read, fleet, limits};
+
+use crate::base::error::Error;
+use crate::components::evaluator::{Evaluator, Usage};
+use crate::control::{Control, Written};
+
+/// Evaluations of one request. Each further one takes a change of the policy, the role or the node in between.
+const ATTEMPTS: usize = 4;
+/// The leader rests this many times as long as a search for permits took, so that denied runs cannot keep it busy.
+const REST: u32 = 9;
+
+/// A command that the policy decides about.
+pub(crate) trait Governed: Into<Command> + Clone + Send + 'static {
+    /// Adds the verdict.
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal);
+}
+
+impl Governed for Submit {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        let usage = Usage {
+            principal,
+            action: Action::Invoke,
+            name: self.capability.clone(),
+        };
+        self.verdict = Resource::of(view, self.device_id).map(|node| {
+            let decision = evaluator.decide(&usage, &node);
+            verdict(evaluator, usage, Some((node, decision)))
+        });
+    }
+}
+
+impl Governed for StartRun {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        let usage = Usage {
+            principal,
+            action: Action::Run,
+            name: self.tool.clone(),
+        };
+        let found = evaluator.find_worker(view, &usage, &self.labels, self.min_evidence());
+        self.verdict = Some(verdict(evaluator, usage, found));
+    }
+}
+
+/// A run without a worker to judge may wait: it gets no lease without a permit.
+fn verdict(evaluator: &Evaluator, usage: Usage, found: Option<(Resource, Decision)>) -> Box<Verdict> {
+    let (node, decision) = found.unzip();
+    let (allowed, reason) = match decision {
+        None => (true, String::new()),
+        Some(decision) if decision.allowed => (true, decision.rules.join(", ")),
+        Some(decision) => (false, decision.reason()),
+    };
+    Box::new(Verdict {
+        version: evaluator.version,
+        principal: usage.principal,
+        target: node.map(|node| node.target()),
+        allowed,
+        reason,
+    })
+}
+
+impl Control {
+    /// Runs `body` on a blocking thread, with a view and the policy of that view.
+    pub(super) async fn evaluate<T: Send + 'static>(
+        &self,
+        body: impl FnOnce(&dyn Read, &Evaluator) -> T + Send + 'static,
+    ) -> T {
+        let turn = Arc::clone(&self.policies().evaluating).acquire_owned().await;
+        let control = self.clone();
+        platform::blocking(move || {
+            let _turn = turn;
+            let view = control.replica().view();
+            body(&view, &control.policies().evaluator(&view))
+        })
+        .await
+    }
+
+    /// Proposes a command with its verdict, and again with a new one when apply finds the verdict stale.
+    pub(crate) async fn propose_governed(
+        &self,
+        request_id: Id,
+        actor: Actor,
+        command: impl Governed,
+    ) -> Result<Written, Error> {
+        for _ in 0..ATTEMPTS {
+            let mut command = command.clone();
+            if self.replica().look(policy::head).in_force {
+                let actor = actor.clone();
+                let judged = self.evaluate(move |view, evaluator| {
+                    if let Some(principal) = Principal::of(view, &actor).filter(|_| evaluator.in_force()) {
+                        command.judge(view, evaluator, principal);
+                    }
+                    command
+                });
+                command = Box::pin(judged).await;
+            }
+            match self.propose(request_id, actor.clone(), command).await {
+                Err(Error::Rejected(reject)) if reject.kind() == Code::VerdictStale => self.barrier().await?,
+                outcome => return outcome,
+            }
+        }
+        Err(Error::Busy {
+            what: "changes of the access policy or of the node",
+        })
+    }
+
+    /// Starts a pass that permits free workers for waiting runs. The pass has its own task, because the expiry of
+    /// leases must not wait for Cedar.
+    pub(crate) fn permit_waiting_runs(&self) {
+        if self.replica().look(policy::head).version == 0 {
+            return;
+        }
+        let Ok(turn) = Arc::clone(&self.policies().placing).try_acquire_owned() else {
+            return;
+        };
+        let control = self.clone();
+        platform::spawn(async move {
+            let (permits, took) = control
+                .evaluate(|view, evaluator| {
+                    let began = platform::now();
+                    (missing_permits(view, evaluator), began.elapsed())
+                })
+                .await;
+            let idle = permits.is_empty();
+            for permit in permits {
+                if let Err(error) = control.as_system(permit).await {
+                    tracing::debug!(%error, "waiting runs get their permits in the next pass");
+                    break;
+                }
+            }
+            drop(control);
+            if idle {
+                platform::sleep(took * REST).await;
+            }
+            drop(turn);
+        })
+        .detach();
+    }
+}
+
+/// Permits for the free workers that the first run of each queue suits, oldest run first.
+fn missing_permits(view: &dyn Read, evaluator: &Evaluator) -> Vec<Permit> {
+    let now = palyra_state::clock(view);
+    let mut permits = Vec::new();
+    for run in leases::queue_heads(view) {
+        let Some(principal) = run.principal.as_deref().cloned() else {
+            continue;
+        };
+        let usage = Usage {
+            principal,
+            action: Action::Run,
+            name: run.tool.clone(),
+        };
+        let workers: Vec<_> = fleet::candidates(view, &run.tool, limits::WORKERS as usize)
+            .into_iter()
+            .filter(|id| {
+                fleet::worker(view, *id).is_some_and(|worker| leases::suits(view, now, &worker, &run))
+            })
+            .filter_map(|id| Resource::of(view, id))
+            .filter(|node| evaluator.decide(&usage, node).allowed)
+            .map(|node| node.target())
+            .take(limits::SELECTION_LABELS)
+            .collect();
+        permits.extend(workers.chunks(limits::PERMIT_BATCH).map(|workers| Permit {
+            version: evaluator.version,
+            principal: usage.principal.clone(),
+            tool: run.tool.clone(),
+            workers: workers.to_vec(),
+        }));
+    }
+    permits
+}

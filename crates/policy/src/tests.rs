@@ -1,0 +1,124 @@
+//! Decisions, messages and limits.
+
+use super::*;
+
+const ALL: &str = "permit (principal, action, resource);";
+
+/// The decision about ann, who invokes `echo` on `web-1` in zone b.
+fn decide(text: &str, token: &str) -> Decision {
+    let policy = Policy::parse(text).unwrap();
+    policy.validate().unwrap();
+    policy.decide(&Request {
+        operator: "ann",
+        token,
+        role: "operator",
+        action: Action::Invoke,
+        name: "echo",
+        node_id: "N",
+        node_name: "web-1",
+        platform: "linux/x86_64",
+        labels: &BTreeMap::from([("zone".to_owned(), "b".to_owned())]),
+    })
+}
+
+fn when(condition: &str) -> String {
+    format!("permit (principal, action == Action::\"invoke\", resource)\nwhen {{ {condition} }};")
+}
+
+#[test]
+fn rules_see_principal_capability_and_node() {
+    for (condition, by_certificate, by_token) in [
+        (r#"principal in Operator::"ann""#, true, true),
+        (r#"principal == Operator::"ann""#, true, false),
+        (r#"principal == Token::"ann/ci""#, false, true),
+        (r#"principal in Role::"operator""#, true, true),
+        (r#"principal in Role::"admin""#, false, false),
+        (r#"(principal is Token) && resource has name"#, false, true),
+        (
+            r#"context.capability == "echo" && resource == Node::"N""#,
+            true,
+            true,
+        ),
+        (
+            r#"resource.name like "web-*" && resource.platform like "linux/*""#,
+            true,
+            true,
+        ),
+        (
+            r#"resource.hasTag("zone") && resource.getTag("zone") == "b""#,
+            true,
+            true,
+        ),
+        (r#"resource.hasTag("rack")"#, false, false),
+    ] {
+        let allowed = ["", "ci"].map(|token| decide(&when(condition), token).allowed);
+        assert_eq!(allowed, [by_certificate, by_token], "{condition}");
+    }
+}
+
+#[test]
+fn a_forbid_wins_and_so_does_one_that_fails() {
+    let forbid =
+        |condition| format!("{ALL} @id(\"no\") forbid (principal, action, resource) when {{ {condition} }};");
+    assert_eq!(decide(&forbid("1 > 2"), "").reason(), "rule policy0 permits it");
+    assert_eq!(decide(&forbid("2 > 1"), "").reason(), "rule no forbids it");
+    let failed = decide(&forbid("9223372036854775807 + 1 > 0"), "");
+    assert!(
+        !failed.allowed && failed.reason().starts_with("rule no failed: "),
+        "{failed:?}"
+    );
+}
+
+#[test]
+fn mistakes_and_excess_are_refused_with_their_cause() {
+    let nested =
+        |open: &str, close: &str, depth| when(&format!("{}true{}", open.repeat(depth), close.repeat(depth)));
+    for (text, cause) in [
+        (when("resource.nmae == \"a\""), "line 2, column 8"),
+        (when("context.tool == \"a\""), "`tool`"),
+        (when("principal in Role::\"root\""), "root"),
+        (when("resource.getTag(\"zone\") == \"b\""), "hasTag"),
+        (when("ü +"), "line 2"),
+        ("// nothing".to_owned(), "no rule"),
+        (
+            "permit (principal == ?principal, action, resource);".to_owned(),
+            "template",
+        ),
+        (format!("@id(\"a\") {ALL}").repeat(2), "two rules"),
+        (ALL.repeat(RULES_MAX + 1), "257 rules"),
+        (" ".repeat(TEXT_MAX + 1), "65537 bytes"),
+        (nested("(", ")", 30_000), "nested"),
+        (nested("(", " has a.b.c.d)", 20), "nested"),
+        (nested("if 1 then 1 else ", "", 3_800), "depth"),
+        (nested("", "||1", 10_000), "depth"),
+        (nested("", ".a", 10_000), "depth"),
+        (when(&format!("context has a{}", ".a".repeat(10_000))), "depth"),
+        (ALL.replace(';', &("when{true}".repeat(3_000) + ";")), "depth"),
+    ] {
+        let error = Policy::parse(&text)
+            .and_then(|policy| policy.validate())
+            .unwrap_err();
+        assert!(error.contains(cause), "{text:.90}: {error}");
+    }
+}
+
+#[test]
+fn long_chains_and_brackets_in_strings_and_comments_are_accepted() {
+    assert!(decide(&when(&("1 > 2 || ".repeat(DEPTH_MAX - 5) + "true")), "").allowed);
+    let brackets = "(".repeat(99);
+    let condition = format!("// {brackets}\r\nresource.name != \"\\\"{brackets}\"");
+    assert!(decide(&when(&condition), "").allowed);
+}
+
+#[test]
+fn the_examples_of_the_manual_are_valid() {
+    let manual = std::fs::read_to_string("../../docs/policy.md").unwrap();
+    let examples: Vec<&str> = manual
+        .split("```")
+        .filter_map(|part| part.strip_prefix("cedar\n"))
+        .collect();
+    assert!(!examples.is_empty());
+    for example in examples {
+        assert_eq!(Policy::parse(example).unwrap().validate(), Ok(Vec::new()));
+    }
+}

@@ -1,0 +1,263 @@
+//! Changes of the policy, and the checks that other domains make against it.
+
+use std::ops::ControlFlow;
+
+use prost::Message as _;
+
+use super::{Action, Head, Permit, Principal, Resource, Revision, Target, Verdict, head, revision};
+use crate::access::{self, Role};
+use crate::actor::Actor;
+use crate::dispatch::Submit;
+use crate::ids::{Digest, Id};
+use crate::leases::{self, Run, StartRun};
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::reply::{PolicySet, Reply};
+use crate::tables::{POLICY_HEAD, POLICY_PERMITS, POLICY_VERSIONS};
+use crate::txn::Txn;
+use crate::{check, limits};
+
+pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
+    match action {
+        Action::Set(set) => {
+            check::bytes("the policy", set.text.as_bytes(), limits::POLICY_TEXT)?;
+            replace(txn, &set.text, set.expected_version, &set.reason)
+        }
+        Action::Remove(_) if !head(txn).in_force => Err(Reject::new(Code::NoAccessPolicy, [&"in force"])),
+        Action::Remove(remove) => replace(txn, "", remove.expected_version, &remove.reason),
+        Action::Permit(permit) => {
+            check::count("the list of workers", permit.workers.len(), limits::PERMIT_BATCH)?;
+            if permit.version != head(txn).version {
+                return Err(stale());
+            }
+            add_permits(txn, &permit.principal, &permit.tool, &permit.workers);
+            Ok(Reply::done())
+        }
+    }
+}
+
+fn replace(txn: &mut Txn<'_>, text: &str, expected: Option<u64>, reason: &str) -> Result<Reply, Reject> {
+    check::text("the reason", reason, limits::REASON_MAX)?;
+    let before = head(txn);
+    if let Some(expected) = expected.filter(|expected| *expected != before.version) {
+        return Err(Reject::new(
+            Code::AccessPolicyChanged,
+            [&before.version, &expected],
+        ));
+    }
+    if revision(txn, before.version).is_some_and(|newest| newest.text == text) {
+        return Ok(Reply::PolicySet(PolicySet {
+            version: before.version,
+        }));
+    }
+    let (version, in_force) = (before.version + 1, !text.is_empty());
+    let new = Revision {
+        version,
+        text: text.to_owned(),
+        set_at: txn.now,
+        set_by: txn.actor.to_string(),
+        reason: reason.to_owned(),
+    };
+    txn.put(
+        &POLICY_HEAD,
+        (),
+        &Head {
+            version,
+            in_force,
+            ..before
+        },
+    );
+    txn.put(&POLICY_VERSIONS, version, &new);
+    if version > limits::POLICY_VERSIONS {
+        txn.delete(&POLICY_VERSIONS, version - limits::POLICY_VERSIONS);
+    }
+    if in_force {
+        let digest = Digest::of(text.as_bytes()).to_string();
+        txn.emit(
+            "policy.set",
+            version,
+            [("sha256", digest), ("reason", new.reason)],
+        );
+    } else {
+        txn.emit("policy.removed", version, [("reason", new.reason)]);
+    }
+    Ok(Reply::PolicySet(PolicySet { version }))
+}
+
+fn stale() -> Reject {
+    Reject::new(Code::VerdictStale, [])
+}
+
+fn target_of(r: &dyn Read, id: Id) -> Option<Target> {
+    Resource::of(r, id).map(|resource| resource.target())
+}
+
+/// The verdict, if its inputs are those of the state; nothing when no policy is in force.
+fn current<'a>(txn: &Txn<'_>, verdict: Option<&'a Verdict>) -> Result<Option<&'a Verdict>, Reject> {
+    let head = head(txn);
+    let is_current = verdict.map_or(!head.in_force, |verdict| {
+        head.in_force
+            && verdict.version == head.version
+            && Principal::of(txn, txn.actor).as_ref() == Some(&verdict.principal)
+            && verdict
+                .target
+                .is_none_or(|target| target_of(txn, target.id) == Some(target))
+    });
+    if is_current { Ok(verdict) } else { Err(stale()) }
+}
+
+fn denied(verdict: &Verdict, request: &str, flags: &str) -> Reject {
+    Reject::new(
+        Code::AccessDenied,
+        [
+            &verdict.version,
+            &verdict.principal,
+            &request,
+            &verdict.reason,
+            &flags,
+        ],
+    )
+}
+
+/// Refuses a dispatch unless a current verdict allows it, or no policy is in force.
+pub(crate) fn check_invoke(txn: &Txn<'_>, submit: &Submit) -> Result<(), Reject> {
+    let (name, id) = (&submit.capability, submit.device_id);
+    match current(txn, submit.verdict.as_deref())? {
+        Some(verdict) if verdict.target.is_none_or(|target| target.id != id) => Err(stale()),
+        Some(verdict) if !verdict.allowed => {
+            let flags = format!("--capability {name} --node {id}");
+            Err(denied(verdict, &format!("invoke {name} on node {id}"), &flags))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a run unless a current verdict allows it, or no policy is in force.
+pub(crate) fn check_run(txn: &Txn<'_>, start: &StartRun) -> Result<(), Reject> {
+    match current(txn, start.verdict.as_deref())? {
+        Some(verdict) if !verdict.allowed => {
+            let mut flags = format!("--tool {}", start.tool);
+            flags.extend(verdict.target.map(|target| format!(" --node {}", target.id)));
+            Err(denied(
+                verdict,
+                &format!("run {} on any worker that fits", start.tool),
+                &flags,
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Lets only admins rename devices while a policy is in force, because a new name would evade the rules.
+pub(crate) fn check_rename(txn: &Txn<'_>) -> Result<(), Reject> {
+    if head(txn).in_force && Principal::of(txn, txn.actor).is_none_or(|asker| asker.role() < Role::Admin) {
+        return Err(Reject::new(Code::RenameNeedsAdmin, []));
+    }
+    Ok(())
+}
+
+/// Journal details of an accepted dispatch or run. A dry run needs the token, which the row's actor does not name.
+pub(crate) fn audit(txn: &Txn<'_>, verdict: Option<&Verdict>) -> [(&'static str, String); 4] {
+    let by_token =
+        matches!(txn.actor, Actor::Operator { fingerprint, .. } if access::is_token_key(*fingerprint));
+    let principal = by_token.then(|| Principal::of(txn, txn.actor)).flatten();
+    let (role, token) = principal
+        .map(|by| (by.role().as_str().to_owned(), by.token))
+        .unwrap_or_default();
+    let (version, rule) = verdict
+        .map(|verdict| (verdict.version.to_string(), verdict.reason.clone()))
+        .unwrap_or_default();
+    [
+        ("token", token),
+        ("role", role),
+        ("policy", version),
+        ("rule", rule),
+    ]
+}
+
+/// The key covers every input of the decision, so a permit stops matching as soon as one of them changes.
+fn permit_key(version: u64, principal: &Principal, tool: &str, worker: Target) -> Digest {
+    let permit = Permit {
+        version,
+        principal: principal.clone(),
+        tool: tool.to_owned(),
+        workers: vec![worker],
+    };
+    Digest::of(&permit.encode_to_vec())
+}
+
+/// Whether a run needs no permit for this worker, or has one.
+pub(crate) fn may_place(r: &dyn Read, run: &Run, worker_id: Id) -> bool {
+    run.principal.as_ref().is_none_or(|principal| {
+        let key = |worker| permit_key(head(r).version, principal, &run.tool, worker);
+        target_of(r, worker_id).is_some_and(|worker| POLICY_PERMITS.has(r, key(worker)))
+    })
+}
+
+/// Records permits of the newest version, and gives their workers the runs that wait.
+pub(crate) fn add_permits(txn: &mut Txn<'_>, principal: &Principal, tool: &str, workers: &[Target]) {
+    let mut head = head(txn);
+    let mut added = Vec::new();
+    for worker in workers {
+        let key = permit_key(head.version, principal, tool, *worker);
+        if POLICY_PERMITS.has(txn, key) {
+            continue;
+        }
+        if head.permits < limits::PERMITS {
+            head.permits += 1;
+        } else if let Some(evicted) =
+            permit_after(txn, Some(&key.to_bytes())).or_else(|| permit_after(txn, None))
+        {
+            // Keys are hashes, so the neighbour is a random permit. The leader restores one that is still needed.
+            txn.delete(&POLICY_PERMITS, evicted);
+        }
+        txn.mark(&POLICY_PERMITS, key);
+        added.push(worker.id.to_string());
+    }
+    if !added.is_empty() {
+        txn.put(&POLICY_HEAD, (), &head);
+        let detail = [
+            ("principal", principal.to_string()),
+            ("tool", tool.to_owned()),
+            ("workers", added.join(" ")),
+        ];
+        txn.emit("policy.permitted", head.version, detail);
+    }
+    for worker in workers {
+        leases::fill(txn, worker.id);
+    }
+}
+
+fn permit_after(r: &dyn Read, after: Option<&[u8]>) -> Option<Digest> {
+    let mut found = None;
+    POLICY_PERMITS.visit(r, (), after, &mut |key, _| {
+        found = key.try_into().ok().map(Digest::from_bytes);
+        ControlFlow::Break(())
+    });
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::read::MemRead;
+
+    #[test]
+    fn versions_and_permits_are_bounded() {
+        let state = MemRead::new();
+        let mut txn = Txn::new(&state, 1, 1, &Actor::System, Id::ZERO);
+        let nearly_full = Head {
+            permits: limits::PERMITS - 3,
+            ..Head::default()
+        };
+        txn.put(&POLICY_HEAD, (), &nearly_full);
+        let (principal, worker) = (Principal::default(), Target::default());
+        for version in 1..=limits::POLICY_VERSIONS + 2 {
+            replace(&mut txn, &version.to_string(), None, "").unwrap();
+            add_permits(&mut txn, &principal, "lint", &[worker]);
+            assert!(POLICY_PERMITS.has(&txn, permit_key(version, &principal, "lint", worker)));
+        }
+        assert_eq!(POLICY_PERMITS.suffixes(&txn, (), usize::MAX).len(), 3);
+        assert_eq!(crate::policy::history(&txn)[0].version, 3);
+    }
+}

@@ -1,0 +1,112 @@
+//! Principals and nodes as the policy sees them. Replicas and apply read them with the same functions.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use prost::Message as _;
+
+use crate::access::{self, Role};
+use crate::actor::Actor;
+use crate::ids::{Digest, Id};
+use crate::read::Read;
+use crate::{identity, limits, nodes};
+
+/// An operator, or one of its tokens.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
+pub struct Principal {
+    /// The operator's name.
+    #[prost(string, tag = "1")]
+    pub operator: String,
+    /// The token's name; empty for a certificate.
+    #[prost(string, tag = "2")]
+    pub token: String,
+    /// The role that it acts with.
+    #[prost(enumeration = "Role", tag = "3")]
+    pub role: i32,
+}
+
+impl Principal {
+    /// The principal of an actor; nothing for other actors than operators.
+    #[must_use]
+    pub fn of(r: &dyn Read, actor: &Actor) -> Option<Principal> {
+        let Actor::Operator { name, fingerprint } = actor else {
+            return None;
+        };
+        let role = access::operator(r, name)?.role();
+        Some(Principal {
+            operator: name.clone(),
+            token: first_token(r, *fingerprint).unwrap_or_default(),
+            role: access::role_with(r, role, *fingerprint) as i32,
+        })
+    }
+}
+
+/// The name of the first API token in the chain that led to a credential. Otherwise a token could evade the rules
+/// about it by making another.
+fn first_token(r: &dyn Read, shown: Digest) -> Option<String> {
+    let chain = std::iter::successors(access::token(r, shown), |token| access::token(r, token.parent?));
+    // An operator has at most so many tokens and sessions together.
+    let tokens = chain.take(2 * limits::TOKENS).filter(|token| !token.is_browser());
+    tokens.last().map(|token| token.name)
+}
+
+impl fmt::Display for Principal {
+    /// `ann`, or `ann/ci` for a token.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.token.as_str() {
+            "" => f.write_str(&self.operator),
+            token => write!(f, "{}/{token}", self.operator),
+        }
+    }
+}
+
+/// The attributes of a node that rules can read. Apply compares their digest, so a new field needs a feature level.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Resource {
+    /// The device id.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// The device's name.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// As the node reports it.
+    #[prost(string, tag = "3")]
+    pub platform: String,
+    /// As the node reports them.
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub labels: BTreeMap<String, String>,
+}
+
+impl Resource {
+    /// The attributes of a registered node.
+    #[must_use]
+    pub fn of(r: &dyn Read, id: Id) -> Option<Resource> {
+        let node = nodes::node(r, id)?;
+        Some(Resource {
+            id,
+            name: identity::device(r, id)?.name,
+            platform: node.platform,
+            labels: node.labels,
+        })
+    }
+
+    /// The node with exactly these attributes.
+    #[must_use]
+    pub fn target(&self) -> Target {
+        Target {
+            id: self.id,
+            attributes: Digest::of(&self.encode_to_vec()),
+        }
+    }
+}
+
+/// A node as it was when it was judged.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Target {
+    /// The device id.
+    #[prost(message, required, tag = "1")]
+    pub id: Id,
+    /// SHA-256 of its [`Resource`].
+    #[prost(message, required, tag = "2")]
+    pub attributes: Digest,
+}

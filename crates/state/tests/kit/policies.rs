@@ -1,0 +1,45 @@
+//! The access policy in random histories.
+
+use palyra_state::{Actor, Command, Id, fleet, leases, policy};
+
+use super::{Step, later};
+use crate::kit::policy::{judge, target, verdict};
+use crate::kit::{World, operator};
+
+/// A permit for a run that waits, or seldom a change of the policy. Steps of runs and workers, which are rare, stay.
+pub(super) fn command(world: &World, step: &Step) -> Option<(Actor, Command)> {
+    let head = policy::head(&world.state);
+    if step.actor == u8::MAX && step.kind < 164 {
+        let change: Command = if head.in_force {
+            policy::Remove::default().into()
+        } else {
+            policy::Set {
+                text: "rules".to_owned(),
+                ..Default::default()
+            }
+            .into()
+        };
+        return Some(later(world, operator("root"), change));
+    }
+    let run = leases::queue_heads(&world.state)
+        .pop()
+        .filter(|_| step.two < 3 && step.kind < 164)?;
+    let free = *fleet::candidates(&world.state, &run.tool, 1).first()?;
+    let permit = policy::Permit {
+        version: head.version,
+        principal: *run.principal?,
+        tool: run.tool,
+        workers: vec![target(world, free)?],
+    };
+    Some((Actor::System, permit.into()))
+}
+
+/// The command with the verdict that it needs.
+pub(super) fn judged(world: &World, actor: Actor, mut command: Command) -> (Actor, Command) {
+    if policy::head(&world.state).in_force {
+        judge(&mut command, |node| {
+            verdict(world, &actor, node.unwrap_or(Id::ZERO))
+        });
+    }
+    (actor, command)
+}
