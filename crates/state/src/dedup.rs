@@ -100,7 +100,8 @@ fn remembers(r: &dyn Read, envelope: &Envelope) -> bool {
 }
 
 /// Whether a refusal is remembered. A report from an ended session is not: the node attaches again and sends
-/// it anew, under the same id, from its new session. Nor is a stale verdict: the replica evaluates again.
+/// it anew, under the same id, from its new session.
+/// Nor is a stale verdict: the replica evaluates again.
 fn is_final(answer: &Result<Reply, Reject>) -> bool {
     !matches!(answer, Err(reject) if matches!(reject.kind(), Code::EpochStale | Code::SessionStale | Code::VerdictStale))
 }

@@ -8,7 +8,15 @@ use clap::error::ErrorKind;
 use super::tests::words;
 
 /// What may stand where a text has a value: most are ids, some numbers, some other options, some nothing.
-const VALUES: [&str; 6] = ["01ARZ3NDEKTSV4RRFFQ69G5FAV", "7", "admin", "--yes", "--allow", ""];
+const VALUES: [&str; 7] = [
+    "01ARZ3NDEKTSV4RRFFQ69G5FAV",
+    "7",
+    "admin",
+    "--yes",
+    "--allow",
+    "--tool=lint",
+    "",
+];
 
 /// A text in the sources, and the line that it begins in.
 struct Text {
