@@ -16,8 +16,8 @@ use palyra_proto::access::v1::{
 use palyra_proto::common::v1::{ErrorDetail, WriteInfo};
 use palyra_proto::journal::v1::journal_service_server::{JournalService, JournalServiceServer};
 use palyra_proto::journal::v1::{
-    Cursor, EventRows, Row, StreamEventsRequest, StreamEventsResponse, TailRequest, TailResponse,
-    VerifyRequest, VerifyResponse, stream_events_response,
+    Cursor, EventRows, ListRowsRequest, ListRowsResponse, Row, StreamEventsRequest, StreamEventsResponse,
+    TailRequest, TailResponse, VerifyRequest, VerifyResponse, stream_events_response,
 };
 use prost::Message as _;
 use tokio::net::TcpListener;
@@ -362,6 +362,10 @@ impl JournalService for Service {
             return Ok(Response::new(Box::pin(rows.chain(end))));
         }
         Ok(Response::new(Box::pin(rows.chain(tokio_stream::pending()))))
+    }
+
+    async fn list_rows(&self, _: Request<ListRowsRequest>) -> Result<Response<ListRowsResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
     }
 
     async fn verify(&self, _: Request<VerifyRequest>) -> Result<Response<VerifyResponse>, Status> {
