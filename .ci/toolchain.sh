@@ -80,6 +80,12 @@ need_counting() {
     rm -rf "$tools/build"
 }
 
+# The console's tests drive Chromium, and say that they were skipped where it cannot be had.
+need_browser() {
+    command -v chromedriver >/dev/null || ! command -v apt-get >/dev/null \
+        || install_packages --no-install-recommends chromium chromium-driver || true
+}
+
 need_packages && need_rust || exit 1
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/palyra/target}"
 export ROCKSDB_LIB_DIR="${ROCKSDB_LIB_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/palyra/rocksdb}"

@@ -3,6 +3,7 @@
 //! What never lives here: the tests themselves (see `tests/tests`), and anything that the product depends on.
 #![allow(clippy::unwrap_used)]
 
+pub mod browser;
 pub mod cluster;
 pub mod hands;
 pub mod node;

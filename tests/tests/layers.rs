@@ -19,6 +19,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-policy", &[]),
     ("palyra-platform", &["palyra-fault"]),
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
+    ("palyra-console", &["palyra-proto", "palyra-state"]),
     ("palyra-quic", &["palyra-proto"]),
     (
         "palyra-replica",
@@ -46,6 +47,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-server",
         &[
+            "palyra-console",
             "palyra-fault",
             "palyra-control",
             "palyra-state",

@@ -114,6 +114,9 @@ pub(crate) enum Command {
     /// What programs show to the HTTP API
     #[command(subcommand, alias = "tokens")]
     Token(crate::token::Verb),
+    /// Opens the web console, signed in as you
+    #[command(alias = "ui", after_help = "Example:\n  palyra console --print --role viewer")]
+    Console(crate::console::Console),
     /// Browser sessions of operators
     #[command(subcommand, alias = "sessions")]
     Session(crate::browser::Verb),

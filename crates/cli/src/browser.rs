@@ -54,6 +54,17 @@ pub(crate) struct Create {
     issue_credentials: bool,
 }
 
+impl Create {
+    pub(crate) fn request(self, global: &Global) -> CreateSignInRequest {
+        CreateSignInRequest {
+            request_id: global.request_id(),
+            role: self.role.map(Role::name).unwrap_or_default(),
+            ttl_ms: millis(self.ttl),
+            issue_credentials: self.issue_credentials,
+        }
+    }
+}
+
 /// Does what was asked about browser sessions.
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
@@ -91,13 +102,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
 }
 
 async fn create(global: &Global, client: &Client, options: Create) -> Result {
-    let request = CreateSignInRequest {
-        request_id: global.request_id(),
-        role: options.role.map(Role::name).unwrap_or_default(),
-        ttl_ms: millis(options.ttl),
-        issue_credentials: options.issue_credentials,
-    };
-    let answer = client.create_sign_in(request).await?;
+    let answer = client.create_sign_in(options.request(global)).await?;
     let made = Created {
         secret: answer.secret,
         about: answer.session.unwrap_or_default().into(),

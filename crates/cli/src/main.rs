@@ -14,6 +14,7 @@ mod bulk;
 mod ca;
 mod cluster;
 mod complete;
+mod console;
 mod context;
 mod device;
 mod failure;
@@ -109,6 +110,7 @@ async fn run(cli: Cli) -> Result {
         Command::Operator(verb) => operator::run(&global, verb).await,
         Command::Policy(verb) => policy::run(&global, verb).await,
         Command::Token(verb) => token::run(&global, verb).await,
+        Command::Console(options) => console::run(&global, options).await,
         Command::Session(verb) => browser::run(&global, verb).await,
         Command::Config(verb) => settings::run(&global, verb),
         Command::Options => args::options(&global),

@@ -122,6 +122,9 @@ impl Control {
             enrol_addr: record.addresses.enrol,
             metrics_addr: record.addresses.metrics,
             quic_addr: record.addresses.quic,
+            http_addr: record.addresses.http,
+            disk_free_bytes: status.disk_free_bytes,
+            disk_bytes: status.disk_bytes,
         }
     }
 
@@ -129,6 +132,7 @@ impl Control {
     pub(crate) fn own_status(&self) -> OwnStatus {
         let status = self.replica().status();
         let renewals = self.renewal_counts();
+        let (disk_free_bytes, disk_bytes) = self.disk();
         OwnStatus {
             role: status.role.as_str().to_owned(),
             last_log_index: status.last_log,
@@ -145,6 +149,8 @@ impl Control {
             renewal_entries: renewals.entries,
             leases_renewed: renewals.renewed,
             renewals_refused: renewals.refused,
+            disk_free_bytes,
+            disk_bytes,
         }
     }
 
@@ -223,7 +229,7 @@ fn no_hand_over(problem: String) -> Error {
     )
 }
 
-fn fleet(view: &dyn Read) -> wire::FleetCounts {
+pub(crate) fn fleet(view: &dyn Read) -> wire::FleetCounts {
     let totals = nodes::totals(view);
     wire::FleetCounts {
         nodes: totals.nodes,

@@ -106,6 +106,8 @@ struct Inner {
     leaving: Leaving,
     endpoints: Told,
     draining: AtomicBool,
+    /// Free bytes and all bytes of the disk, as the server saw them last.
+    disk: watch::Sender<(u64, u64)>,
     /// The cluster's feature level is at least this.
     level: AtomicU32,
     stopping: watch::Sender<bool>,
@@ -173,6 +175,7 @@ impl Control {
                 leaving: Leaving::default(),
                 endpoints: Told::default(),
                 draining: AtomicBool::new(false),
+                disk: watch::Sender::default(),
                 level: AtomicU32::new(0),
                 stopping: watch::Sender::new(false),
             }),
@@ -352,6 +355,15 @@ impl Control {
 
     pub(crate) fn told_endpoints(&self) -> &Told {
         &self.inner.endpoints
+    }
+
+    /// Notes how many bytes of the disk are free, and how many it has, for the cluster's status.
+    pub fn note_disk(&self, free_and_all: (u64, u64)) {
+        self.inner.disk.send_replace(free_and_all);
+    }
+
+    pub(crate) fn disk(&self) -> (u64, u64) {
+        *self.inner.disk.borrow()
     }
 
     pub(crate) fn leaving(&self) -> &Leaving {

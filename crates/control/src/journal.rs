@@ -3,13 +3,14 @@
 //! Invariant: a follower that is too slow for the trimming is told what it missed, never silently skipped
 //! ahead.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use palyra_proto::common::v1::ReadInfo;
 use palyra_proto::journal::v1 as wire;
 use palyra_replica::FeedItem;
 use palyra_state::access::Role;
 use palyra_state::journal::{self, Cursor, Row, audience};
+use palyra_state::{Id, Read, identity};
 
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::convert;
@@ -97,6 +98,7 @@ impl Control {
         let search = move || lists::journal::search(&view, &request, !sees_all);
         let found = self.lists().in_turn(search).await?;
         Ok(wire::ListRowsResponse {
+            names: device_names(&self.replica().view(), &found.rows),
             rows: found.rows.into_iter().map(events::wire::row).collect(),
             page: Some(found.page),
             read: Some(info),
@@ -208,4 +210,17 @@ impl Tail {
             read: self.control.read_info(self.at.index),
         }
     }
+}
+
+/// The names of the devices that rows mention, by id.
+fn device_names(view: &dyn Read, rows: &[Row]) -> BTreeMap<String, String> {
+    let texts = rows
+        .iter()
+        .flat_map(|row| row.detail.values().chain([&row.subject, &row.actor]));
+    let ids: BTreeSet<Id> = texts
+        .filter_map(|text| Id::parse(text.trim_start_matches("node/")))
+        .collect();
+    ids.into_iter()
+        .filter_map(|id| Some((id.to_string(), identity::device(view, id)?.name)))
+        .collect()
 }

@@ -28,6 +28,7 @@ pub mod calls;
 mod certificates;
 mod cluster;
 mod components;
+mod console;
 mod control;
 mod devices;
 mod dispatch;
@@ -70,6 +71,7 @@ pub use components::worker_messages::{
     Answer as WorkerAnswer, AttestAnswer, Challenge, Chunk, CleanedUp, Finished, FromWorker, HeldLease,
     LeaseName, Offer, Renewed as LeaseRenewed, Statement, ToWorker,
 };
+pub use console::{HAND_OVER_LIFE, Standing};
 pub use control::{Control, ControlConfig, Keys};
 pub use dispatch::Completion;
 pub use events::{Event, Events, EventsRequest, wire as events_wire};

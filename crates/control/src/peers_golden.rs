@@ -128,6 +128,7 @@ fn status() -> OwnStatus {
         renewal_entries: 9,
         leases_renewed: 10,
         renewals_refused: 11,
+        ..OwnStatus::default()
     }
 }
 

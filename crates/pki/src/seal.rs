@@ -47,6 +47,8 @@ pub enum Purpose {
     JoinSecret,
     /// The KEK itself on its way to a joining replica; context: the join transcript's hash.
     KekHandOver,
+    /// A browser session's secret on its way to another replica; context: that replica's id.
+    SessionHandOver,
 }
 
 impl Purpose {
@@ -59,6 +61,7 @@ impl Purpose {
             Self::TicketKey => "ticket-key",
             Self::JoinSecret => "join-secret",
             Self::KekHandOver => "kek-hand-over",
+            Self::SessionHandOver => "session-hand-over",
         }
     }
 }

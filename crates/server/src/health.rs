@@ -27,6 +27,7 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
     let mut told = None;
     loop {
         ticks.tick().await;
+        control.note_disk(disk.room());
         let fresh = control.check_fresh().is_ok() && disk.trouble().is_none();
         // Whoever watches hears of changes, not of each look.
         if told.replace(fresh) == Some(fresh) {

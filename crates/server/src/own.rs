@@ -45,7 +45,7 @@ pub(crate) fn look_after(
         peer: told.peers,
         node: told.node,
         enrol: told.enrol,
-        http: String::new(),
+        http: told.http,
         metrics: told.metrics,
         quic: told.quic,
     };

@@ -9,6 +9,7 @@ mod approvals;
 mod attacks;
 mod authorities;
 mod certificates;
+mod console;
 mod copies;
 mod damage;
 mod depth;
@@ -50,6 +51,9 @@ const TESTS: &[Test] = &[
     }),
     ("a_pin_pairs_across_three_replicas", |c| {
         Box::pin(pairing::a_pin_pairs_across_three_replicas(c))
+    }),
+    ("a_day_goes_by_in_the_console", |_| {
+        Box::pin(async { console::a_day_goes_by_in_the_console() })
     }),
     ("a_ticket_pairs", |c| Box::pin(pairing::a_ticket_pairs(c))),
     ("a_pairing_goes_on_after_an_interruption", |c| {
@@ -310,6 +314,29 @@ const TESTS: &[Test] = &[
     }),
 ];
 
+/// The tests that `tests/console` runs.
+const CONSOLE: &[Test] = &[
+    ("hostile_text_stays_text_without_javascript", |_| {
+        Box::pin(async { console::pages::hostile_text_stays_text_without_javascript() })
+    }),
+    ("axe_finds_nothing_in_either_theme", |_| {
+        Box::pin(async { console::pages::axe_finds_nothing_in_either_theme() })
+    }),
+    ("a_page_of_a_large_fleet_keeps_its_budget", |_| {
+        Box::pin(async { console::pages::a_page_of_a_large_fleet_keeps_its_budget() })
+    }),
+    ("a_page_outlives_its_replica_and_says_what_it_lacks", |_| {
+        Box::pin(async { console::faults::a_page_outlives_its_replica_and_says_what_it_lacks() })
+    }),
+    ("an_ended_session_leads_back_to_what_was_typed", |_| {
+        Box::pin(async { console::faults::an_ended_session_leads_back_to_what_was_typed() })
+    }),
+    ("every_other_action_is_carried_out", |_| {
+        Box::pin(async { console::faults::every_other_action_is_carried_out() })
+    }),
+];
+
 fn main() {
-    std::process::exit(runner::share(TESTS, CLUSTERS));
+    let console = std::env::args().any(|word| word == "--console");
+    std::process::exit(runner::share(if console { CONSOLE } else { TESTS }, CLUSTERS));
 }

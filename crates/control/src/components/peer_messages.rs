@@ -193,6 +193,10 @@ pub(crate) struct OwnStatus {
     pub(crate) leases_renewed: u64,
     #[prost(uint64, tag = "42")]
     pub(crate) renewals_refused: u64,
+    #[prost(uint64, tag = "51")]
+    pub(crate) disk_free_bytes: u64,
+    #[prost(uint64, tag = "52")]
+    pub(crate) disk_bytes: u64,
 }
 
 impl From<Result<(), Error>> for HandedOver {

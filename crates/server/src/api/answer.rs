@@ -281,7 +281,7 @@ fn cursor_of(message: &DynamicMessage) -> Option<(u64, u32)> {
 }
 
 /// The `ETag` of an answer. A node's heartbeat age is left out, or no two lists of nodes would ever match.
-fn weak_tag(text: &[u8]) -> String {
+pub(super) fn weak_tag(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
     let parts = text.split("\"last_seen_age_ms\":");
     let stable: String = parts
@@ -305,7 +305,7 @@ fn next_page(answer: &DynamicMessage, parts: &Parts) -> Option<String> {
     Some(format!("{}?{query}", parts.uri.path()))
 }
 
-fn takes_gzip(asked: &HeaderMap) -> bool {
+pub(super) fn takes_gzip(asked: &HeaderMap) -> bool {
     let accepted = text_of(asked, "accept-encoding").unwrap_or_default();
     accepted.split(',').any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
@@ -313,7 +313,7 @@ fn takes_gzip(asked: &HeaderMap) -> bool {
     })
 }
 
-fn gzip(text: &[u8]) -> Option<Bytes> {
+pub(super) fn gzip(text: &[u8]) -> Option<Bytes> {
     let mut packer = GzEncoder::new(Vec::with_capacity(text.len() / 4), Compression::fast());
     packer
         .write_all(text)

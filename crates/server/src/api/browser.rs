@@ -3,11 +3,12 @@
 //! Invariant: a session's secret travels in the cookie only, where no script reads it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::request::Parts;
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, HeaderName, StatusCode, header};
 use palyra_control::{Error, TokenSecret};
 use palyra_state::access::TokenKind;
 use serde::Deserialize;
@@ -38,11 +39,10 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, request: Request) -> Re
     let body = api.body(body, SIGN_IN_BODY).await?;
     let asked: SignIn = serde_json::from_slice(json_text(&body))
         .map_err(|_| api.refuse(&Wrong::new("", r#"its body is not {"secret": "..."}"#)))?;
-    let fail = |error| api.fail(&error);
-    let secret = TokenSecret::parse(TokenKind::SignIn, &asked.secret);
-    let principal = api.authenticate(&parts, secret).await.map_err(fail)?;
-    let source = principal.peer.source.ip().to_canonical();
-    let (cookie, life) = api.control.sign_in(secret, source).await.map_err(fail)?;
+    let (cookie, life) = api
+        .open_session(&parts, &asked.secret)
+        .await
+        .map_err(|error| api.fail(&error))?;
     Ok(set_cookie(&cookie, life.as_secs().max(1)))
 }
 
@@ -63,27 +63,48 @@ pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Resul
 }
 
 /// `Lax` lets a link from a chat or an alert open signed in; reads change nothing.
-fn set_cookie(value: &str, seconds: u64) -> Response {
+pub(super) fn session_cookie(value: &str, seconds: u64) -> [(HeaderName, String); 2] {
     let cookie = format!("{COOKIE}={value}; Path=/; Max-Age={seconds}; Secure; HttpOnly; SameSite=Lax");
-    let headers = [
-        (header::SET_COOKIE, cookie.as_str()),
-        (header::CACHE_CONTROL, "no-store"),
-    ];
-    (StatusCode::NO_CONTENT, headers).into_response()
+    [
+        (header::SET_COOKIE, cookie),
+        (header::CACHE_CONTROL, "no-store".to_owned()),
+    ]
 }
 
-/// The secret in the session cookie. Other cookies of the host may hold any bytes, and come in several headers.
+fn set_cookie(value: &str, seconds: u64) -> Response {
+    (StatusCode::NO_CONTENT, session_cookie(value, seconds)).into_response()
+}
+
+/// The secret in the session cookie.
 pub(super) fn session(headers: &HeaderMap) -> Option<TokenSecret> {
+    cookie(headers, COOKIE).map(|value| TokenSecret::parse(TokenKind::Session, value))
+}
+
+/// The value of a cookie. Other cookies of the host may hold any bytes, and come in several headers.
+pub(super) fn cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
     let lines = headers.get_all(header::COOKIE).iter();
     lines
         .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
         .find_map(|pair| {
             let (name, value) = str::from_utf8(pair.trim_ascii()).ok()?.split_once('=')?;
-            (name == COOKIE).then(|| TokenSecret::parse(TokenKind::Session, value))
+            (name == wanted).then_some(value)
         })
 }
 
 impl Api {
+    /// Spends a sign-in secret, and returns the session's secret and how long it lasts.
+    pub(super) async fn open_session(
+        &self,
+        parts: &Parts,
+        secret: &str,
+    ) -> Result<(String, Duration), Error> {
+        let secret = TokenSecret::parse(TokenKind::SignIn, secret);
+        let principal = self.authenticate(parts, secret).await?;
+        self.control
+            .sign_in(secret, principal.peer.source.ip().to_canonical())
+            .await
+    }
+
     /// Refuses a write that a page of another origin had the browser send.
     pub(super) fn check_origin(&self, parts: &Parts) -> Result<(), Problem> {
         let origin = parts.headers.get(header::ORIGIN);

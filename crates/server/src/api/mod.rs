@@ -9,6 +9,7 @@ mod auth;
 mod browser;
 mod calls;
 mod certificate;
+mod console;
 mod guesses;
 mod json;
 mod openapi;
@@ -45,6 +46,7 @@ struct Api {
     calls: HashMap<String, Arc<Call>>,
     forms: Forms,
     guesses: Guesses,
+    console: console::Console,
     /// Origins besides the listener's own whose pages may write with a session cookie.
     trusted_origins: Vec<String>,
     /// Largest body, in bytes.
@@ -52,13 +54,18 @@ struct Api {
 }
 
 /// The paths of the API. Requests have at most `largest` bytes.
-fn router(control: Control, largest: usize, trusted_origins: Vec<String>) -> anyhow::Result<Router> {
+fn router(
+    control: Control,
+    largest: usize,
+    trusted_origins: Vec<String>,
+    path_prefix: &str,
+) -> anyhow::Result<Router> {
     let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS)?;
     let calls = calls::all(&pool)?;
     let forms = Forms::of(&pool);
     let document = answer::Fixed::new(openapi::document(&calls, &forms).to_string());
     let (routes, _) = Gateway::new(control.clone()).node_routes(largest)?;
-    let mut router = Router::new()
+    let mut router = console::routes()
         .route(
             "/openapi.json",
             get(async move |asked: HeaderMap| document.answer(&asked)),
@@ -80,14 +87,22 @@ fn router(control: Control, largest: usize, trusted_origins: Vec<String>) -> any
         calls: by_rpc,
         forms,
         guesses: Guesses::default(),
+        console: console::Console::new(path_prefix),
         trusted_origins,
         largest,
     };
-    Ok(router
+    let router = router
         .method_not_allowed_fallback(wrong_method)
         .fallback(grpc_or_missing)
         .layer(axum::middleware::map_response(never_sniffed))
-        .with_state(Arc::new(api)))
+        .with_state(Arc::new(api));
+    // A proxy may pass its prefix on, or take it off.
+    Ok(match path_prefix {
+        "" => router,
+        prefix => Router::new()
+            .nest_service(prefix, router.clone())
+            .fallback_service(router),
+    })
 }
 
 /// Answers hold users' files and texts, which a browser with a session must not take for a page.

@@ -35,6 +35,10 @@ impl Problem {
         Problem::from_status(&status::status(error, served_by), served_by)
     }
 
+    pub(super) fn into_detail(self) -> Box<ErrorDetail> {
+        self.detail
+    }
+
     /// With another status than the error's class has.
     pub(super) fn with_status(self, status: StatusCode) -> Problem {
         Problem { status, ..self }

@@ -47,6 +47,7 @@ pub(crate) fn listen(
         control.clone(),
         config.limits.message.get(),
         config.http.origins(),
+        &config.http.prefix(),
     )?;
     let handshake = Arc::new(move || (Arc::clone(&shown), None));
     let admit = Arc::new(|_: &Arc<Peer>| Ok(Box::pin(std::future::pending()) as Closed));

@@ -1,6 +1,7 @@
 //! The API as programs use it, over the services of a cluster of one.
 
 mod access;
+mod console;
 
 use std::io::Read as _;
 use std::sync::OnceLock;
@@ -64,6 +65,7 @@ impl Served {
             fixture.control.clone(),
             1 << 20,
             vec!["https://proxy.example".to_owned()],
+            "",
         )
         .unwrap();
         Served { fixture, router }

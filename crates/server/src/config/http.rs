@@ -16,6 +16,8 @@ pub(crate) struct HttpSection {
     pub(crate) key: Option<PathBuf>,
     /// Origins besides the listener's own whose pages may write with a session cookie, such as a proxy's.
     trusted_origins: Vec<String>,
+    /// The path under which a proxy shows the console and the API, such as `/palyra`.
+    path_prefix: String,
 }
 
 impl HttpSection {
@@ -24,6 +26,16 @@ impl HttpSection {
         for path in [&mut self.certificate, &mut self.key].into_iter().flatten() {
             *path = folder.join(&*path);
         }
+    }
+
+    /// The path prefix with one slash before each part; empty when there is none.
+    pub(crate) fn prefix(&self) -> String {
+        self.path_prefix
+            .trim()
+            .split('/')
+            .filter(|part| !part.is_empty())
+            .flat_map(|part| ["/", part])
+            .collect()
     }
 
     /// The trusted origins as browsers spell them.
@@ -38,6 +50,14 @@ impl HttpSection {
         if let Some(wrong) = self.trusted_origins.iter().find(|text| origin(text).is_none()) {
             let cause = format!("{wrong:?} is no origin; write https://HOST or https://HOST:PORT");
             return Err(("http.trusted_origins", cause));
+        }
+        let prefix = self.prefix();
+        let is_plain = prefix
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"/-_".contains(&byte));
+        if !is_plain || matches!(prefix.split('/').nth(1), Some("console" | "v1")) {
+            let cause = "write a path such as /palyra: letters, digits, - and _, and not /console or /v1";
+            return Err(("http.path_prefix", cause.to_owned()));
         }
         let missing = match (&self.certificate, &self.key) {
             (Some(_), None) => "http.key",

@@ -36,6 +36,8 @@ pub(crate) struct Disk {
     stalled: AtomicU32,
     is_write_stopped: AtomicBool,
     background_errors: AtomicU64,
+    free_bytes: AtomicU64,
+    bytes: AtomicU64,
 }
 
 impl Disk {
@@ -53,6 +55,14 @@ impl Disk {
     /// Seconds since a write or sync got through, while one waits.
     pub(crate) fn stalled(&self) -> u32 {
         self.stalled.load(Ordering::Relaxed)
+    }
+
+    /// Free bytes and all bytes of the file system.
+    pub(crate) fn room(&self) -> (u64, u64) {
+        (
+            self.free_bytes.load(Ordering::Relaxed),
+            self.bytes.load(Ordering::Relaxed),
+        )
     }
 
     /// Flushes and compactions that failed since the start.
@@ -84,9 +94,11 @@ pub(crate) fn watch_over(
     let (watch, stopped) = mpsc::channel();
     let (ask, asked) = mpsc::sync_channel(1);
     let database = Arc::new(database);
-    let teller = (Arc::clone(&database), Arc::clone(disk));
+    let teller = (Arc::clone(&database), Arc::clone(disk), dir.to_owned());
     let judge = (database, Arc::clone(disk), dir.to_owned());
-    spawn("disk-teller", move || tell(&teller.0, &teller.1, &asked))?;
+    spawn("disk-teller", move || {
+        tell(&teller.0, &teller.1, &teller.2, &asked)
+    })?;
     spawn("disk-judge", move || {
         let (database, disk, dir) = judge;
         if let Some(failure) = wait_for_the_end(&database.monitor, &disk, &dir, &stopped, &ask) {
@@ -135,9 +147,17 @@ fn wait_for_the_end(
 }
 
 /// Asks the database, and logs what changes. Both may wait for the disk.
-fn tell(database: &OpenDatabase, disk: &Disk, asked: &Receiver<()>) {
+fn tell(database: &OpenDatabase, disk: &Disk, dir: &Path, asked: &Receiver<()>) {
     let mut told = None;
     while asked.recv().is_ok() {
+        if let Ok(found) = nix::sys::statvfs::statvfs(dir) {
+            disk.free_bytes.store(
+                found.blocks_available() * found.fragment_size(),
+                Ordering::Relaxed,
+            );
+            disk.bytes
+                .store(found.blocks() * found.fragment_size(), Ordering::Relaxed);
+        }
         let stopped = database.monitor.is_write_stopped();
         disk.is_write_stopped.store(stopped, Ordering::Relaxed);
         let failed = database.monitor.background_errors();

@@ -5,7 +5,13 @@ use palyra_state::access::Role;
 use super::*;
 
 impl Served {
-    async fn with_headers(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    pub(super) async fn with_headers(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Answer {
         let mut request = HttpRequest::builder()
             .method(method)
             .uri(path)
@@ -23,7 +29,7 @@ impl Served {
     }
 
     /// The `Cookie` header of a new session with the token's role.
-    async fn cookie(&self, token: &str) -> String {
+    pub(super) async fn cookie(&self, token: &str) -> String {
         let body = self.sign_in_body(token).await;
         let answer = self.with_headers("POST", browser::SIGN_IN, &[], &body).await;
         format!(

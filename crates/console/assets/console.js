@@ -1,0 +1,245 @@
+// Keeps a page live, moves it to another replica when its own is lost, and adds the keyboard. Pages work without it.
+
+const root = document.documentElement.dataset.root;
+const byId = (id) => document.getElementById(id);
+const all = (selector) => [...document.querySelectorAll(selector)];
+const main = byId("main");
+const still = main?.hasAttribute("data-still");
+const now = () => performance.now();
+
+// A replica speaks every second. After this long it is taken for lost.
+const SILENCE_MS = 4000;
+// A broken stream is opened again soon, because a DNS name may lead to another replica at once.
+const RETRY_MS = 250;
+const RETRY_MAX_MS = 3000;
+
+const live = { stream: null, opened: 0, heard: now(), fresh: now(), failures: 0, beat: null, ended: false, paused: false, moving: false };
+// The newest fragments that are not on the page yet, and the order of the sections.
+const waiting = { html: new Map(), order: null };
+
+// Merging
+
+const keyOf = (node) => node.getAttribute?.("id") ?? node.getAttribute?.("data-key") ?? null;
+
+// Changes `old` into `next` in place, so that focus, ticks, typed text and open menus stay.
+function merge(old, next) {
+  if (old.isEqualNode(next)) return;
+  if (old.nodeType !== Node.ELEMENT_NODE) {
+    old.nodeValue = next.nodeValue;
+    return;
+  }
+  for (const { name } of [...old.attributes]) {
+    if (name !== "open" && !next.hasAttribute(name)) old.removeAttribute(name);
+  }
+  for (const { name, value } of next.attributes) {
+    if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  }
+  const follows = old.nodeName === "PRE" && old.scrollHeight - old.scrollTop - old.clientHeight < 8;
+  const keyed = new Map([...old.children].filter(keyOf).map((child) => [keyOf(child), child]));
+  const plain = [...old.childNodes].filter((child) => !keyOf(child));
+  arrange(old, [...next.childNodes].map((child) => {
+    const match = keyOf(child) ? keyed.get(keyOf(child)) : plain.shift();
+    if (match?.nodeName !== child.nodeName) return child;
+    merge(match, child);
+    return match;
+  }));
+  if (follows) old.scrollTop = old.scrollHeight;
+}
+
+// Gives `parent` these children, and moves none that is in its place.
+function arrange(parent, children) {
+  const kept = new Set(children);
+  for (const child of [...parent.childNodes]) if (!kept.has(child)) child.remove();
+  let place = parent.firstChild;
+  for (const child of children) {
+    if (child === place) place = place.nextSibling;
+    else parent.insertBefore(child, place);
+  }
+}
+
+function show() {
+  if (live.paused || !waiting.order) return;
+  const elements = waiting.order.map((id) => {
+    if (!waiting.html.has(id)) return byId(id);
+    const template = document.createElement("template");
+    template.innerHTML = waiting.html.get(id);
+    const next = template.content.firstElementChild;
+    if (byId(id)) merge(byId(id), next);
+    return byId(id) ?? next;
+  });
+  arrange(byId("sections"), elements.filter((element) => element?.nodeName === "SECTION"));
+  waiting.html.clear();
+  waiting.order = null;
+}
+
+// The stream
+
+function listen() {
+  live.stream?.close();
+  const stream = new EventSource(still ? `${root}/beats` : location.pathname + location.search);
+  Object.assign(live, { stream, opened: now() });
+  stream.addEventListener("beat", (event) => {
+    Object.assign(live, { beat: JSON.parse(event.data), heard: now(), failures: 0, ended: false });
+    if (live.beat.quorum && !live.beat.problem && !live.paused) live.fresh = now();
+    tell();
+  });
+  stream.addEventListener("page", (event) => {
+    const page = JSON.parse(event.data);
+    for (const [id, html] of page.changed) waiting.html.set(id, html);
+    waiting.order = page.order;
+    show();
+  });
+  stream.addEventListener("ended", () => Object.assign(live, { ended: true, heard: now() }));
+  // EventSource gives up for good after a status such as 503, so the script does all reconnecting.
+  stream.onerror = () => {
+    stream.close();
+    const pause = Math.min(RETRY_MS * (2 ** live.failures++ - 1), RETRY_MAX_MS);
+    setTimeout(() => live.stream === stream && listen(), pause + 50);
+    tell();
+  };
+}
+
+function write(element, text) {
+  if (element.textContent !== text) element.textContent = text;
+}
+
+const isLost = () => !live.ended && (now() - live.heard > SILENCE_MS || live.failures > 2);
+
+function trouble(replica) {
+  if (live.ended) return "Your session has ended. Sign in again in another tab, or with “palyra console”: this page then goes on, with what you have typed.";
+  if (isLost()) return `${replica} does not answer. Looking for another replica…`;
+  if (!live.beat) return byId("band").textContent;
+  if (!live.beat.quorum) return `No quorum: ${replica} hears no majority of the replicas. Nothing can be changed, and what you see may be old.`;
+  return live.beat.problem;
+}
+
+// Says whom the page hears, and how old it is.
+function tell() {
+  const replica = live.beat?.replica ?? "The replica";
+  const band = trouble(replica);
+  write(byId("band"), band);
+  main.toggleAttribute("data-stale", Boolean(band) && !still);
+  if (!live.beat) return;
+  const seconds = Math.round((now() - live.fresh) / 1000);
+  const age = seconds < 120 ? `${seconds} s old` : `${Math.floor(seconds / 60)} min old`;
+  const [tone, text] = band ? ["warn", `from ${replica} · ${age}`] : live.paused ? ["idle", `paused · ${age}`] : ["good", `live from ${replica}`];
+  byId("fresh").className = `state ${tone}`;
+  write(byId("fresh"), text);
+}
+
+// Goes on at the first other replica that is ready, with a ticket for the session and with what was typed.
+async function handOver() {
+  // A secret is shown once, and a paused page is being read.
+  if (live.moving || live.paused || (still && !byId("form"))) return;
+  live.moving = true;
+  try {
+    const other = await Promise.any(live.beat.others.map(async (one) => {
+      const answer = await fetch(`${one.root}/ready`, { signal: AbortSignal.timeout(2000) });
+      if (!answer.ok) throw new Error("not ready");
+      return one;
+    }));
+    const query = byId("form") ? `?${new URLSearchParams(new FormData(byId("form")))}` : location.search;
+    const next = location.pathname.slice(root.length + 1) + query;
+    location.replace(`${other.root}/sign-in#${new URLSearchParams({ secret: other.ticket, next })}`);
+  } catch {
+    live.moving = false;
+  }
+}
+
+function watch() {
+  for (const clock of all("[data-left]")) {
+    const left = Math.floor((clock.dataset.left - now()) / 1000);
+    write(clock, left < 0 ? "expired" : `in ${Math.floor(left / 60)}:${String(left % 60).padStart(2, "0")}`);
+  }
+  if (!live.stream) return;
+  tell();
+  if (now() - Math.max(live.heard, live.opened) > SILENCE_MS) listen();
+  if (live.beat && !live.ended && (isLost() || (!live.beat.quorum && now() - live.fresh > SILENCE_MS))) handOver();
+}
+
+// A tab that nobody sees costs the replica nothing.
+function followVisibility() {
+  live.stream?.close();
+  Object.assign(live, { stream: null, heard: now(), failures: 0 });
+  if (!document.hidden) listen();
+}
+
+// Hands
+
+function pause() {
+  live.paused = !live.paused;
+  write(byId("pause"), live.paused ? "Resume" : "Pause");
+  show();
+  tell();
+}
+
+function step(by) {
+  const rows = all("tbody tr:has(a)");
+  rows[Math.max(0, rows.indexOf(document.activeElement.closest("tr")) + by)]?.querySelector("a").focus();
+}
+
+const KEYS = {
+  "/": () => document.querySelector("input[type=search]")?.select(),
+  "?": () => location.assign(`${root}/settings`),
+  j: () => step(1),
+  k: () => step(-1),
+  x: () => document.activeElement.closest("tr")?.querySelector("input")?.click(),
+  p: () => still || pause(),
+};
+let lastKey = "";
+
+function press(event) {
+  if (event.key === "Escape") event.target.blur();
+  if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input:not([type=checkbox]), select, textarea")) return;
+  const area = lastKey === "g" && all("[data-go]").find((link) => link.dataset.go === event.key);
+  lastKey = event.key;
+  const act = area ? () => area.click() : KEYS[event.key];
+  if (act) event.preventDefault();
+  act?.();
+}
+
+async function click({ target }) {
+  if (target.id === "pause") pause();
+  if (target.id === "tick-all") for (const tick of all("tbody input")) tick.checked = target.checked;
+  if (target.matches("[data-copy]")) {
+    await navigator.clipboard.writeText(target.previousElementSibling.textContent);
+    write(target, "Copied");
+    setTimeout(() => write(target, "Copy"), 1500);
+  }
+}
+
+// Keeps the command under a form equal to what the form would do.
+function retype({ currentTarget: form }) {
+  const quoted = (value) => (/^[\w.,:/=@-]+$/.test(value) ? value : `'${value.replaceAll("'", "'\\''")}'`);
+  const values = new FormData(form);
+  const fill = (_, option = "", name) => {
+    const words = values.getAll(name).map((value) => value.trim()).filter(Boolean);
+    return words.length ? `${option} ${words.map(quoted).join(" ")}` : "";
+  };
+  if (form.dataset.command) write(form.nextElementSibling.firstChild, form.dataset.command.replace(/( --[\w-]+)? \{(\w+)\}/g, fill));
+}
+
+// A link's secret stands behind `#`, which no server and no proxy sees.
+function signIn() {
+  const given = new URLSearchParams(location.hash.slice(1));
+  if (!given.has("secret")) return;
+  history.replaceState(null, "", location.pathname);
+  for (const name of ["secret", "next"]) if (given.has(name)) byId("sign-in").elements[name].value = given.get(name);
+  byId("sign-in").submit();
+}
+
+document.documentElement.toggleAttribute("data-scripted", true);
+if (byId("sign-in")) {
+  addEventListener("hashchange", signIn);
+  signIn();
+} else if (main) {
+  addEventListener("keydown", press);
+  addEventListener("click", click);
+  document.addEventListener("visibilitychange", followVisibility);
+  byId("form")?.addEventListener("input", retype);
+  // A form that is sent to a lost replica would end on the browser's error page, without what was typed.
+  byId("form")?.addEventListener("submit", (event) => isLost() && event.preventDefault());
+  document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+  followVisibility();
+  setInterval(watch, 250);
+}

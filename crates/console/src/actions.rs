@@ -1,0 +1,301 @@
+//! Actions: a form that names the target and the consequence, one call, and its result.
+//!
+//! Invariants: only a `POST` changes anything; the target's name comes from the cluster, never from the address; an
+//! action on a selection touches only what its preview has shown.
+
+mod results;
+pub(crate) mod table;
+mod targets;
+
+use crate::pages;
+use crate::params::Params;
+use crate::view::{Body, Button, Field, Form, Page, Section, Span};
+use crate::visit::{Failure, Result, Visit, refusal};
+use crate::words::{quoted, visible};
+use results::Then;
+use targets::{Found, Target};
+
+/// What an action can break, which decides how it is confirmed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Damage {
+    None,
+    /// Work is ended or somebody is turned away: the button is red.
+    Some,
+    /// It cannot be taken back: the target's name has to be typed.
+    Lasting,
+}
+
+/// A field of an action's form, named as the request's field that it fills.
+enum Input {
+    Optional(&'static str, &'static str),
+    Required(&'static str, &'static str),
+    Json(&'static str, &'static str),
+    /// Values with their labels; the first is the default.
+    Choice(
+        &'static str,
+        &'static str,
+        &'static [(&'static str, &'static str)],
+    ),
+    /// A value that the address brings.
+    Given(&'static str),
+    Fixed(&'static str, &'static str),
+}
+
+/// One row of [`table`].
+pub(crate) struct Action {
+    name: &'static str,
+    label: &'static str,
+    call: &'static str,
+    target: Target,
+    damage: Damage,
+    consequence: &'static str,
+    inputs: &'static [Input],
+    /// The same on the command line. `{field}` is a field's value; an option whose value is empty is left out.
+    command: &'static str,
+    then: Then,
+    /// The page to go back to, with `{}` for the target.
+    back: &'static str,
+}
+
+/// What a form that was sent leads to.
+#[derive(Debug)]
+pub enum Outcome {
+    /// Another page, by its address below the console's root.
+    Redirect(String),
+    /// A result that is shown once, or the form again with its refusal.
+    Page(Page),
+}
+
+pub(crate) fn named(name: &str) -> Result<&'static Action> {
+    table::ALL
+        .iter()
+        .copied()
+        .find(|action| action.name == name)
+        .ok_or_else(pages::missing)
+}
+
+/// Carries out the action whose form was sent.
+pub async fn submit(visit: &Visit<'_>, name: &str, given: &Params) -> Result<Outcome> {
+    let action = named(name)?;
+    match action.carry_out(visit, given).await {
+        Err(failure) => Ok(Outcome::Page(action.again(visit, given, failure).await)),
+        done => done,
+    }
+}
+
+impl Action {
+    /// The button that leads to the form for one target.
+    pub(crate) fn button(&self, visit: &Visit<'_>, target: impl std::fmt::Display) -> Span {
+        Span::Button(self.control(visit, &Params::of(self.target.field(), target)))
+    }
+
+    /// The button that leads to the form with these values.
+    pub(crate) fn control(&self, visit: &Visit<'_>, given: &Params) -> Button {
+        let needed = visit.calls.role_for(self.call);
+        let off = match (visit.role < needed, visit.has_quorum) {
+            (true, _) => format!(
+                "needs the role {}; yours is {}",
+                needed.as_str(),
+                visit.role.as_str()
+            ),
+            (false, false) => "the cluster has no quorum".to_owned(),
+            (false, true) => String::new(),
+        };
+        let style = match (self.damage, &self.then) {
+            (Damage::Some | Damage::Lasting, _) => "danger",
+            (Damage::None, Then::Pin | Then::Admitted) => "main",
+            (Damage::None, _) => "",
+        };
+        Button {
+            label: self.label,
+            to: given.at(&format!("do/{}", self.name)),
+            style,
+            off,
+        }
+    }
+
+    pub(crate) fn done(&self) -> String {
+        format!("{}: done.", self.label)
+    }
+
+    /// The page with the form.
+    pub(crate) async fn page(&self, visit: &Visit<'_>, given: &Params) -> Result<Page> {
+        let found = self.target.find(visit, self, given).await?;
+        Ok(self.form(visit, found, &visit.request_id))
+    }
+
+    async fn carry_out(&self, visit: &Visit<'_>, given: &Params) -> Result<Outcome> {
+        let mut request = self.request(given);
+        for input in self.inputs {
+            if let Input::Required(name, label) = input
+                && !given.has(name)
+            {
+                return Err(refusal("invalid", format!("“{label}” is empty"), "fill it in"));
+            }
+        }
+        if self.damage == Damage::Lasting
+            && given.get("confirm") != self.target.find(visit, self, given).await?.to_type
+        {
+            return Err(refusal(
+                "invalid",
+                "the name that you typed is another one",
+                "nothing was changed",
+            ));
+        }
+        request = request.and("request_id", given.get("request_id"));
+        self.then
+            .outcome(self, given, visit.calls.call(self.call, request).await?)
+    }
+
+    /// The form with what was typed, under the refusal. An outcome that is unknown keeps its request id.
+    async fn again(&self, visit: &Visit<'_>, given: &Params, failure: Failure) -> Page {
+        let found = self.target.find(visit, self, given).await;
+        let found = found.unwrap_or_else(|_| Found::unseen(given));
+        let request_id = if failure.unknown || failure.retryable {
+            given.get("request_id")
+        } else {
+            &visit.request_id
+        };
+        let mut page = self.form(visit, found, request_id);
+        page.sections.insert(0, pages::refused(&failure));
+        Page {
+            refused: failure.class,
+            ..page
+        }
+    }
+
+    /// The fields of the call. A form cannot set others than the action names.
+    fn request(&self, given: &Params) -> Params {
+        let target = given.only(&[self.target.field()]);
+        self.inputs.iter().fold(target, |request, input| match *input {
+            Input::Fixed(name, value) => request.and(name, value),
+            Input::Choice(name, _, options) if !given.has(name) => request.and(name, options[0].0),
+            Input::Optional(name, _)
+            | Input::Required(name, _)
+            | Input::Json(name, _)
+            | Input::Choice(name, ..)
+            | Input::Given(name) => request.and(name, given.get(name)),
+        })
+    }
+
+    fn form(&self, visit: &Visit<'_>, found: Found, request_id: &str) -> Page {
+        let request = self.request(&found.given);
+        let mut fields: Vec<Field> = self
+            .inputs
+            .iter()
+            .filter_map(|input| input.field(&request))
+            .collect();
+        let typed: Vec<&str> = fields.iter().map(|field| field.name).collect();
+        if self.damage == Damage::Lasting {
+            let label = format!("This cannot be undone. Type {} to confirm", found.to_type);
+            fields.push(Field {
+                name: "confirm",
+                label,
+                required: true,
+                ..Field::default()
+            });
+        }
+        let pattern = match request.only(&["ids"]).pairs().count() {
+            0 | 1 => self.command.to_owned(),
+            _ => format!("echo {{ids}} | xargs -n 1 {}", self.command.replace(" {ids}", "")),
+        };
+        let command = fill(&pattern, &request);
+        let mut submit = self.control(visit, &Params::default());
+        if submit.off.is_empty() {
+            submit.off = visible(&found.obstacle);
+        }
+        let form = Form {
+            to: submit.to.clone(),
+            lead: self.consequence.to_owned(),
+            hidden: request.without(&typed).and("request_id", request_id),
+            fields,
+            submit,
+            back: self.back(&request),
+            pattern,
+        };
+        let mut sections = found.sections;
+        let place = if matches!(self.target, Target::Selection(_)) {
+            0
+        } else {
+            sections.len()
+        };
+        sections.insert(place, Section::new("Confirm", Body::Form(form)).command(&command));
+        Page::new(
+            self.area(),
+            format!("{} {}", self.label, found.name).trim_end(),
+            Vec::new(),
+            sections,
+        )
+        .still()
+    }
+
+    fn area(&self) -> &'static str {
+        self.back.split('/').next().unwrap_or_default()
+    }
+
+    fn back(&self, given: &Params) -> String {
+        let target: String =
+            form_urlencoded::byte_serialize(given.get(self.target.field()).as_bytes()).collect();
+        self.back.replace("{}", &target)
+    }
+}
+
+impl Input {
+    fn field(&self, values: &Params) -> Option<Field> {
+        let (name, label, options) = match *self {
+            Input::Optional(name, label) => (name, format!("{label} (optional)"), &[][..]),
+            Input::Required(name, label) | Input::Json(name, label) => (name, label.to_owned(), &[][..]),
+            Input::Choice(name, label, options) => (name, label.to_owned(), options),
+            Input::Given(_) | Input::Fixed(..) => return None,
+        };
+        Some(Field {
+            name,
+            label,
+            value: values.get(name).to_owned(),
+            required: matches!(self, Input::Required(..)),
+            multiline: matches!(self, Input::Json(..)),
+            options: options
+                .iter()
+                .map(|(value, label)| ((*value).to_owned(), (*label).to_owned()))
+                .collect(),
+        })
+    }
+}
+
+/// A command's pattern with the values in it, quoted for a shell.
+fn fill(pattern: &str, values: &Params) -> String {
+    let mut words: Vec<String> = Vec::new();
+    for word in pattern.split(' ') {
+        match word.strip_prefix('{').and_then(|rest| rest.split_once('}')) {
+            None => words.push(word.to_owned()),
+            Some((name, unit)) if values.has(name) => words.extend(
+                values
+                    .only(&[name])
+                    .pairs()
+                    .map(|(_, value)| quoted(value) + unit),
+            ),
+            Some(_) => drop(words.pop_if(|last| last.starts_with("--"))),
+        }
+    }
+    words.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_form_sets_only_the_fields_that_its_action_names() {
+        let sent = Params::parse(b"id=7&decision=allow&scope=timeboxed&reason=+it%27s+late+");
+        let request = table::DENY.request(&sent);
+        assert_eq!(request.to_string(), "id=7&decision=deny&reason=it%27s+late");
+        assert_eq!(
+            fill(table::DENY.command, &request),
+            "palyra approval decide 7 --deny --reason 'it'\\''s late'"
+        );
+        assert_eq!(
+            fill(table::DENY.command, &Params::of("id", 7)),
+            "palyra approval decide 7 --deny"
+        );
+    }
+}

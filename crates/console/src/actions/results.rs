@@ -1,0 +1,127 @@
+//! What is shown when an action was carried out.
+
+use bytes::Bytes;
+use palyra_proto::access::v1::CreateTokenResponse;
+use palyra_proto::bulk::v1::{BulkResponse, BulkResult};
+use palyra_proto::dispatch::v1::InvokeResponse;
+use palyra_proto::pairing::v1::{CodeInfo, MintPinResponse, MintTicketResponse};
+
+use super::{Action, Outcome};
+use crate::charts::Qr;
+use crate::params::Params;
+use crate::view::{Body, Page, Section, Span, item, link, mono, quiet, row, state, text, time, tone};
+use crate::visit::{Result, decode};
+use crate::words::{count, grouped, quoted, short};
+
+pub(super) enum Then {
+    Back,
+    /// As `Back`, for an action that lets somebody in, whose button stands out.
+    Admitted,
+    Job,
+    Pin,
+    Ticket,
+    Token,
+    /// The outcome for each target of a selection.
+    Results,
+}
+
+impl Then {
+    pub(super) fn outcome(&self, action: &Action, given: &Params, answer: Bytes) -> Result<Outcome> {
+        let back = |page: &str| Ok(Outcome::Redirect(Params::of("done", action.name).at(page)));
+        let sections = match self {
+            Then::Back | Then::Admitted => return back(&action.back(given)),
+            Then::Job => {
+                let job = decode::<InvokeResponse>(answer)?.dispatch.unwrap_or_default();
+                return Ok(Outcome::Redirect(format!("jobs/{}", job.id)));
+            }
+            Then::Pin => {
+                let minted: MintPinResponse = decode(answer)?;
+                let code = minted.code.unwrap_or_default();
+                let command = format!(
+                    "palyra node run --enrol HOST:7442 --code {} --pin {}",
+                    code.number,
+                    quoted(&minted.pin)
+                );
+                pairing(
+                    Section::new("PIN", Body::Secret(minted.pin, None)),
+                    &code,
+                    &command,
+                )
+            }
+            Then::Ticket => {
+                let minted: MintTicketResponse = decode(answer)?;
+                let qr = Qr::of(&minted.ticket);
+                let ticket = Section::new("Ticket", Body::Secret(minted.ticket, qr));
+                pairing(
+                    ticket,
+                    &minted.code.unwrap_or_default(),
+                    "palyra node run --ticket-file FILE",
+                )
+            }
+            Then::Token => {
+                let made: CreateTokenResponse = decode(answer)?;
+                let ends = vec![
+                    text("Shown once. Expires"),
+                    time(made.token.unwrap_or_default().expires_at_ms),
+                ];
+                vec![Section::new("Token", Body::Secret(made.secret, None)).aside(ends)]
+            }
+            Then::Results => {
+                let done: BulkResponse = decode(answer)?;
+                match done.results.as_slice() {
+                    [one] if one.outcome == "changed" => return back(&format!("{}/{}", action.back, one.id)),
+                    _ => vec![outcomes(action, &done)],
+                }
+            }
+        };
+        Ok(Outcome::Page(
+            Page::new(action.area(), action.label, Vec::new(), sections).still(),
+        ))
+    }
+}
+
+fn pairing(secret: Section, code: &CodeInfo, command: &str) -> Vec<Section> {
+    let next = vec![
+        text("Run this on the machine. It then shows check digits, and waits under"),
+        link("approvals", "Approvals"),
+    ];
+    vec![
+        secret.aside(vec![
+            text("Shown once. Expires"),
+            Span::Countdown(code.expires_at_ms),
+        ]),
+        Section::note("Next", "busy", next).command(command),
+    ]
+}
+
+/// Each target of a selection with what became, or would become, of it.
+pub(super) fn outcomes(action: &Action, answer: &BulkResponse) -> Section {
+    let word = |outcome: &str| {
+        if answer.dry_run && outcome == "changed" {
+            "will change"
+        } else {
+            outcome
+        }
+        .to_owned()
+    };
+    let row = |one: &BulkResult| {
+        let why = quiet(one.error.as_ref().map_or("", |error| &error.message));
+        let leases =
+            quiet(format!("ends {}", count(one.leases_ended.into(), "lease"))).when(one.leases_ended > 0);
+        let outcome = Span::State(tone(&one.outcome), word(&one.outcome));
+        let name = item(action.back, &one.id, &one.name);
+        row![one.id; [name], [mono(short(&one.id))], [state(&one.state)], [outcome, why, leases]]
+    };
+    let sums: Vec<String> = answer
+        .outcomes
+        .iter()
+        .map(|(outcome, sum)| format!("{} {}", grouped(*sum), word(outcome)))
+        .collect();
+    let title = if answer.dry_run { "Preview" } else { "Result" };
+    Section::table(
+        title,
+        &["Name", "Id~", "Before", "Outcome"],
+        answer.results.iter().map(row).collect(),
+    )
+    .aside(vec![text(sums.join(" · "))])
+}

@@ -1,0 +1,291 @@
+//! What an action is done to: looked up, named, and shown before anybody confirms.
+
+use palyra_proto::approval::v1::GetApprovalResponse;
+use palyra_proto::bulk::v1::BulkResponse;
+use palyra_proto::cluster::v1::StatusResponse;
+use palyra_proto::node::v1::{GetDeviceResponse, GetNodeResponse};
+use palyra_proto::pairing::v1::GetRequestResponse;
+use palyra_proto::policy::v1::ExplainPolicyResponse;
+
+use super::{Action, results};
+use crate::params::Params;
+use crate::view::{Section, Span, actor, mono, state, text, time};
+use crate::visit::{Result, Visit, refusal};
+use crate::words::{count, duration, short};
+
+/// A name that is longer is confirmed by the short id.
+const TYPED_MAX: usize = 40;
+
+pub(super) enum Target {
+    None,
+    /// The value of this field is the target's name.
+    Named(&'static str),
+    Device,
+    Worker,
+    Capability,
+    Pairing,
+    Approval,
+    /// A replica, whose id is in this field.
+    Replica(&'static str),
+    /// Ticked rows of a list, or all that match its filters; with the noun for one.
+    Selection(&'static str),
+}
+
+#[derive(Default)]
+pub(super) struct Found {
+    pub(super) name: String,
+    pub(super) to_type: String,
+    /// The form's values, with the target by its id.
+    pub(super) given: Params,
+    pub(super) sections: Vec<Section>,
+    /// Why the cluster would refuse; empty when nothing is known against it.
+    pub(super) obstacle: String,
+}
+
+impl Found {
+    /// For a target that cannot be looked up now.
+    pub(super) fn unseen(given: &Params) -> Found {
+        Found {
+            to_type: "its name".to_owned(),
+            given: given.clone(),
+            ..Found::default()
+        }
+    }
+
+    fn new(name: &str, id: &str, given: Params, sections: Vec<Section>) -> Found {
+        let can_type =
+            (1..=TYPED_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
+        let to_type = if can_type { name } else { short(id) }.to_owned();
+        Found {
+            name: name.to_owned(),
+            to_type,
+            given,
+            sections,
+            obstacle: String::new(),
+        }
+    }
+
+    fn unless(mut self, refused: bool, why: &str) -> Found {
+        if refused {
+            why.clone_into(&mut self.obstacle);
+        }
+        self
+    }
+}
+
+impl Target {
+    /// The field of the request that holds the target.
+    pub(super) fn field(&self) -> &'static str {
+        match self {
+            Target::None => "",
+            Target::Named(field) | Target::Replica(field) => field,
+            Target::Device | Target::Capability => "device_id",
+            Target::Worker | Target::Pairing | Target::Approval => "id",
+            Target::Selection(_) => "ids",
+        }
+    }
+
+    pub(super) async fn find(&self, visit: &Visit<'_>, action: &Action, given: &Params) -> Result<Found> {
+        let (field, key) = (self.field(), given.get(self.field()));
+        match self {
+            Target::None | Target::Named(_) => Ok(Found::new(key, key, given.with(field, key), Vec::new())),
+            Target::Device | Target::Worker => {
+                let found: GetDeviceResponse = visit
+                    .ask("FleetService/GetDevice", Params::of("device_id", key))
+                    .await?;
+                let device = found.device.unwrap_or_default();
+                let facts = vec![
+                    ("Id", vec![mono(&device.id)]),
+                    ("State", vec![state(&device.status)]),
+                    ("Paired", vec![time(device.paired_at_ms)]),
+                ];
+                Ok(Found::new(
+                    &device.name,
+                    &device.id,
+                    given.with(field, &device.id),
+                    vec![Section::facts("Machine", facts)],
+                ))
+            }
+            Target::Replica(_) => {
+                let status: StatusResponse = visit.get("ClusterService/Status").await?;
+                let replica = status
+                    .replicas
+                    .iter()
+                    .find(|replica| replica.id.to_string() == key);
+                let replica = replica.ok_or_else(|| {
+                    refusal("not_found", "there is no such replica", "palyra cluster status")
+                })?;
+                Ok(Found::new(&replica.name, key, given.clone(), Vec::new()))
+            }
+            Target::Capability => capability(visit, given).await,
+            Target::Pairing => pairing(visit, given).await,
+            Target::Approval => approval(visit, given).await,
+            Target::Selection(noun) => selection(visit, action, noun, given).await,
+        }
+    }
+}
+
+async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
+    let found: GetNodeResponse = visit
+        .ask("FleetService/GetNode", given.only(&["device_id"]))
+        .await?;
+    let node = found.node.unwrap_or_default();
+    let offered = node
+        .capabilities
+        .iter()
+        .find(|one| one.name == given.get("capability"));
+    let offered = offered.ok_or_else(|| {
+        refusal(
+            "not_found",
+            "the node offers no such capability",
+            "pick one on the node's page",
+        )
+    })?;
+    let question = Params::of("node", &node.device_id).and("capability", &offered.name);
+    let verdict: ExplainPolicyResponse = visit.ask("PolicyService/ExplainPolicy", question).await?;
+    let effect = if offered.effect == "once" {
+        "never started twice"
+    } else {
+        "may run again after a lost connection"
+    };
+    let facts = vec![
+        ("Description", vec![text(&offered.description)]),
+        (
+            "Node",
+            vec![
+                state(&node.status),
+                text("· the job waits until it is back").when(node.status != "online"),
+            ],
+        ),
+        ("Effect", vec![text(effect)]),
+        (
+            "Time limit",
+            vec![text(duration(offered.timeout_ms)).when(offered.timeout_ms > 0)],
+        ),
+        (
+            "Consent",
+            vec![text("a person at the machine has to allow it").when(offered.local_mediation)],
+        ),
+    ];
+    let given = given
+        .with("device_id", &node.device_id)
+        .and("payload", example(&offered.description));
+    let found = Found::new(
+        &format!("{} on {}", offered.name, node.name),
+        "",
+        given,
+        vec![Section::facts("Capability", facts)],
+    );
+    Ok(found
+        .unless(node.cordon.is_some(), "the node is cordoned")
+        .unless(!verdict.allowed, &verdict.reason))
+}
+
+/// The JSON object that a description holds as an example; an empty one when there is none.
+fn example(description: &str) -> &str {
+    let between = description
+        .find('{')
+        .zip(description.rfind('}'))
+        .and_then(|(first, last)| description.get(first..=last));
+    between
+        .filter(|json| serde_json::from_str::<serde_json::Value>(json).is_ok())
+        .unwrap_or("{}")
+}
+
+/// The check digits are not shown, so that they have to be read off the machine.
+async fn pairing(visit: &Visit<'_>, given: &Params) -> Result<Found> {
+    let found: GetRequestResponse = visit
+        .ask("PairingService/GetRequest", given.only(&["id"]))
+        .await?;
+    let request = found.request.unwrap_or_default();
+    let replaces = "A machine with this id is paired already, and loses its certificates if you approve.";
+    let facts = vec![
+        (
+            "Warning",
+            vec![
+                Span::State("bad", String::new()).when(request.replaces_device),
+                text(replaces).when(request.replaces_device),
+            ],
+        ),
+        ("From", vec![mono(&request.source)]),
+        ("Proved with", vec![text(&request.method)]),
+        ("Id", vec![mono(&request.device_id)]),
+        ("Expires", vec![Span::Countdown(request.expires_at_ms)]),
+    ];
+    let found = Found::new(
+        &request.device_name,
+        &request.id,
+        given.with("id", &request.id),
+        vec![Section::facts("Machine", facts)],
+    );
+    Ok(found.unless(
+        request.status != "pending_approval",
+        &format!("it is {} already", request.status),
+    ))
+}
+
+async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
+    let found: GetApprovalResponse = visit.ask("ApprovalService/Get", given.only(&["id"])).await?;
+    let approval = found.approval.unwrap_or_default();
+    let prompt = approval.prompt.unwrap_or_default();
+    let facts = vec![
+        ("Summary", vec![text(&prompt.summary)]),
+        ("Risk", vec![text(&prompt.risk)]),
+        ("Asked by", vec![actor(&approval.requested_by)]),
+        ("Expires", vec![Span::Countdown(approval.expires_at_ms)]),
+    ];
+    let found = Found::new(
+        &approval.tool,
+        &approval.id,
+        given.with("id", &approval.id),
+        vec![Section::facts("Request", facts)],
+    );
+    Ok(found
+        .unless(
+            approval.subject == "pairing",
+            "a machine is approved with its check digits",
+        )
+        .unless(
+            approval.state != "pending",
+            &format!("it is {} already", approval.state),
+        ))
+}
+
+async fn selection(visit: &Visit<'_>, action: &Action, noun: &str, given: &Params) -> Result<Found> {
+    let picked = given.only(if given.has("ids") {
+        &["ids"]
+    } else {
+        &["text", "selector", "states"]
+    });
+    let all = picked == Params::default();
+    let preview: BulkResponse = visit
+        .ask(
+            action.call,
+            picked
+                .and("all", all)
+                .and("dry_run", true)
+                .and("reason", "preview"),
+        )
+        .await?;
+    let due: Vec<_> = preview
+        .results
+        .iter()
+        .filter(|one| one.outcome == "changed")
+        .collect();
+    let name = match due.as_slice() {
+        [one] => one.name.clone(),
+        _ => count(due.len() as u64, noun),
+    };
+    let given = due
+        .iter()
+        .fold(given.without(&["ids"]), |given, one| given.and("ids", &one.id));
+    let total = preview.page.as_ref().map_or(0, |page| page.total);
+    let too_many = format!(
+        "{} match: narrow the filter, or use the command line",
+        count(total, noun)
+    );
+    let found = Found::new(&name, "", given, vec![results::outcomes(action, &preview)]);
+    Ok(found
+        .unless(due.is_empty(), "nothing would change")
+        .unless(total > preview.results.len() as u64, &too_many))
+}

@@ -1,0 +1,237 @@
+//! A list that is searched, sorted, counted and paged at the replica. Its address holds the whole view.
+
+use palyra_proto::common::v1::PageInfo;
+
+use crate::actions::Action;
+use crate::params::Params;
+use crate::view::{Body, Button, Column, Page, Row, Section, Table, quiet};
+use crate::visit::{Result, Visit};
+use crate::words::{grouped, quoted, spaced};
+
+/// Rows of a page unless more are asked for, and the sizes that may be.
+const SIZES: [&str; 3] = ["100", "500", "1000"];
+/// The parameters that select, each with its option of `palyra`.
+const OPTIONS: [(&str, &str); 7] = [
+    ("text", "--search"),
+    ("selector", "--selector"),
+    ("states", "--state"),
+    ("actor", "--actor"),
+    ("subject", "--subject"),
+    ("action_prefix", "--action"),
+    ("sort", "--sort"),
+];
+/// The boxes of a list whose entries have labels.
+pub(crate) const TEXT_AND_LABELS: &[(&str, &str)] =
+    &[("text", "Search"), ("selector", "Labels: zone=b,!spare")];
+
+/// What is fixed for a list.
+pub(crate) struct List {
+    pub(crate) path: &'static str,
+    pub(crate) title: &'static str,
+    pub(crate) call: &'static str,
+    pub(crate) command: &'static str,
+    /// Headings as [`Section::table`] takes them, each with what it sorts by.
+    pub(crate) columns: &'static [(&'static str, &'static str)],
+    /// The boxes to type into: parameter and label.
+    pub(crate) boxes: &'static [(&'static str, &'static str)],
+    /// The order without a choice; empty: newest first.
+    pub(crate) sort: &'static str,
+    /// Whether its entries are counted and picked by state.
+    pub(crate) has_states: bool,
+    pub(crate) actions: &'static [&'static Action],
+}
+
+/// The controls around a list's table.
+#[derive(Debug)]
+pub(crate) struct Filters {
+    pub(crate) path: &'static str,
+    /// Parameter, label and value.
+    pub(crate) boxes: Vec<(&'static str, &'static str, String)>,
+    /// The part of the view that a new search keeps.
+    pub(crate) kept: Params,
+    /// The filters, for an action on all that match.
+    pub(crate) selection: Params,
+    pub(crate) chips: Vec<Chip>,
+    pub(crate) pages: Vec<Chip>,
+    pub(crate) actions: Vec<Button>,
+    pub(crate) problem: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct Chip {
+    pub(crate) label: String,
+    pub(crate) count: String,
+    pub(crate) to: String,
+    pub(crate) current: bool,
+}
+
+impl List {
+    /// The request for the view in a page's address.
+    pub(crate) fn request(&self, view: &Params) -> Params {
+        let mut names = vec!["states", "sort", "descending", "after"];
+        names.extend(self.boxes.iter().map(|(name, _)| *name));
+        let mut request = view.only(&names).and("limit", size(view));
+        if !view.has("sort") {
+            request = request
+                .and("sort", self.sort)
+                .with("descending", self.sort.is_empty());
+        }
+        if self.has_states && !view.has("states") {
+            request = request.and("states", "all");
+        }
+        request.and("counts", self.has_states)
+    }
+
+    /// A few rows of this list as a section of another page.
+    pub(crate) fn excerpt(&self, title: &'static str, rows: Vec<Row>) -> Section {
+        let headings: Vec<&str> = self.columns.iter().map(|column| column.0).collect();
+        Section::table(title, &headings, rows)
+    }
+
+    /// The page with the rows that were found. A mistake in a filter is told beside the box that holds it.
+    pub(crate) fn page(
+        &self,
+        visit: &Visit<'_>,
+        view: &Params,
+        found: Result<(Vec<Row>, Option<PageInfo>)>,
+    ) -> Result<Page> {
+        let (rows, info, problem) = match found {
+            Ok((rows, info)) => (rows, info.unwrap_or_default(), String::new()),
+            Err(wrong) if wrong.class == "invalid" => (
+                Vec::new(),
+                PageInfo::default(),
+                format!("{}; {}", wrong.message, wrong.next),
+            ),
+            Err(failure) => return Err(failure),
+        };
+        let request = self.request(view);
+        let first = view.without(&["after", "done"]);
+        let shown = quiet(format!(
+            "{} of {}",
+            grouped(rows.len() as u64),
+            grouped(info.total)
+        ))
+        .when(self.has_states);
+        let filters = Filters {
+            path: self.path,
+            boxes: self
+                .boxes
+                .iter()
+                .map(|(name, label)| (*name, *label, view.get(name).to_owned()))
+                .collect(),
+            kept: view.only(&["states", "sort", "descending", "limit"]),
+            selection: view.only(&["text", "selector", "states"]),
+            chips: self.chips(&first, &info),
+            pages: self.pages(view, &info),
+            actions: self
+                .actions
+                .iter()
+                .map(|action| action.control(visit, &Params::default()))
+                .collect(),
+            problem,
+        };
+        let table = Table {
+            columns: self.columns(&first, &request),
+            rows,
+            filters: Some(filters),
+        };
+        let section = Section::new("List", Body::Table(Box::new(table)))
+            .aside(vec![shown])
+            .command(&self.command(&request));
+        Ok(Page::new(self.path, self.title, Vec::new(), vec![section]))
+    }
+
+    fn columns(&self, view: &Params, request: &Params) -> Vec<Column> {
+        let column = |(heading, key): &(&'static str, &str)| {
+            let mut column = Column::new(heading);
+            column.shown = !view.pairs().any(|pair| pair == ("hide", column.heading));
+            if !key.is_empty() {
+                column.order = match (request.get("sort") == *key, request.get("descending")) {
+                    (false, _) => "",
+                    (true, "true") => "descending",
+                    (true, _) => "ascending",
+                };
+                let turned = if column.order == "ascending" { "true" } else { "" };
+                column.sort = view.with("sort", key).with("descending", turned).at(self.path);
+            }
+            column
+        };
+        self.columns.iter().map(column).collect()
+    }
+
+    fn chips(&self, view: &Params, info: &PageInfo) -> Vec<Chip> {
+        let picked = view.get("states");
+        let chip = |state: &str, count: String| Chip {
+            label: if state.is_empty() {
+                "all".to_owned()
+            } else {
+                spaced(state)
+            },
+            count,
+            to: view.with("states", state).at(self.path),
+            current: state == picked,
+        };
+        let mut chips = Vec::from_iter(self.has_states.then(|| chip("", String::new())));
+        let present = info.counts.iter().filter(|(_, count)| **count > 0);
+        chips.extend(present.map(|(state, count)| chip(state, grouped(*count))));
+        if !picked.is_empty() && !chips.iter().any(|chip| chip.current) {
+            chips.push(chip(picked, grouped(info.total)));
+        }
+        chips
+    }
+
+    fn pages(&self, view: &Params, info: &PageInfo) -> Vec<Chip> {
+        let chip = |label: String, to: Params, current| Chip {
+            label,
+            count: String::new(),
+            to: to.without(&["done"]).at(self.path),
+            current,
+        };
+        let mut pages = Vec::new();
+        if view.has("after") {
+            pages.push(chip("First page".to_owned(), view.without(&["after"]), false));
+        }
+        if !info.next.is_empty() {
+            pages.push(chip(
+                "Next page".to_owned(),
+                view.with("after", &info.next),
+                false,
+            ));
+        }
+        if !pages.is_empty() || view.has("limit") {
+            pages.extend(SIZES.map(|rows| {
+                chip(
+                    format!("{rows} rows"),
+                    view.with("limit", rows),
+                    rows == size(view),
+                )
+            }));
+        }
+        pages
+    }
+
+    fn command(&self, request: &Params) -> String {
+        let mut command = self.command.to_owned();
+        for (name, option) in OPTIONS.iter().filter(|(name, _)| request.has(name)) {
+            command += &format!(" {option} {}", quoted(request.get(name)));
+        }
+        command
+            + if request.get("descending") == "true" {
+                " --desc"
+            } else {
+                ""
+            }
+    }
+}
+
+fn size(view: &Params) -> &'static str {
+    SIZES
+        .into_iter()
+        .find(|size| *size == view.get("limit"))
+        .unwrap_or(SIZES[0])
+}
+
+/// The request for the newest entries of a list.
+pub(crate) fn newest(limit: u32) -> Params {
+    Params::of("descending", true).and("limit", limit)
+}

@@ -1,0 +1,94 @@
+//! Which page an address means.
+
+mod approvals;
+mod cluster;
+mod jobs;
+mod journal;
+mod node;
+mod nodes;
+mod overview;
+mod runs;
+mod security;
+mod settings;
+mod workers;
+
+use crate::actions;
+use crate::params::Params;
+use crate::view::{Page, Section, mono, text};
+use crate::visit::{Failure, Result, Visit, refusal};
+
+/// The page at `path` below the console's root, with `view` as its query.
+pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> {
+    let path = path.trim_end_matches('/');
+    let mut page = match path.split_once('/').unwrap_or((path, "")) {
+        ("", "") => overview::page(visit).await,
+        ("nodes", "") => nodes::nodes(visit, view).await,
+        ("devices", "") => nodes::devices(visit, view).await,
+        ("nodes" | "devices", id) => node::page(visit, id).await,
+        ("jobs", "") => jobs::list(visit, view).await,
+        ("jobs", id) => jobs::one(visit, id).await,
+        ("approvals", "") => approvals::page(visit, view).await,
+        ("workers", "") => workers::list(visit, view).await,
+        ("workers", id) => workers::one(visit, id).await,
+        ("runs", "") => runs::list(visit, view).await,
+        ("runs", id) => runs::one(visit, id).await,
+        ("leases", "") => workers::leases(visit, view).await,
+        ("cluster", "") => cluster::page(visit).await,
+        ("security", "") => security::page(visit).await,
+        ("journal", "") => journal::list(visit, view).await,
+        ("journal", "verify") => journal::verify(visit).await,
+        ("journal", cursor) => journal::proof(visit, cursor).await,
+        ("settings", "") => Ok(settings::page(visit)),
+        ("do", name) => actions::named(name)?.page(visit, view).await,
+        _ => Err(missing()),
+    }?;
+    if let Ok(action) = actions::named(view.get("done")) {
+        page.sections
+            .insert(0, Section::note("Done", "good", vec![text(action.done())]));
+    }
+    Ok(page)
+}
+
+/// The page for a refusal. When the cause may pass, the page stays live and becomes the one that was asked for.
+pub fn failure(failure: Failure) -> Page {
+    let title = if failure.class == "not_found" {
+        "Not found"
+    } else {
+        "Not available"
+    };
+    let page = Page::new("none", title, Vec::new(), vec![refused(&failure)]);
+    Page {
+        still: !failure.retryable,
+        refused: failure.class,
+        ..page
+    }
+}
+
+pub(crate) fn refused(failure: &Failure) -> Section {
+    let title = if failure.unknown {
+        "Outcome unknown"
+    } else {
+        "Refused"
+    };
+    let next = if failure.unknown {
+        "send the form again: it acts at most once"
+    } else {
+        &failure.next
+    };
+    Section::facts(
+        title,
+        vec![
+            ("Cause", vec![text(&failure.message)]),
+            ("Next", vec![text(next)]),
+        ],
+    )
+    .aside(vec![mono(&failure.code)])
+}
+
+pub(crate) fn missing() -> Failure {
+    refusal(
+        "not_found",
+        "there is no such page",
+        "pick one from the navigation",
+    )
+}

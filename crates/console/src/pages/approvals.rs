@@ -1,0 +1,124 @@
+//! Pairing and approvals: what waits for a decision, open codes, and what was decided.
+
+use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalPolicyResponse, ListApprovalsResponse};
+use palyra_proto::pairing::v1::ListCodesResponse;
+
+use crate::actions::table as action;
+use crate::list::List;
+use crate::params::Params;
+use crate::view::{
+    Body, Note, Page, Row, Section, actor, link, number, quiet, row, state, strong, text, time,
+};
+use crate::visit::{Result, Visit};
+
+static APPROVALS: List = List {
+    path: "approvals",
+    title: "Pairing and approvals",
+    call: "ApprovalService/List",
+    command: "palyra approval ls",
+    columns: &[
+        ("Request", "name"),
+        ("State", "state"),
+        ("Asked~", "created"),
+        ("By~", ""),
+        ("Decided by~", ""),
+        ("Reason~", ""),
+    ],
+    boxes: &[("text", "Search")],
+    sort: "",
+    has_states: true,
+    actions: &[],
+};
+
+pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
+    let found = visit
+        .ask::<ListApprovalsResponse>(APPROVALS.call, APPROVALS.request(view))
+        .await;
+    let mut page = APPROVALS.page(
+        visit,
+        view,
+        found.map(|found| (found.approvals.iter().map(approval_row).collect(), found.page)),
+    )?;
+    let open: ListCodesResponse = visit.get("PairingService/ListCodes").await?;
+    let codes = open.codes.iter().map(|code| {
+        let name = format!("C{}", code.number);
+        row![code.id;
+            [strong(&name), quiet(&code.method)],
+            [text(&code.device_name)],
+            [time(code.expires_at_ms)],
+            [number(code.attempts)],
+            [actor(&code.issued_by)],
+            [action::REVOKE_CODE.button(visit, &name)],
+        ]
+    });
+    let codes = Section::table(
+        "Open codes",
+        &["Code", "For", "Expires~", "Attempts~", "By~", "Action"],
+        codes.collect(),
+    );
+    let mut notes = waiting(visit, 50).await?;
+    if notes.is_empty() {
+        notes.push(Note::new(
+            "good",
+            vec![text("Nobody waits for a decision.")],
+            Vec::new(),
+        ));
+    }
+    page.sections
+        .splice(..0, [Section::new("Waiting", Body::Notes(notes)), codes]);
+    Ok(Page {
+        head: vec![
+            action::MINT_PIN.button(visit, ""),
+            action::MINT_TICKET.button(visit, ""),
+        ],
+        ..page
+    })
+}
+
+fn approval_row(approval: &ApprovalInfo) -> Row {
+    row![approval.id;
+        [strong(approval.prompt.as_ref().map_or("", |prompt| &prompt.title))],
+        [state(&approval.state), quiet(&approval.scope)],
+        [time(approval.requested_at_ms)],
+        [actor(&approval.requested_by)],
+        [actor(&approval.decided_by)],
+        [quiet(&approval.reason)],
+    ]
+}
+
+/// The oldest requests that wait, each with its two answers.
+pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
+    let found: ListApprovalsResponse = visit.ask(APPROVALS.call, Params::of("limit", most)).await?;
+    let rules: GetApprovalPolicyResponse = visit.get("ApprovalService/GetPolicy").await?;
+    let four_eyes = rules.policy.is_some_and(|policy| policy.four_eyes);
+    let note = |approval: ApprovalInfo| {
+        let (no, yes) = if approval.subject == "pairing" {
+            (&action::REJECT, &action::APPROVE)
+        } else {
+            (&action::DENY, &action::ALLOW)
+        };
+        let is_own = four_eyes && approval.requested_by.trim_start_matches("operator/") == visit.operator;
+        let answers = vec![
+            no.button(visit, &approval.id),
+            yes.button(visit, &approval.id)
+                .off_if(is_own, "you asked for it, and another operator has to decide"),
+        ];
+        let line = vec![
+            strong(approval.prompt.unwrap_or_default().title),
+            quiet("for"),
+            actor(&approval.requested_by),
+            quiet("· expires"),
+            time(approval.expires_at_ms),
+        ];
+        Note::new("warn", line, answers)
+    };
+    let mut notes: Vec<Note> = found.approvals.into_iter().map(note).collect();
+    if found.page.is_some_and(|page| !page.next.is_empty()) {
+        notes.push(Note::new(
+            "warn",
+            vec![link("approvals?states=pending", "More wait for a decision")],
+            Vec::new(),
+        ));
+    }
+    Ok(notes)
+}

@@ -1,0 +1,160 @@
+//! The replicas. This page needs no quorum.
+
+use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
+
+use crate::actions::table as action;
+use crate::charts::Diagram;
+use crate::view::{Body, Note, Page, Row, Section, mono, number, quiet, row, state, strong, text, time};
+use crate::visit::{Result, Visit};
+use crate::words::{duration, grouped, size};
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
+    let status: StatusResponse = visit.get("ClusterService/Status").await?;
+    let leader = status
+        .replicas
+        .iter()
+        .find(|replica| replica.id == status.leader_id && replica.reachable);
+    let skew = status
+        .replicas
+        .iter()
+        .map(|replica| replica.clock_skew_ms)
+        .max()
+        .unwrap_or(0);
+    let facts = vec![
+        (
+            "Leader",
+            vec![strong(leader.map_or("none", |leader| &leader.name))],
+        ),
+        (
+            "Voters",
+            vec![
+                number(status.voters),
+                quiet(format!("· a majority is {}", status.voters / 2 + 1)),
+            ],
+        ),
+        ("May still fail", vec![number(status.failures_tolerated)]),
+        (
+            "Clocks",
+            vec![text(format!("within {}", duration(skew.max(1_000))))],
+        ),
+        ("Feature level", vec![number(status.feature_level)]),
+        ("Cluster id", vec![mono(&status.cluster_id)]),
+        ("Trust domain", vec![mono(&status.trust_domain)]),
+    ];
+    let rows = status
+        .replicas
+        .iter()
+        .map(|replica| replica_row(visit, &status, replica))
+        .collect();
+    let headings = [
+        "Replica",
+        "Role",
+        "Lag~",
+        "Nodes~",
+        "Disk free~",
+        "Certificate ends~",
+        "Version~",
+        "State hash~",
+        "Actions",
+    ];
+    let troubles = Some(troubles(&status)).filter(|notes| !notes.is_empty());
+    let mut sections = Vec::from_iter(troubles.map(|notes| Section::new("Needs you", Body::Notes(notes))));
+    sections.extend([
+        Section::table("Replicas", &headings, rows).command("palyra cluster status"),
+        picture(&status),
+        Section::facts("Quorum", facts).half(),
+    ]);
+    Ok(Page::new(
+        "cluster",
+        "Cluster",
+        vec![action::SNAPSHOT.button(visit, "")],
+        sections,
+    ))
+}
+
+fn replica_row(visit: &Visit<'_>, status: &StatusResponse, replica: &ReplicaStatus) -> Row {
+    let (up, votes) = (replica.reachable, replica.status == "voter");
+    let furthest = status
+        .replicas
+        .iter()
+        .map(|other| other.applied_index)
+        .max()
+        .unwrap_or(0);
+    let others = || {
+        status
+            .replicas
+            .iter()
+            .filter(|other| other.id != replica.id && other.status == "voter")
+    };
+    let is_needed = votes && others().filter(|other| other.reachable).count() <= others().count() / 2 + 1;
+    let actions = [
+        action::TRANSFER
+            .button(visit, replica.id)
+            .off_if(replica.id == status.leader_id, "it leads")
+            .off_if(!up || !votes, "it is no voter that answers"),
+        action::REMOVE_REPLICA.button(visit, replica.id).off_if(
+            is_needed,
+            "no further failure would be tolerated; join another replica first",
+        ),
+    ];
+    let hash = [
+        mono(replica.state_hash.get(..8).unwrap_or_default()),
+        quiet(format!("at {}", grouped(replica.applied_index))).when(up),
+    ];
+    row![replica.id;
+        [strong(&replica.name)],
+        [state(&replica.role), quiet("stopping").when(replica.draining)],
+        [number(furthest - replica.applied_index).when(up)],
+        [number(replica.sessions).when(up)],
+        [text(size(replica.disk_free_bytes)).when(replica.disk_bytes > 0)],
+        [time(replica.certificate_not_after_ms)],
+        [text(&replica.version)],
+        hash,
+        actions,
+    ]
+}
+
+pub(super) fn picture(status: &StatusResponse) -> Section {
+    Section::new("Topology", Body::Diagram(Diagram::of(status)))
+        .aside(vec![text(format!("term {}", status.term))])
+        .half()
+}
+
+/// What is wrong with the cluster itself.
+pub(super) fn troubles(status: &StatusResponse) -> Vec<Note> {
+    let mut notes = Vec::new();
+    for replica in &status.replicas {
+        let differs = |other: &ReplicaStatus| {
+            other.reachable
+                && other.applied_index == replica.applied_index
+                && other.state_hash != replica.state_hash
+        };
+        let (trouble, next) = if !replica.reachable {
+            ("does not answer.", "Start it again, or replace it.")
+        } else if status.replicas.iter().any(differs) {
+            (
+                "has another state hash than a replica at the same index.",
+                "If that stays, keep the folders and replace the odd one.",
+            )
+        } else if replica.disk_free_bytes < replica.disk_bytes / 20 {
+            (
+                "has less than 5 % of its disk free.",
+                "It stops when the disk is full.",
+            )
+        } else {
+            continue;
+        };
+        notes.push(Note::new(
+            "bad",
+            vec![strong(&replica.name), text(trouble), quiet(next)],
+            Vec::new(),
+        ));
+    }
+    notes.extend(
+        status
+            .warnings
+            .iter()
+            .map(|warning| Note::new("warn", vec![text(warning)], Vec::new())),
+    );
+    notes
+}

@@ -1,0 +1,250 @@
+//! The journal: who did what and why, the check of its chain, and the proof of one row.
+
+use palyra_proto::journal::v1::{Cursor, ListRowsResponse, Row as Entry, VerifyResponse};
+use palyra_state::{Digest, Id};
+
+use crate::list::{List, newest};
+use crate::params::Params;
+use crate::view::{
+    Body, Button, Line, Note, Page, Row, Section, Span, actor, item, link, mono, quiet, row, state, strong,
+    text, time, tone,
+};
+use crate::visit::{Result, Visit, refusal};
+use crate::words::{grouped, short, spaced};
+
+static JOURNAL: List = List {
+    path: "journal",
+    title: "Journal",
+    call: "JournalService/ListRows",
+    command: "palyra journal ls",
+    columns: &[
+        ("Row~", ""),
+        ("When", ""),
+        ("Who~", ""),
+        ("What", ""),
+        ("Subject", ""),
+        ("Details~", ""),
+    ],
+    boxes: &[
+        ("text", "Search"),
+        ("actor", "Who"),
+        ("action_prefix", "What: pairing."),
+        ("subject", "Subject: name or id"),
+    ],
+    sort: "",
+    has_states: false,
+    actions: &[],
+};
+
+pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
+    let found = visit
+        .ask::<ListRowsResponse>(JOURNAL.call, JOURNAL.request(view))
+        .await;
+    let page = JOURNAL.page(
+        visit,
+        view,
+        found.map(|found| {
+            (
+                found.rows.iter().map(|entry| entry_row(&found, entry)).collect(),
+                found.page,
+            )
+        }),
+    )?;
+    let verify = Button {
+        label: "Verify the chain",
+        to: "journal/verify".to_owned(),
+        ..Button::default()
+    };
+    Ok(Page {
+        head: vec![Span::Button(verify)],
+        ..page
+    })
+}
+
+/// The newest rows about a subject, or about anything, as sentences.
+pub(super) async fn latest(visit: &Visit<'_>, title: &'static str, about: &str) -> Result<Section> {
+    let found: ListRowsResponse = visit.ask(JOURNAL.call, newest(8).and("subject", about)).await?;
+    let note = |entry: &Entry| {
+        let detail = |name| entry.detail.get(name).map_or("", String::as_str);
+        let what = link(
+            format!("journal/{}", place(entry.cursor)),
+            &spaced(&entry.action)
+                .replace("dispatch.", "job ")
+                .replace('.', " "),
+        );
+        let line = vec![
+            what,
+            subject(&found, entry).when(about.is_empty()),
+            text(spaced(detail("state"))),
+            quiet("by"),
+            who(&found, entry),
+            quiet(detail("reason")),
+        ];
+        Note::new(tone(detail("state")), line, vec![time(entry.at_ms)])
+    };
+    let all = link(Params::of("subject", about).at("journal"), "All rows");
+    Ok(Section::new(title, Body::Notes(found.rows.iter().map(note).collect())).aside(vec![all]))
+}
+
+fn entry_row(found: &ListRowsResponse, entry: &Entry) -> Row {
+    let at = place(entry.cursor);
+    let others = entry.detail.iter().filter(|(name, _)| *name != "reason");
+    let details: Vec<String> = others
+        .map(|(name, value)| format!("{name}={}", found.names.get(value).unwrap_or(value)))
+        .collect();
+    let details: String = details.join(" ").chars().take(120).collect();
+    row![at;
+        [quiet(&at)],
+        [time(entry.at_ms)],
+        [who(found, entry)],
+        [link(format!("journal/{at}"), &entry.action)],
+        [subject(found, entry)],
+        [text(entry.detail.get("reason").map_or("", String::as_str)), quiet(details)],
+    ]
+}
+
+fn who(found: &ListRowsResponse, entry: &Entry) -> Span {
+    let device = entry
+        .actor
+        .strip_prefix("node/")
+        .and_then(|id| found.names.get(id));
+    device.map_or_else(|| actor(&entry.actor), text)
+}
+
+fn subject(found: &ListRowsResponse, entry: &Entry) -> Span {
+    let id = &entry.subject;
+    match (found.names.get(id), entry.action.split('.').next()) {
+        _ if Id::parse(id).is_none() => strong(id),
+        (Some(name), _) => item("nodes", id, name),
+        (None, Some("dispatch")) => item("jobs", id, ""),
+        (None, Some("run")) => item("runs", id, ""),
+        (None, _) => Span::Link(
+            "mono",
+            Params::of("subject", id).at("journal"),
+            short(id).to_owned(),
+        ),
+    }
+}
+
+fn place(cursor: Option<Cursor>) -> String {
+    cursor.map_or_else(String::new, |cursor| {
+        format!("{}.{}", cursor.index, cursor.ordinal)
+    })
+}
+
+pub(super) async fn verify(visit: &Visit<'_>) -> Result<Page> {
+    let chain: VerifyResponse = visit.get("JournalService/Verify").await?;
+    let facts = vec![
+        ("Problem", vec![text(&chain.problem)]),
+        (
+            "Rows",
+            vec![
+                text(format!(
+                    "{}, from {} to {}",
+                    grouped(chain.rows),
+                    place(chain.first),
+                    place(chain.last)
+                ))
+                .when(chain.intact),
+            ],
+        ),
+        ("Head", vec![mono(hex::encode(&chain.head))]),
+        ("Recomputed by", vec![text(&visit.replica), time(visit.now_ms)]),
+    ];
+    let verdict = state(if chain.intact { "intact" } else { "broken" });
+    Ok(Page::new(
+        "journal",
+        "The journal's chain",
+        vec![verdict],
+        vec![Section::facts("Chain", facts).command("palyra journal verify")],
+    )
+    .still())
+}
+
+/// One row whole, its hash computed anew, and its ties to the rows before and after it.
+pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
+    let earlier: ListRowsResponse = visit.ask(JOURNAL.call, newest(1).and("after", cursor)).await?;
+    let before = earlier.rows.first();
+    let found: ListRowsResponse = visit
+        .ask(
+            JOURNAL.call,
+            Params::of("limit", 2).and("after", place(before.and_then(|entry| entry.cursor))),
+        )
+        .await?;
+    let entry = found.rows.first().filter(|entry| place(entry.cursor) == cursor);
+    let entry = entry.ok_or_else(|| {
+        refusal(
+            "not_found",
+            "there is no such row, or it was trimmed",
+            "palyra journal ls",
+        )
+    })?;
+    let facts = vec![
+        ("What", vec![strong(&entry.action)]),
+        ("Subject", vec![subject(&found, entry)]),
+        ("Who", vec![who(&found, entry)]),
+        ("When", vec![time(entry.at_ms)]),
+        ("Request", vec![mono(&entry.request_id)]),
+        ("Hash", vec![mono(hex::encode(&entry.hash))]),
+        ("Hash before", vec![mono(hex::encode(&entry.prev_hash))]),
+    ];
+    let details: Vec<String> = entry
+        .detail
+        .iter()
+        .map(|(name, value)| format!("{name}: {value}"))
+        .collect();
+    let mut checks = vec![check(
+        &hash_of(entry),
+        &entry.hash,
+        vec![text("The hash is the SHA-256 of this row's fields")],
+    )];
+    let neighbour = |other: &Entry| link(format!("journal/{}", place(other.cursor)), &place(other.cursor));
+    checks.extend(before.map(|before| {
+        check(
+            &before.hash,
+            &entry.prev_hash,
+            vec![text("It holds the hash of row"), neighbour(before)],
+        )
+    }));
+    checks.extend(found.rows.get(1).map(|after| {
+        check(
+            &entry.hash,
+            &after.prev_hash,
+            vec![text("Its hash is held by row"), neighbour(after)],
+        )
+    }));
+    let sections = vec![
+        Section::facts("Row", facts),
+        Section::text("Details", &details.join("\n")),
+        Section::new("Proof", Body::Notes(checks))
+            .aside(vec![link("journal/verify", "Verify the whole chain")]),
+    ];
+    Ok(Page::new("journal", &format!("Row {cursor}"), Vec::new(), sections).still())
+}
+
+/// A row that is shown in part has no hashes, and proves nothing.
+fn check(one: &[u8], other: &[u8], claim: Line) -> Note {
+    let (tone, verdict) = match (one.is_empty() || other.is_empty(), one == other) {
+        (true, _) => ("idle", "hidden from a viewer"),
+        (false, true) => ("good", "holds"),
+        (false, false) => ("bad", "does not hold"),
+    };
+    Note::new(tone, claim, vec![strong(verdict)])
+}
+
+fn hash_of(entry: &Entry) -> [u8; 32] {
+    let cursor = entry.cursor.unwrap_or_default();
+    let row = palyra_state::Row {
+        index: cursor.index,
+        ordinal: cursor.ordinal,
+        at_ms: entry.at_ms,
+        actor: entry.actor.clone(),
+        action: entry.action.clone(),
+        subject: entry.subject.clone(),
+        request_id: Id::parse(&entry.request_id).unwrap_or_default(),
+        detail: entry.detail.clone(),
+        prev_hash: Digest::from_slice(&entry.prev_hash).unwrap_or_default(),
+        hash: Digest::ZERO,
+    };
+    palyra_state::journal::row_hash(&row).to_bytes()
+}

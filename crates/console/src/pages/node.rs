@@ -1,0 +1,235 @@
+//! One machine: why it is in its state and what to do, its identity, what it offers, and what it did.
+
+use palyra_proto::node::v1::{
+    DeviceInfo, GetDeviceResponse, GetNodeResponse, NodeInfo, WatchRevocationResponse,
+};
+
+use super::{jobs, journal, nodes};
+use crate::actions::table as action;
+use crate::params::Params;
+use crate::view::{
+    Body, Note, Page, Section, Span, actor, mono, quiet, row, state, strong, text, time, tone,
+};
+use crate::visit::{Result, Visit};
+use crate::words::{duration, spaced};
+
+pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
+    let found: GetDeviceResponse = visit
+        .ask("FleetService/GetDevice", Params::of("device_id", id))
+        .await?;
+    let device = found.device.unwrap_or_default();
+    let (id, trusted) = (&device.id, device.status == "trusted");
+    let node = match visit
+        .ask::<GetNodeResponse>("FleetService/GetNode", Params::of("device_id", id))
+        .await
+    {
+        Ok(found) => found.node.unwrap_or_default(),
+        Err(failure) if failure.retryable => return Err(failure),
+        // A device has no node before its agent first runs, and after its removal.
+        Err(_) => NodeInfo::default(),
+    };
+    let registered = !node.device_id.is_empty();
+    let cordon = if node.cordon.is_some() {
+        &action::UNCORDON
+    } else {
+        &action::CORDON
+    };
+    let head = vec![
+        state(if trusted && registered {
+            &node.status
+        } else {
+            &device.status
+        }),
+        cordon.button(visit, id).when(trusted && registered),
+        action::RENAME.button(visit, id).when(trusted),
+        action::ROTATE.button(visit, id).when(trusted),
+        action::REVOKE.button(visit, id).when(trusted),
+        action::REMOVE_DEVICE
+            .button(visit, id)
+            .when(device.status == "revoked"),
+    ];
+    let mut sections = vec![if trusted {
+        standing(visit, &device, &node)
+    } else {
+        revocation(visit, &device).await?
+    }];
+    sections.extend([facts(&device, &node), certificates(&device)]);
+    sections.extend(trusted.then(|| capabilities(visit, &node)));
+    sections.extend([
+        jobs::of_node(visit, id).await?,
+        journal::latest(visit, "Journal", id).await?,
+    ]);
+    Ok(Page::new(
+        "nodes",
+        if device.name.is_empty() { id } else { &device.name },
+        head,
+        sections,
+    ))
+}
+
+/// What a node's status means, and the command that helps.
+fn advice(status: &str) -> (&'static str, &'static str) {
+    match status {
+        "online" => ("It is connected and answers.", ""),
+        "suspect" => (
+            "Its connection was lost a moment ago. Its jobs wait while it looks for another replica.",
+            "",
+        ),
+        "offline" => (
+            "It is not connected, and its jobs wait until their deadline. On the machine:",
+            "palyra node status",
+        ),
+        "gone" => (
+            "It was away for too long, and gets no jobs until it is back. Revoke it if it is lost. On the machine:",
+            "palyra node status",
+        ),
+        _ => (
+            "It is paired, and its agent has not connected yet. On the machine:",
+            "palyra node start",
+        ),
+    }
+}
+
+fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section {
+    let (what, next) = advice(&node.status);
+    let mut notes = vec![Note::new(
+        tone(&node.status),
+        vec![text(what), mono(next)],
+        vec![time(node.status_since_ms)],
+    )];
+    for condition in node
+        .conditions
+        .iter()
+        .filter(|one| one.status.eq_ignore_ascii_case("false"))
+    {
+        let line = vec![
+            text(format!(
+                "Not {}: {}",
+                condition.r#type.to_lowercase(),
+                spaced(&condition.reason)
+            )),
+            quiet(&condition.message),
+        ];
+        notes.push(Note::new("idle", line, vec![time(condition.since_ms)]));
+    }
+    if let Some(cordon) = &node.cordon {
+        let line = vec![
+            text("It takes no new jobs: cordoned by"),
+            actor(&cordon.by),
+            quiet(&cordon.reason),
+        ];
+        notes.push(Note::new("warn", line, vec![time(cordon.at_ms)]));
+    }
+    if let Some(clone) = &device.suspicion {
+        let line = vec![
+            text("Two machines seem to use this identity:"),
+            mono(&clone.taken_from),
+            text("and"),
+            mono(&clone.refused_from),
+        ];
+        notes.push(Note::new(
+            "bad",
+            line,
+            vec![action::CLEAR_CLONE.button(visit, &device.id)],
+        ));
+    }
+    if let Some(rotation) = device
+        .rotation
+        .as_ref()
+        .filter(|rotation| rotation.used_at_ms == 0)
+    {
+        let line = vec![
+            text("It is to change its key, as asked by"),
+            actor(&rotation.requested_by),
+            quiet(&rotation.reason),
+        ];
+        notes.push(Note::new(
+            "warn",
+            line,
+            vec![quiet("due"), time(rotation.deadline_at_ms)],
+        ));
+    }
+    Section::new("State", Body::Notes(notes))
+}
+
+/// Who revoked the device, and which replicas have carried that out.
+async fn revocation(visit: &Visit<'_>, device: &DeviceInfo) -> Result<Section> {
+    let request = Params::of("device_id", &device.id).and("wait_ms", 300);
+    let progress: WatchRevocationResponse = visit.ask("FleetService/WatchRevocation", request).await?;
+    let line = vec![
+        text("Revoked by"),
+        actor(&device.revoked_by),
+        quiet(&device.reason),
+    ];
+    let mut notes = vec![Note::new("bad", line, vec![time(device.revoked_at_ms)])];
+    notes.extend(progress.replicas.iter().map(|replica| {
+        let (tone, what) = match replica.state.as_str() {
+            "closed" => ("good", "has cut it off".to_owned()),
+            "lapsed" => ("good", "is out of touch, and serves nobody".to_owned()),
+            _ => (
+                "warn",
+                format!(
+                    "may serve it for {} more: {}",
+                    duration(replica.lapses_in_ms),
+                    replica.reason
+                ),
+            ),
+        };
+        Note::new(tone, vec![strong(&replica.name), text(what)], Vec::new())
+    }));
+    let sum = text(if progress.complete {
+        "enforced everywhere"
+    } else {
+        "under way"
+    });
+    Ok(Section::new("Revocation", Body::Notes(notes))
+        .aside(vec![sum])
+        .command(&format!("palyra device revocation {}", device.id)))
+}
+
+fn facts(device: &DeviceInfo, node: &NodeInfo) -> Section {
+    let slots = format!(
+        "{} of {} in use, {} waiting",
+        node.bound_dispatches, node.max_concurrency, node.waiting_dispatches
+    );
+    let facts = vec![
+        ("Labels", nodes::labels(node, usize::MAX)),
+        (
+            "Connected to",
+            vec![text(nodes::connection(node)), quiet(&node.transport_fallback)],
+        ),
+        ("Slots", vec![text(slots).when(node.max_concurrency > 0)]),
+        ("Agent", vec![text(&node.agent_version), quiet(&node.platform)]),
+        ("Paired", vec![time(device.paired_at_ms)]),
+        ("Approved by", vec![actor(&device.paired_by)]),
+        ("Id", vec![mono(&device.id)]),
+    ];
+    Section::facts("Machine", facts)
+        .command(&format!("palyra node describe {}", device.id))
+        .half()
+}
+
+fn certificates(device: &DeviceInfo) -> Section {
+    let rows = device.certificates.iter().rev().map(|one| {
+        let begun = mono(one.fingerprint.get(..12).unwrap_or_default());
+        row![one.fingerprint; [begun], [state(&one.status)], [time(one.not_after_ms)]]
+    });
+    Section::table("Certificates", &["Fingerprint", "State", "Ends"], rows.collect())
+        .command(&format!("palyra device describe {}", device.id))
+        .half()
+}
+
+fn capabilities(visit: &Visit<'_>, node: &NodeInfo) -> Section {
+    let rows = node.capabilities.iter().map(|one| {
+        let given = Params::of("device_id", &node.device_id).and("capability", &one.name);
+        let run = Span::Button(action::INVOKE.control(visit, &given))
+            .off_if(node.cordon.is_some(), "the node is cordoned")
+            .off_if(node.status == "gone", "the node is gone");
+        row![one.name; [strong(&one.name)], [quiet(&one.description)], [text(&one.effect)], [run]]
+    });
+    Section::table(
+        "Capabilities",
+        &["Name", "Description~", "Effect~", "Action"],
+        rows.collect(),
+    )
+}

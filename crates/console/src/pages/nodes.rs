@@ -1,0 +1,137 @@
+//! The lists of machines: nodes by their presence, devices by their identity.
+
+use palyra_proto::node::v1::{DeviceInfo, ListDevicesResponse, ListNodesResponse, NodeInfo};
+
+use crate::actions::table as action;
+use crate::list::{List, TEXT_AND_LABELS};
+use crate::params::Params;
+use crate::view::{Line, Page, Row, Span, actor, item, mono, number, quiet, row, state, strong, time};
+use crate::visit::{Result, Visit};
+use crate::words::{short, spaced, visible};
+
+static NODES: List = List {
+    path: "nodes",
+    title: "Nodes",
+    call: "FleetService/ListNodes",
+    command: "palyra node ls",
+    columns: &[
+        ("Node", "name"),
+        ("State", "state"),
+        ("Since~", "changed"),
+        ("Labels~", ""),
+        ("Jobs", ""),
+        ("Connected~", ""),
+        ("Agent~", ""),
+    ],
+    boxes: TEXT_AND_LABELS,
+    sort: "name",
+    has_states: true,
+    actions: &[&action::CORDON, &action::UNCORDON],
+};
+
+static DEVICES: List = List {
+    path: "devices",
+    title: "Devices",
+    call: "FleetService/ListDevices",
+    command: "palyra device ls",
+    columns: &[
+        ("Device", "name"),
+        ("State", "state"),
+        ("Paired~", "created"),
+        ("By~", ""),
+        ("Certificate ends~", ""),
+        ("Id~", "id"),
+    ],
+    boxes: TEXT_AND_LABELS,
+    sort: "name",
+    has_states: true,
+    actions: &[&action::ROTATE],
+};
+
+/// A row shows this many labels; the node's page has all.
+const LABELS: usize = 6;
+
+pub(super) async fn nodes(visit: &Visit<'_>, view: &Params) -> Result<Page> {
+    let found = visit
+        .ask::<ListNodesResponse>(NODES.call, NODES.request(view))
+        .await;
+    let page = NODES.page(
+        visit,
+        view,
+        found.map(|found| (found.nodes.iter().map(node_row).collect(), found.page)),
+    )?;
+    Ok(Page {
+        head: vec![action::MINT_PIN.button(visit, "")],
+        ..page
+    })
+}
+
+pub(super) async fn devices(visit: &Visit<'_>, view: &Params) -> Result<Page> {
+    let found = visit
+        .ask::<ListDevicesResponse>(DEVICES.call, DEVICES.request(view))
+        .await;
+    DEVICES.page(
+        visit,
+        view,
+        found.map(|found| (found.devices.iter().map(device_row).collect(), found.page)),
+    )
+}
+
+fn node_row(node: &NodeInfo) -> Row {
+    let why = match &node.cordon {
+        Some(cordon) => quiet(format!("· cordoned {}", cordon.reason)),
+        None => quiet(format!("· {}", spaced(&node.status_reason))).when(node.status != "online"),
+    };
+    row![node.device_id;
+        [item("nodes", &node.device_id, &node.name)],
+        [state(&node.status), why],
+        [time(node.status_since_ms)],
+        labels(node, LABELS),
+        [number(node.open_dispatches)],
+        [quiet(connection(node))],
+        [quiet(&node.agent_version)],
+    ]
+}
+
+fn device_row(device: &DeviceInfo) -> Row {
+    let good = device
+        .certificates
+        .iter()
+        .filter(|one| ["active", "issued"].contains(&one.status.as_str()));
+    row![device.id;
+        [item("nodes", &device.id, &device.name)],
+        [state(&device.status), quiet(&device.reason), strong("clone suspected").when(device.suspicion.is_some())],
+        [time(device.paired_at_ms)],
+        [actor(&device.paired_by)],
+        [time(good.map(|one| one.not_after_ms).max().unwrap_or(0))],
+        [mono(short(&device.id))],
+    ]
+}
+
+/// Labels, each a link to the nodes that have it.
+pub(super) fn labels(node: &NodeInfo, most: usize) -> Line {
+    let tag = |(key, value): (&String, &String)| {
+        let escaped: String = value
+            .chars()
+            .flat_map(|c| ",\\".contains(c).then_some('\\').into_iter().chain([c]))
+            .collect();
+        Span::Link(
+            "tag",
+            Params::of("selector", format!("{key}={escaped}")).at("nodes"),
+            visible(&format!("{key}={value}")),
+        )
+    };
+    node.labels
+        .iter()
+        .take(most)
+        .map(tag)
+        .chain([quiet("…").when(node.labels.len() > most)])
+        .collect()
+}
+
+pub(super) fn connection(node: &NodeInfo) -> String {
+    match node.session_replica {
+        0 => String::new(),
+        replica => format!("replica {replica}, {}", node.transport),
+    }
+}

@@ -1,0 +1,168 @@
+//! The first page: what needs a person, then figures, then the cluster and what changed.
+
+use std::collections::BTreeMap;
+
+use palyra_proto::cluster::v1::StatusResponse;
+use palyra_proto::dispatch::v1::ListResponse;
+use palyra_proto::node::v1::ListNodesResponse;
+use palyra_proto::worker::v1::GetFleetResponse;
+
+use super::{approvals, cluster, journal};
+use crate::actions::table as action;
+use crate::charts::Bar;
+use crate::list::newest;
+use crate::params::Params;
+use crate::view::{Body, Figure, Note, Page, Section, item, link, quiet, strong, text, time, tone};
+use crate::visit::{Result, Visit};
+use crate::words::{count, grouped, spaced};
+
+/// Of one kind of trouble, this many are named; the list has the rest.
+const NAMED: u32 = 4;
+const HOUR_MS: u64 = 3_600_000;
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
+    if !visit.has_quorum {
+        // Only the replicas' own status can be read then.
+        return Ok(Page {
+            area: "",
+            title: "Overview".to_owned(),
+            ..cluster::page(visit).await?
+        });
+    }
+    let status: StatusResponse = visit.get("ClusterService/Status").await?;
+    let workers: GetFleetResponse = visit.get("WorkerService/GetFleet").await?;
+    let recent = newest(NAMED)
+        .and("states", "awaiting_local_mediation")
+        .and("counts", true)
+        .and("since_ms", visit.now_ms - HOUR_MS);
+    let jobs: ListResponse = visit.ask("DispatchService/List", recent).await?;
+    let mut needs = cluster::troubles(&status);
+    needs.extend(approvals::waiting(visit, NAMED).await?);
+    needs.extend(absent(visit).await?);
+    for job in &jobs.dispatches {
+        let line = vec![
+            item("jobs", &job.id, &job.capability),
+            text("waits for a person at"),
+            strong(&job.device_name),
+        ];
+        needs.push(Note::new("warn", line, Vec::new()));
+    }
+    for (lifecycle, sum) in workers
+        .workers
+        .iter()
+        .filter(|(lifecycle, sum)| **sum > 0 && ["quarantined", "failed"].contains(&lifecycle.as_str()))
+    {
+        let line = vec![
+            link(
+                Params::of("states", lifecycle).at("workers"),
+                &count(*sum, "worker"),
+            ),
+            text(lifecycle),
+        ];
+        needs.push(Note::new("bad", line, Vec::new()));
+    }
+    if needs.is_empty() {
+        needs.push(Note::new(
+            "good",
+            vec![text(
+                "Nothing. Every replica answers, no node is missing, and nobody waits for a decision.",
+            )],
+            Vec::new(),
+        ));
+    }
+    let sections = vec![
+        Section::new("Needs you", Body::Notes(needs)),
+        figures(&status, &jobs.page.unwrap_or_default().counts, &workers),
+        cluster::picture(&status),
+        journal::latest(visit, "What changed", "").await?.half(),
+    ];
+    Ok(Page::new(
+        "",
+        "Overview",
+        vec![action::MINT_PIN.button(visit, "")],
+        sections,
+    ))
+}
+
+/// The nodes that went away last. A revoked one is meant to be away.
+async fn absent(visit: &Visit<'_>) -> Result<Vec<Note>> {
+    let request = newest(NAMED * 4)
+        .and("states", "suspect,offline")
+        .and("sort", "changed");
+    let found: ListNodesResponse = visit.ask("FleetService/ListNodes", request).await?;
+    let missing = found
+        .nodes
+        .iter()
+        .filter(|node| !node.status_reason.contains("revoked") && node.cordon.is_none());
+    let notes = missing.take(NAMED as usize).map(|node| {
+        let waiting =
+            text(format!("· {} waiting", count(node.open_dispatches, "job"))).when(node.open_dispatches > 0);
+        let line = vec![
+            item("nodes", &node.device_id, &node.name),
+            text(format!("is {}", node.status)),
+            quiet(spaced(&node.status_reason)),
+            waiting,
+        ];
+        Note::new(tone(&node.status), line, vec![time(node.status_since_ms)])
+    });
+    Ok(notes.collect())
+}
+
+fn figures(status: &StatusResponse, jobs: &BTreeMap<String, u64>, workers: &GetFleetResponse) -> Section {
+    let bar = |counts: &BTreeMap<String, u64>| {
+        Bar::of(counts.iter().map(|(state, sum)| (state.as_str(), *sum)).collect())
+    };
+    let figure = |label, to, value, unit, bar| Figure {
+        label,
+        to,
+        value: grouped(value),
+        unit,
+        bar,
+    };
+    let fleet = status.fleet.unwrap_or_default();
+    let offline = fleet
+        .nodes
+        .saturating_sub(fleet.online + fleet.suspect + fleet.gone);
+    let nodes = Bar::of(vec![
+        ("online", fleet.online),
+        ("suspect", fleet.suspect),
+        ("offline", offline),
+        ("gone", fleet.gone),
+    ]);
+    let up = status.replicas.iter().filter(|replica| replica.reachable).count() as u64;
+    let replicas = Bar::of(vec![
+        ("online", up),
+        ("unreachable", status.replicas.len() as u64 - up),
+    ]);
+    let figures = vec![
+        figure(
+            "Nodes online",
+            "nodes",
+            fleet.online,
+            format!("of {}", grouped(fleet.nodes)),
+            nodes,
+        ),
+        figure(
+            "Jobs in the last hour",
+            "jobs",
+            jobs.values().sum(),
+            format!("{} open", grouped(fleet.open_dispatches)),
+            bar(jobs),
+        ),
+        figure(
+            "Workers' slots in use",
+            "workers",
+            workers.slots_used,
+            format!("of {}", grouped(workers.slots)),
+            bar(&workers.workers),
+        ),
+        figure(
+            "May still fail",
+            "cluster",
+            status.failures_tolerated.into(),
+            format!("of {}", count(status.voters.into(), "replica")),
+            replicas,
+        ),
+    ];
+    Section::new("Figures", Body::Figures(figures))
+}

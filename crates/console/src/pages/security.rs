@@ -1,0 +1,207 @@
+//! Who gets in: operators, their tokens and sessions, and the authorities behind all certificates.
+
+use palyra_proto::access::v1::{
+    ListOperatorsResponse, ListSessionsResponse, ListTokensResponse, SessionInfo, WhoAmIResponse,
+};
+use palyra_proto::ca::v1::StatusResponse;
+use palyra_state::access::Role;
+
+use crate::actions::table as action;
+use crate::params::Params;
+use crate::view::{
+    Page, Section, Span, actor, item, link, mono, number, quiet, row, state, strong, text, time,
+};
+use crate::visit::{Result, Visit};
+use crate::words::{grouped, visible};
+
+const NOT_YOURS: &str = "a session needs the role admin for this; use the command line";
+
+pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
+    let own = visit
+        .get::<WhoAmIResponse>("AccessService/WhoAmI")
+        .await?
+        .session
+        .unwrap_or_default();
+    let ca: StatusResponse = visit.get("CaService/Status").await?;
+    let sections = vec![
+        operators(visit).await?,
+        tokens(visit).await?,
+        sessions(visit, &own).await?,
+        roots(&ca),
+        rotation(visit, &ca, &own),
+        authorities(visit, &ca),
+    ];
+    Ok(Page::new(
+        "security",
+        "Security",
+        vec![link("devices?states=revoked", "Revoked devices")],
+        sections,
+    ))
+}
+
+async fn operators(visit: &Visit<'_>) -> Result<Section> {
+    let all = visit
+        .get::<ListOperatorsResponse>("AccessService/ListOperators")
+        .await?
+        .operators;
+    let admins = all
+        .iter()
+        .filter(|one| one.role == "admin" && one.status == "active")
+        .count();
+    let rows = all.iter().map(|one| {
+        let deeds = Params::of("actor", format!("operator/{}", one.name)).at("journal");
+        let is_active = one.status == "active";
+        let remove = action::REMOVE_OPERATOR
+            .button(visit, &one.name)
+            .off_if(one.role == "admin" && admins == 1, "it is the last admin");
+        let good = one
+            .certificates
+            .iter()
+            .filter(|certificate| ["active", "issued"].contains(&certificate.status.as_str()));
+        row![one.name;
+            [Span::Link("name", deeds, visible(&one.name))],
+            [text(&one.role)],
+            [state(&one.status)],
+            [time(good.map(|certificate| certificate.not_after_ms).max().unwrap_or(0))],
+            [actor(&one.created_by)],
+            [remove.when(is_active)],
+        ]
+    });
+    Ok(Section::table(
+        "Operators",
+        &[
+            "Name",
+            "Role",
+            "State",
+            "Certificate ends~",
+            "Added by~",
+            "Action",
+        ],
+        rows.collect(),
+    )
+    .command("palyra operator ls"))
+}
+
+async fn tokens(visit: &Visit<'_>) -> Result<Section> {
+    let found: ListTokensResponse = visit.get("TokenService/ListTokens").await?;
+    let rows = found.tokens.iter().map(|token| {
+        let given = Params::of("name", &token.name).and("operator", &token.operator);
+        row![given;
+            [strong(&token.name)],
+            [text(&token.operator)],
+            [text(&token.role)],
+            [time(token.last_used_at_ms)],
+            [time(token.expires_at_ms)],
+            [Span::Button(action::REVOKE_TOKEN.control(visit, &given)).off_if(visit.role < Role::Admin, NOT_YOURS)],
+        ]
+    });
+    let section = Section::table(
+        "Tokens",
+        &["Name", "Operator", "Role~", "Last used~", "Expires~", "Action"],
+        rows.collect(),
+    );
+    Ok(section
+        .aside(vec![action::CREATE_TOKEN.button(visit, "")])
+        .command("palyra token ls"))
+}
+
+async fn sessions(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
+    let found: ListSessionsResponse = visit.get("SessionService/ListSessions").await?;
+    let rows = found.sessions.iter().map(|session| {
+        let is_own = session.id == own.id;
+        row![session.id;
+            [strong(&session.operator), quiet("this one").when(is_own)],
+            [mono(&session.source), quiet("not signed in yet").when(session.status == "pending")],
+            [text(&session.role)],
+            [time(session.last_used_at_ms)],
+            [time(session.expires_at_ms)],
+            [action::REVOKE_SESSION.button(visit, &session.id).off_if(!is_own && visit.role < Role::Admin, NOT_YOURS)],
+        ]
+    });
+    Ok(Section::table(
+        "Sessions",
+        &["Operator", "From", "Role~", "Last used~", "Expires~", "Action"],
+        rows.collect(),
+    )
+    .command("palyra session ls"))
+}
+
+fn roots(ca: &StatusResponse) -> Section {
+    let rows = ca.roots.iter().rev().map(|root| {
+        let begun = mono(root.fingerprint.get(..12).unwrap_or_default());
+        row![root.number; [begun], [state(&root.status)], [time(root.not_after_ms)]]
+    });
+    Section::table("Roots", &["Fingerprint", "State", "Ends"], rows.collect()).half()
+}
+
+fn rotation(visit: &Visit<'_>, ca: &StatusResponse, own: &SessionInfo) -> Section {
+    let under_way = ["distribute", "issue"].contains(&ca.phase.as_str());
+    let ready = ca.replicas.iter().filter(|replica| replica.ready).count();
+    let is_early = ready < ca.replicas.len()
+        || match ca.phase.as_str() {
+            "distribute" => ca.nodes_missing.iter().any(|node| node.online),
+            _ => !ca.nodes_missing.is_empty() || !ca.operators_missing.is_empty(),
+        };
+    let buttons = vec![
+        action::BEGIN_ROOT
+            .button(visit, "")
+            .off_if(
+                !own.issue_credentials,
+                "sign in with: palyra console --issue-credentials",
+            )
+            .when(!under_way),
+        action::REVERT_ROOT.button(visit, &ca.phase).when(under_way),
+        action::ADVANCE_ROOT
+            .button(visit, &ca.phase)
+            .off_if(is_early, "not all hold the new root yet")
+            .when(under_way),
+    ];
+    let share = |some: u64, all: u64| {
+        vec![text(format!(
+            "{} of {} hold the roots",
+            grouped(some),
+            grouped(all)
+        ))]
+    };
+    let missing = ca
+        .nodes_missing
+        .iter()
+        .map(|node| item("nodes", &node.device_id, &node.name))
+        .chain(ca.operators_missing.iter().map(strong));
+    let facts = vec![
+        (
+            "Phase",
+            vec![text(&ca.phase), time(ca.phase_since_ms).when(under_way)],
+        ),
+        ("Replicas", share(ready as u64, ca.replicas.len() as u64)),
+        ("Nodes", share(ca.nodes_acknowledged, ca.nodes)),
+        ("Operators", share(ca.operators_acknowledged, ca.operators)),
+        ("Missing", missing.collect()),
+        ("Warnings", vec![text(ca.warnings.join(". "))]),
+    ];
+    Section::facts("Rotation of the root", facts)
+        .aside(buttons)
+        .half()
+}
+
+fn authorities(visit: &Visit<'_>, ca: &StatusResponse) -> Section {
+    let rows = ca.authorities.iter().map(|one| {
+        let rotate = action::ROTATE_AUTHORITY
+            .button(visit, one.replica_id)
+            .off_if(one.rotation_asked, "it was asked for already");
+        row![one.fingerprint;
+            [strong(&one.replica), quiet(format!("no. {}", one.number))],
+            [state(&one.status)],
+            [number(one.live_certificates)],
+            [number(one.crl_entries)],
+            [time(one.not_after_ms)],
+            [rotate.when(one.status == "active")],
+        ]
+    });
+    Section::table(
+        "Authorities",
+        &["Replica", "State", "Certificates~", "Revoked~", "Ends~", "Action"],
+        rows.collect(),
+    )
+    .command("palyra ca status")
+}

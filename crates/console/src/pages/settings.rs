@@ -1,0 +1,65 @@
+//! The preferences of this browser, and the keys.
+
+use std::collections::BTreeSet;
+
+use crate::params::Params;
+use crate::settings::{DENSITIES, THEMES};
+use crate::view::{Body, Button, Field, Form, Page, Section, text};
+use crate::visit::Visit;
+
+pub(super) fn page(visit: &Visit<'_>) -> Page {
+    let now = visit.settings.params();
+    let field = |name, label: &str, options: Vec<String>| Field {
+        name,
+        label: label.to_owned(),
+        value: now.get(name).to_owned(),
+        options: options
+            .into_iter()
+            .map(|option| (option.clone(), option))
+            .collect(),
+        ..Field::default()
+    };
+    let known = jiff::tz::db().available().map(|zone| zone.to_string());
+    let zones: BTreeSet<String> = known
+        .filter(|zone| zone.contains('/') && zone.starts_with(char::is_uppercase))
+        .collect();
+    let form = Form {
+        to: "settings".to_owned(),
+        lead: "These are kept in this browser.".to_owned(),
+        hidden: Params::default(),
+        fields: vec![
+            field("theme", "Theme", THEMES.map(String::from).into()),
+            field("density", "Rows", DENSITIES.map(String::from).into()),
+            field(
+                "zone",
+                "Time zone of all pages",
+                ["UTC".to_owned()].into_iter().chain(zones).collect(),
+            ),
+        ],
+        submit: Button {
+            label: "Save",
+            ..Button::default()
+        },
+        back: String::new(),
+        pattern: String::new(),
+    };
+    let keys = [
+        ("/", "search"),
+        ("j, k", "next and previous row; Enter opens it"),
+        ("x", "select the row"),
+        ("p", "pause and resume"),
+        (
+            "g, then a letter",
+            "the page that begins with it; h for the journal",
+        ),
+        ("?", "this page"),
+    ];
+    let keys = Section::facts("Keyboard", keys.map(|(key, does)| (key, vec![text(does)])).into());
+    Page::new(
+        "settings",
+        "Settings",
+        Vec::new(),
+        vec![Section::new("Appearance", Body::Form(form)), keys],
+    )
+    .still()
+}

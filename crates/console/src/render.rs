@@ -1,0 +1,135 @@
+//! Pages as HTML: whole, and in the fragments that a live update replaces.
+
+use askama::Template;
+use askama::filters::HtmlSafe;
+
+use crate::settings::Settings;
+use crate::view::{Body, Page, Section, Span};
+use crate::visit::Visit;
+use crate::words;
+
+/// The navigation: path, name, and the key that leads there after `g`.
+const AREAS: [(&str, &str, char); 11] = [
+    ("", "Overview", 'o'),
+    ("nodes", "Nodes", 'n'),
+    ("jobs", "Jobs", 'j'),
+    ("approvals", "Approvals", 'a'),
+    ("workers", "Workers", 'w'),
+    ("runs", "Runs", 'r'),
+    ("leases", "Leases", 'l'),
+    ("cluster", "Cluster", 'c'),
+    ("devices", "Devices", 'd'),
+    ("security", "Security", 's'),
+    ("journal", "Journal", 'h'),
+];
+
+/// The id of an element, and its HTML.
+pub type Fragment = (String, String);
+
+#[derive(Template)]
+#[template(path = "page.html", blocks = ["areas", "head"])]
+struct Whole<'a> {
+    visit: &'a Visit<'a>,
+    page: &'a Page,
+    root: &'a str,
+    settings: &'a Settings,
+}
+
+#[derive(Template)]
+#[template(path = "section.html")]
+struct Sheet<'a> {
+    visit: &'a Visit<'a>,
+    section: &'a Section,
+}
+
+#[derive(Template)]
+#[template(path = "line.html", whitespace = "suppress")]
+struct Spans<'a> {
+    visit: &'a Visit<'a>,
+    spans: &'a [Span],
+}
+
+// These two are templates, which have escaped their text.
+impl HtmlSafe for Sheet<'_> {}
+impl HtmlSafe for Spans<'_> {}
+
+/// The page for a browser that has no session.
+#[derive(Template)]
+#[template(path = "sign-in.html")]
+pub struct SignIn<'a> {
+    /// The path of the console, without a last slash.
+    pub root: &'a str,
+    /// The browser's preferences.
+    pub settings: &'a Settings,
+    /// Why the visitor is here; may be empty.
+    pub notice: &'a str,
+    /// The address below the root at which to go on.
+    pub next: &'a str,
+}
+
+impl Visit<'_> {
+    /// The whole document.
+    pub fn render(&self, page: &Page) -> String {
+        self.whole(page).to_string()
+    }
+
+    /// The navigation, the head and each section, in the order of the page.
+    pub fn fragments(&self, page: &Page) -> Vec<Fragment> {
+        let whole = self.whole(page);
+        let frame = [
+            ("areas".to_owned(), whole.as_areas().to_string()),
+            ("head".to_owned(), whole.as_head().to_string()),
+        ];
+        let sections = page
+            .sections
+            .iter()
+            .map(|section| (section.id(), self.sheet(section).to_string()));
+        frame.into_iter().chain(sections).collect()
+    }
+
+    fn whole<'a>(&'a self, page: &'a Page) -> Whole<'a> {
+        Whole {
+            visit: self,
+            page,
+            root: self.root,
+            settings: &self.settings,
+        }
+    }
+
+    fn sheet<'a>(&'a self, section: &'a Section) -> Sheet<'a> {
+        Sheet { visit: self, section }
+    }
+
+    fn line<'a>(&'a self, spans: &'a [Span]) -> Spans<'a> {
+        Spans { visit: self, spans }
+    }
+
+    /// The figure beside an entry of the navigation.
+    fn badge(&self, area: &str) -> Option<String> {
+        let figure = match area {
+            "nodes" => self.fleet.nodes,
+            "jobs" => self.fleet.open_dispatches,
+            "approvals" => self.fleet.pending_approvals,
+            _ => 0,
+        };
+        (figure > 0).then(|| words::grouped(figure))
+    }
+
+    fn relative(&self, ms: &u64) -> String {
+        words::relative(*ms, self.now_ms)
+    }
+
+    fn left(&self, ms: &u64) -> u64 {
+        ms.saturating_sub(self.now_ms)
+    }
+
+    /// The exact time; of today without the date.
+    fn exact(&self, ms: &u64) -> String {
+        let today = self.settings.time(*ms, "%F") == self.settings.time(self.now_ms, "%F");
+        self.settings.time(*ms, if today { "%T" } else { "%F %H:%M" })
+    }
+
+    fn iso(&self, ms: &u64) -> String {
+        self.settings.time(*ms, "%FT%T%:z")
+    }
+}

@@ -1,0 +1,347 @@
+//! What pages are made of. A page names its parts; the templates decide how they look.
+
+use crate::charts::{Bar, Diagram, Qr};
+use crate::list::Filters;
+use crate::params::Params;
+use crate::words::{self, visible};
+
+/// A text that is longer is cut on the page, and whole in its download.
+const TEXT_MAX: usize = 100_000;
+
+/// A page, ready to be rendered.
+#[derive(Debug, Default)]
+pub struct Page {
+    pub(crate) title: String,
+    /// The entry of the navigation that it belongs to.
+    pub(crate) area: &'static str,
+    /// State and actions, beside the title.
+    pub(crate) head: Line,
+    pub(crate) sections: Vec<Section>,
+    /// The page shows a form or a secret, which no update may replace.
+    pub(crate) still: bool,
+    /// The page shows something that changes without an entry in the log.
+    pub restless: bool,
+    /// The class of the refusal that the page shows; empty when there is none.
+    pub refused: String,
+}
+
+impl Page {
+    pub(crate) fn new(area: &'static str, title: &str, head: Line, sections: Vec<Section>) -> Page {
+        Page {
+            title: visible(title),
+            area,
+            head,
+            sections,
+            ..Page::default()
+        }
+    }
+
+    pub(crate) fn still(self) -> Page {
+        Page { still: true, ..self }
+    }
+}
+
+/// One sheet of a page, and the unit of a live update.
+#[derive(Debug)]
+pub(crate) struct Section {
+    pub(crate) title: &'static str,
+    pub(crate) aside: Line,
+    pub(crate) body: Body,
+    /// The same on the command line.
+    pub(crate) command: String,
+    pub(crate) half: bool,
+}
+
+impl Section {
+    pub(crate) fn new(title: &'static str, body: Body) -> Section {
+        Section {
+            title,
+            aside: Vec::new(),
+            body,
+            command: String::new(),
+            half: false,
+        }
+    }
+
+    /// Names with their values; one without a value is left out.
+    pub(crate) fn facts(title: &'static str, mut facts: Vec<(&'static str, Line)>) -> Section {
+        facts.retain(|(_, line)| line.iter().any(|span| !matches!(span, Span::Nothing)));
+        Section::new(title, Body::Facts(facts))
+    }
+
+    pub(crate) fn text(title: &'static str, text: &str) -> Section {
+        let end = text.floor_char_boundary(TEXT_MAX);
+        let cut = if end < text.len() {
+            "\n… cut here; the download is whole"
+        } else {
+            ""
+        };
+        Section::new(title, Body::Text(visible(&text[..end]) + cut))
+    }
+
+    pub(crate) fn note(title: &'static str, tone: &'static str, line: Line) -> Section {
+        Section::new(title, Body::Notes(vec![Note::new(tone, line, Vec::new())]))
+    }
+
+    /// A table of few rows, without filters. Headings that end in `~` are left out on narrow screens.
+    pub(crate) fn table(title: &'static str, headings: &[&'static str], rows: Vec<Row>) -> Section {
+        let columns = headings.iter().map(|heading| Column::new(heading)).collect();
+        Section::new(
+            title,
+            Body::Table(Box::new(Table {
+                columns,
+                rows,
+                filters: None,
+            })),
+        )
+    }
+
+    pub(crate) fn aside(self, aside: Line) -> Section {
+        Section { aside, ..self }
+    }
+
+    pub(crate) fn command(self, command: &str) -> Section {
+        Section {
+            command: visible(command),
+            ..self
+        }
+    }
+
+    pub(crate) fn half(self) -> Section {
+        Section { half: true, ..self }
+    }
+
+    pub(crate) fn id(&self) -> String {
+        format!("s-{}", self.title.to_lowercase().replace(' ', "-"))
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum Body {
+    Notes(Vec<Note>),
+    Facts(Vec<(&'static str, Line)>),
+    Figures(Vec<Figure>),
+    Table(Box<Table>),
+    Text(String),
+    Form(Form),
+    Diagram(Diagram),
+    Secret(String, Option<Qr>),
+}
+
+/// A sentence with its actions at the end.
+#[derive(Debug)]
+pub(crate) struct Note {
+    pub(crate) tone: &'static str,
+    pub(crate) line: Line,
+    pub(crate) actions: Line,
+}
+
+impl Note {
+    pub(crate) fn new(tone: &'static str, line: Line, actions: Line) -> Note {
+        Note { tone, line, actions }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Figure {
+    pub(crate) label: &'static str,
+    pub(crate) to: &'static str,
+    pub(crate) value: String,
+    pub(crate) unit: String,
+    pub(crate) bar: Bar,
+}
+
+#[derive(Debug)]
+pub(crate) struct Table {
+    pub(crate) columns: Vec<Column>,
+    pub(crate) rows: Vec<Row>,
+    pub(crate) filters: Option<Filters>,
+}
+
+impl Table {
+    pub(crate) fn selects(&self) -> bool {
+        self.filters
+            .as_ref()
+            .is_some_and(|filters| !filters.actions.is_empty())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Column {
+    pub(crate) heading: &'static str,
+    pub(crate) wide: bool,
+    pub(crate) shown: bool,
+    /// The address that sorts by it; empty when it does not sort.
+    pub(crate) sort: String,
+    /// `ascending` or `descending`, while the list is sorted by it.
+    pub(crate) order: &'static str,
+}
+
+impl Column {
+    pub(crate) fn new(heading: &'static str) -> Column {
+        Column {
+            heading: heading.trim_end_matches('~'),
+            wide: heading.ends_with('~'),
+            shown: true,
+            sort: String::new(),
+            order: "",
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Row {
+    /// Keeps a row's tick and focus when rows around it come and go.
+    pub(crate) key: String,
+    pub(crate) cells: Vec<Line>,
+}
+
+/// A [`Row`] of a key and its cells, each a list of spans.
+macro_rules! row {
+    ($key:expr; $($cell:expr),* $(,)?) => {
+        $crate::view::Row { key: $key.to_string(), cells: vec![$(Vec::from($cell)),*] }
+    };
+}
+pub(crate) use row;
+
+#[derive(Debug)]
+pub(crate) struct Form {
+    pub(crate) to: String,
+    pub(crate) lead: String,
+    pub(crate) hidden: Params,
+    pub(crate) fields: Vec<Field>,
+    pub(crate) submit: Button,
+    pub(crate) back: String,
+    /// The command with `{field}` for each field, which the script fills in while people type.
+    pub(crate) pattern: String,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Field {
+    pub(crate) name: &'static str,
+    pub(crate) label: String,
+    pub(crate) value: String,
+    pub(crate) required: bool,
+    pub(crate) multiline: bool,
+    /// Values with their labels; none for free text.
+    pub(crate) options: Vec<(String, String)>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Button {
+    pub(crate) label: &'static str,
+    pub(crate) to: String,
+    /// `main`, `danger`, or empty.
+    pub(crate) style: &'static str,
+    /// Why it cannot be used; empty when it can.
+    pub(crate) off: String,
+}
+
+pub(crate) type Line = Vec<Span>;
+
+#[derive(Clone, Debug)]
+pub(crate) enum Span {
+    Nothing,
+    /// A class of the style sheet, and a text.
+    Text(&'static str, String),
+    /// A class, an address below the console's root, and a text.
+    Link(&'static str, String, String),
+    /// An address below the root, a file name, and a text.
+    Download(String, String, String),
+    /// A tone, and a text.
+    State(&'static str, String),
+    Time(u64),
+    Countdown(u64),
+    Button(Button),
+}
+
+impl Span {
+    /// Turns a button off, with the reason, when the cluster would refuse it.
+    pub(crate) fn off_if(mut self, refused: bool, why: &str) -> Span {
+        if let Span::Button(button) = &mut self
+            && refused
+            && button.off.is_empty()
+        {
+            why.clone_into(&mut button.off);
+        }
+        self
+    }
+
+    pub(crate) fn when(self, shown: bool) -> Span {
+        if shown { self } else { Span::Nothing }
+    }
+}
+
+fn styled(class: &'static str, text: &str) -> Span {
+    Span::Text(class, visible(text)).when(!text.is_empty())
+}
+
+pub(crate) fn text(text: impl AsRef<str>) -> Span {
+    styled("", text.as_ref())
+}
+
+pub(crate) fn quiet(text: impl AsRef<str>) -> Span {
+    styled("quiet", text.as_ref())
+}
+
+pub(crate) fn strong(text: impl AsRef<str>) -> Span {
+    styled("name", text.as_ref())
+}
+
+pub(crate) fn mono(text: impl AsRef<str>) -> Span {
+    styled("mono", text.as_ref())
+}
+
+pub(crate) fn number(number: impl Into<u64>) -> Span {
+    text(words::grouped(number.into()))
+}
+
+pub(crate) fn time(ms: u64) -> Span {
+    Span::Time(ms).when(ms != 0)
+}
+
+/// An actor of the journal; an operator by the bare name.
+pub(crate) fn actor(actor: &str) -> Span {
+    text(actor.strip_prefix("operator/").unwrap_or(actor))
+}
+
+pub(crate) fn link(to: impl Into<String>, text: &str) -> Span {
+    Span::Link("", to.into(), visible(text))
+}
+
+/// A link to one thing of a list, by its name, or by its short id when it has none.
+pub(crate) fn item(list: &str, id: &str, name: &str) -> Span {
+    let (class, name) = if name.is_empty() {
+        ("mono", words::short(id))
+    } else {
+        ("name", name)
+    };
+    Span::Link(class, format!("{list}/{id}"), visible(name)).when(!id.is_empty())
+}
+
+/// A state of the API in words, with the colour that it has on every page.
+pub(crate) fn state(word: &str) -> Span {
+    Span::State(tone(word), visible(&words::spaced(word)))
+}
+
+pub(crate) fn tone(state: &str) -> &'static str {
+    match state {
+        "online" | "succeeded" | "trusted" | "active" | "available" | "allowed" | "approved"
+        | "completed" | "follower" | "signs" | "closed" | "changed" | "true" | "intact" => "good",
+        "leader" | "dispatched" | "running" | "leased" | "granted" | "busy" | "open" => "busy",
+        "suspect"
+        | "pending"
+        | "pending_approval"
+        | "awaiting_local_mediation"
+        | "cancelling"
+        | "draining"
+        | "cordoned"
+        | "candidate"
+        | "learner"
+        | "fenced"
+        | "ending" => "warn",
+        "offline" | "failed" | "timed_out" | "session_lost" | "revoked" | "quarantined" | "unreachable"
+        | "refused" | "rejected" | "denied" | "false" | "broken" => "bad",
+        _ => "idle",
+    }
+}

@@ -1,0 +1,113 @@
+//! Signing in to the console by a link of `palyra console` or by another replica's ticket, and signing out.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use http::request::Parts;
+use palyra_console::{Params, SignIn};
+use palyra_control::{Error, HAND_OVER_LIFE, Refusal, TokenSecret};
+use palyra_state::access::TokenKind;
+use palyra_state::{Code, Digest, Reject};
+
+use super::SMALL_FORM;
+use crate::api::problem::Problem;
+use crate::api::{Api, browser};
+
+/// Begins a ticket, which tells it from the secret of a link.
+pub(super) const TICKET: &str = "palyra_handover_";
+/// More tickets than this within their life are refused.
+const SPENT_MAX: usize = 10_000;
+
+/// Tickets that were used and have not expired. A ticket opens at one replica only, so its memory suffices.
+#[derive(Default)]
+pub(super) struct SpentTickets(Mutex<HashMap<[u8; 32], Instant>>);
+
+impl SpentTickets {
+    /// Whether this is the ticket's first use.
+    fn spend(&self, ticket: &[u8]) -> bool {
+        let mut spent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        spent.retain(|_, at| at.elapsed() < 2 * HAND_OVER_LIFE);
+        spent.len() < SPENT_MAX
+            && spent
+                .insert(Digest::of(ticket).to_bytes(), Instant::now())
+                .is_none()
+    }
+}
+
+pub(super) async fn form(State(api): State<Arc<Api>>, parts: Parts) -> Response {
+    api.sign_in_page(&parts, StatusCode::OK, "", "")
+}
+
+pub(super) async fn sign_in(State(api): State<Arc<Api>>, request: Request) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    api.check_origin(&parts)?;
+    let given = Params::parse(&api.body(body, SMALL_FORM).await?);
+    // People paste the whole link.
+    let secret = given.get("secret").rsplit("secret=").next().unwrap_or_default();
+    let session = match secret.strip_prefix(TICKET) {
+        Some(ticket) => api.take_over(&parts, ticket).await,
+        None => api.open_session(&parts, secret).await,
+    };
+    Ok(match session {
+        Ok((cookie, life)) => (
+            browser::session_cookie(&cookie, life.as_secs().max(1)),
+            api.redirect(given.get("next")),
+        )
+            .into_response(),
+        Err(error) => api.signed_out(&parts, &error, given.get("next")),
+    })
+}
+
+pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Result<Response, Problem> {
+    browser::sign_out(State(Arc::clone(&api)), parts).await?;
+    Ok((browser::session_cookie("", 0), api.redirect("sign-in")).into_response())
+}
+
+impl Api {
+    /// The session that a ticket carries, and how long it still lasts.
+    async fn take_over(&self, parts: &Parts, ticket: &str) -> Result<(String, Duration), Error> {
+        let ticket = hex::decode(ticket).unwrap_or_default();
+        let cookie = self
+            .control
+            .open_hand_over(&ticket)
+            .filter(|_| self.console.spent.spend(&ticket));
+        let cookie = cookie.ok_or_else(|| Reject::new(Code::SignInUnknown, []))?;
+        let principal = self
+            .authenticate(parts, TokenSecret::parse(TokenKind::Session, &cookie))
+            .await?;
+        let left = principal
+            .identity
+            .not_after_ms
+            .saturating_sub(self.control.standing().now_ms);
+        Ok((cookie, Duration::from_millis(left)))
+    }
+
+    /// The sign-in page with the reason, which leads on to `next`.
+    pub(super) fn signed_out(&self, parts: &Parts, error: &Error, next: &str) -> Response {
+        let notice = match error {
+            Error::Refused(Refusal::NoToken) if parts.method.is_safe() => String::new(),
+            Error::Rejected(reject) if reject.kind() == Code::SignInUnknown => {
+                "This link was used already, or is older than a minute.".to_owned()
+            }
+            Error::Rejected(_) | Error::Refused(Refusal::NoToken) => {
+                "Your session has ended. Sign in to go on where you were.".to_owned()
+            }
+            _ => format!("{}: {error}; {}", error.code(), error.next()),
+        };
+        self.sign_in_page(parts, StatusCode::UNAUTHORIZED, &notice, next)
+    }
+
+    fn sign_in_page(&self, parts: &Parts, status: StatusCode, notice: &str, next: &str) -> Response {
+        let page = SignIn {
+            root: &self.console.root,
+            settings: &super::settings(parts),
+            notice,
+            next,
+        };
+        super::html(parts, status, page.to_string(), "")
+    }
+}

@@ -1,0 +1,237 @@
+//! Every page: with hostile text, without JavaScript, under axe-core, and with a large fleet.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+
+use palyra_tests::browser::Browser;
+use palyra_tests::cluster::binary;
+use palyra_tests::hands::text;
+use serde_json::json;
+
+use super::{Desk, example};
+
+const MARKUP: &str = "\"'><i id=injected>&amp;\u{202e}שלום";
+/// The kinds of page and form that the walk must come by at least.
+const KINDS: usize = 30;
+
+/// Follows the console's links to one page of each kind, and has each looked at.
+fn walk(desk: &Desk, look: impl Fn(&str)) {
+    let (mut seen, mut ahead) = (BTreeSet::new(), vec![String::new()]);
+    while let Some(page) = ahead.pop() {
+        let parts = page.split('?').next().unwrap().split('/').map(|part| {
+            if part.starts_with(char::is_numeric) {
+                "one"
+            } else {
+                part
+            }
+        });
+        let kind = if page.is_empty() {
+            "overview".to_owned()
+        } else {
+            Vec::from_iter(parts).join("-")
+        };
+        if !seen.insert(kind.clone()) {
+            continue;
+        }
+        desk.open(1, &page);
+        let flaws = desk.browser.run(
+            "const foreign = performance.getEntriesByType('resource').filter((one) => !one.name.startsWith(origin));
+             const refused = [...document.querySelectorAll('#injected, #s-refused, #sign-in, .empty .bad')];
+             const reordered = document.body.innerText.includes('\u{202e}') ? ['an override'] : [];
+             return [...foreign.map((one) => one.name), ...refused.map((one) => one.outerHTML), ...reordered]",
+        );
+        assert_eq!(flaws, json!([]), "{page}");
+        assert_eq!(desk.browser.complaints(), [""; 0], "{page}");
+        look(&kind);
+        let links = desk.browser.run(
+            "return [...document.querySelectorAll('a[href^=\"/\"]:not([download])')].map((a) => a.href)",
+        );
+        let links = links
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter_map(|link| link.as_str()?.split_once("/console/"));
+        ahead.splice(..0, links.rev().map(|(_, page)| page.to_owned()));
+    }
+    assert!(seen.len() >= KINDS, "{seen:?}");
+    println!("{} kinds of page", seen.len());
+}
+
+/// A page must not be wider than its window.
+fn fits(browser: &Browser, kind: &str) {
+    assert_eq!(
+        browser.run("return document.documentElement.scrollWidth - innerWidth"),
+        0,
+        "{kind}"
+    );
+}
+
+pub(crate) fn hostile_text_stays_text_without_javascript() {
+    let Some(desk) = Desk::new(1, false) else { return };
+    desk.sign_in(1, "admin");
+    let _worker = desk.work();
+    let long = format!("{MARKUP}{}", "W".repeat(300));
+    let (program, offered) = (desk.hands.dir.join("say"), desk.hands.dir.join("offered.toml"));
+    std::fs::write(
+        &program,
+        "#!/bin/sh\nsaid=$(cat)\necho \"$said\" >&2\necho \"$said\"\n",
+    )
+    .unwrap();
+    std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
+    std::fs::write(
+        &offered,
+        format!(
+            "[[capability]]\nname = 'say'\nprogram = './say'\neffect = 'once'\ndescription = {}\n",
+            json!(MARKUP)
+        ),
+    )
+    .unwrap();
+    let _node = desk.pair(
+        "node",
+        "a",
+        &[
+            "--capabilities",
+            &text(&offered),
+            "--label",
+            &format!("note={MARKUP}"),
+        ],
+    );
+    let job = desk
+        .hands
+        .ask(&["node", "invoke", "a", "say", "--input", &json!(long).to_string()]);
+    desk.hands.ask(&[
+        "grant",
+        "create",
+        "--run",
+        "new",
+        "--tool",
+        "other",
+        "--summary",
+        &long,
+    ]);
+    desk.hands.ask(&["node", "cordon", "a", "--reason", &long]);
+    desk.hands.ask(&["node", "rename", "a", MARKUP]);
+
+    let shown = "\"'><i id=injected>&amp;\\u{202e}שלום";
+    desk.browser.emulate(390, "light");
+    desk.open(1, &format!("jobs/{}", job["id"].as_str().unwrap()));
+    desk.browser.sees("#s-result", shown);
+    desk.browser.sees("#s-output", "<i id=injected>");
+    desk.browser.click("#s-job a");
+    for part in ["h1", "#s-state", "#s-machine .tag", "#s-journal"] {
+        desk.browser.sees(part, shown);
+    }
+    fits(&desk.browser, "the hostile node");
+    desk.browser.click(".tag");
+    desk.browser.sees("#filters", "1 of 1");
+    walk(&desk, |kind| fits(&desk.browser, kind));
+}
+
+/// `PALYRA_AXE` names `axe.min.js`. With `PALYRA_SCREENSHOTS` a picture of each page is saved in that folder.
+pub(crate) fn axe_finds_nothing_in_either_theme() {
+    let Some(axe) = std::env::var_os("PALYRA_AXE").and_then(|file| std::fs::read_to_string(file).ok()) else {
+        return println!("skipped: the console under axe-core: it is not installed");
+    };
+    let Some(desk) = Desk::new(3, true) else { return };
+    desk.sign_in(1, "admin");
+    let (mut machines, offered) = (vec![desk.work()], example("capabilities.toml"));
+    for name in [
+        "db-brno-1",
+        "till-brno-1",
+        "till-brno-2",
+        "till-linz-1",
+        "van-linz-4",
+        "van-linz-7",
+    ] {
+        let parts: Vec<&str> = name.split('-').collect();
+        machines.push(desk.pair(
+            "node",
+            name,
+            &[
+                "--capabilities",
+                &offered,
+                "--label",
+                &format!("role={},site={}", parts[0], parts[1]),
+            ],
+        ));
+        desk.hands.ask(&[
+            "node",
+            "invoke",
+            name,
+            "logs.summary",
+            "--input",
+            r#"{"level":"ERROR"}"#,
+        ]);
+    }
+    machines.pop().unwrap().stop();
+    desk.hands
+        .ask(&["node", "cordon", "till-brno-2", "--reason", "disk swap"]);
+    desk.hands
+        .ask(&["grant", "create", "--run", "new", "--tool", "csv-sum"]);
+    let look = |kind: &str| {
+        desk.browser.run(&axe);
+        for (width, theme) in [(390, "light"), (390, "dark"), (1440, "dark"), (1440, "light")] {
+            desk.browser.emulate(width, theme);
+            fits(&desk.browser, kind);
+            if let Some(folder) = std::env::var_os("PALYRA_SCREENSHOTS").map(PathBuf::from) {
+                desk.browser
+                    .screenshot(&folder.join(format!("{kind}-{width}-{theme}.png")));
+            }
+            if width == 1440 {
+                let found = desk
+                    .browser
+                    .run("return (await axe.run()).violations.map((one) => [one.id, one.nodes[0].html])");
+                assert_eq!(found, json!([]), "{kind}, {theme}");
+            }
+        }
+    };
+    walk(&desk, look);
+    desk.open(1, "do/mint-ticket");
+    desk.send(&[]);
+    desk.browser.sees("#secret", "");
+    look("ticket");
+    desk.open(1, "sign-in");
+    look("sign-in");
+}
+
+/// The budget is in bytes and calls. Times are printed, and not judged.
+pub(crate) fn a_page_of_a_large_fleet_keeps_its_budget() {
+    let Some(mut desk) = Desk::new(1, true) else {
+        return;
+    };
+    desk.sign_in(1, "admin");
+    desk.pair("node", "mill", &[]).stop();
+    desk.cluster.terminate(1);
+    let filled = Command::new(binary("palyra-populate"))
+        .args([&desk.cluster.folder(1), "50000"])
+        .output()
+        .unwrap();
+    assert!(filled.status.success(), "{filled:?}");
+    desk.cluster.start_replica(1);
+    desk.hands.until(&["node", "ls", "--count"], |_| true);
+    for (page, calls) in [
+        ("nodes?selector=!spare&text=1&sort=changed", 1),
+        ("nodes", 1),
+        ("", 7),
+    ] {
+        desk.open(1, page);
+        desk.browser.sees("#areas", "50,000");
+        desk.browser
+            .until("performance.getEntriesByName('first-contentful-paint').length");
+        let cost = desk.browser.run(
+            "const [page] = performance.getEntriesByType('navigation');
+             return { sent: page.encodedBodySize, html: page.decodedBodySize, server_ms: page.serverTiming[0].duration,
+                      calls: Number(page.serverTiming[1].description),
+                      rows: document.querySelectorAll('tbody tr').length,
+                      paint_ms: performance.getEntriesByName('first-contentful-paint')[0].startTime }",
+        );
+        println!("50,000 nodes, /console/{page}: {cost}");
+        assert_eq!(
+            (&cost["calls"], &cost["rows"]),
+            (&json!(calls), &json!(if calls == 1 { 100 } else { 0 }))
+        );
+        assert!(cost["sent"].as_u64().unwrap() < 16_000 && cost["html"].as_u64().unwrap() < 150_000);
+    }
+}
