@@ -127,7 +127,8 @@ pub(crate) fn contexts() -> Result<Vec<Known>> {
 
 /// All pages of a list, each entry as `Known`.
 macro_rules! all {
-    ($client:ident.$list:ident($request:ident { $($field:ident: $value:expr),* }).$items:ident, |$item:ident| $known:expr) => {
+    ($client:ident.$list:ident($request:ident { $($field:ident: $value:expr),* }).$items:ident,
+        |$item:ident| $known:expr) => {
         ALL.all(async |page| {
             let request = $request {
                 $($field: $value,)*

@@ -50,7 +50,8 @@ pub(crate) enum Verb {
     Invoke(invoke::Invoke),
     /// Gives a node another name; where two have the same, name it by its id
     #[command(
-        after_help = "Example:\n  palyra node rename web-1 web-2\n  palyra node rename 01J9ZKWM3V3BQ0YH5B7RF4X2CN web-1-old"
+        after_help = "Example:\n  palyra node rename web-1 web-2\n  palyra node rename \
+            01J9ZKWM3V3BQ0YH5B7RF4X2CN web-1-old"
     )]
     Rename(rename::Rename),
     /// Keeps new jobs and runs from nodes; what they have goes on

@@ -37,8 +37,8 @@ pub const E_OUT_OF_ORDER: &str = "E1074";
 /// Something on this machine is missing or unreadable: a context, a credential, a file.
 pub const E_LOCAL: &str = "E9010";
 /// Asks nobody, and so works with any certificate.
-pub(crate) const GOOD_UNTIL: &str = "`palyra context show` tells whose certificate it is and until when it is good; admins \
-                          give out new ones";
+pub(crate) const GOOD_UNTIL: &str = "`palyra context show` tells whose certificate it is and until \
+    when it is good; admins give out new ones";
 
 /// What kind of failure it is. Exit codes and retries follow from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -79,8 +79,8 @@ impl From<Missed> for Try {
         }
         if error.chain.as_ref().is_some_and(ChainError::is_about_time) {
             let message = format!("{} can't be told from a stranger: {}", error.address, error.cause);
-            let next = "set the clock that is wrong: compare `date -u` here and on the replica; the ticket is as good as \
-                        before";
+            let next = "set the clock that is wrong: compare `date -u` here and on the replica; the \
+                ticket is as good as before";
             return Self::Final(Error::new(Kind::Precondition, "N0208", message, next));
         }
         let message = format!(

@@ -16,8 +16,8 @@ use crate::{Error, Home, Result};
 /// How the environment of every program of an agent begins to name its dispatch.
 const MARK: &[u8] = b"PALYRA_DISPATCH_ID=";
 /// What to do where files cannot be locked.
-const NO_LOCKS: &str = "mount this file system with locks (NFS: version 4, or with the lock service), or choose a folder on a \
-                        disk of this machine with --data-dir";
+const NO_LOCKS: &str = "mount this file system with locks (NFS: version 4, or with the lock \
+    service), or choose a folder on a disk of this machine with --data-dir";
 
 /// Held as long as the value lives.
 #[derive(Debug)]

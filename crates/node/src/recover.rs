@@ -195,8 +195,8 @@ fn refused(error: palyra_client::Error) -> Try {
         "E0314" => Try::Never(copied(&words)),
         "E0303" | "E0316" => Try::Unknown(over(&words)),
         "E0315" => Try::Closed(Error {
-            next: "the agent goes on asking; an operator gives it more time: palyra device policy --recovery 90d; or pair \
-                   again: palyra node pair --replace"
+            next: "the agent goes on asking; an operator gives it more time: palyra device policy \
+                --recovery 90d; or pair again: palyra node pair --replace"
                 .to_owned(),
             ..over(&words)
         }),

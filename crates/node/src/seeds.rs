@@ -10,8 +10,8 @@ use palyra_pki::layout::{BASE_PORT, ENROL_PORT, NODE_PORT, QUIC_PORT};
 use crate::Result;
 use crate::home::{Home, KnownReplica, NodeRecord};
 
-/// The replicas at these addresses: `enrol` where machines enrol, `nodes` where nodes connect; without a port at the usual
-/// one. The ports beside the given one are taken to be where a replica has them unless it is told otherwise.
+/// The replicas at these addresses: `enrol` where machines enrol, `nodes` where nodes connect; without a port at the
+/// usual one. The ports beside the given one are taken to be where a replica has them unless it is told otherwise.
 ///
 /// Errors: what is no address.
 pub fn replicas_at(enrol: &[String], nodes: &[String]) -> Result<Vec<KnownReplica>> {

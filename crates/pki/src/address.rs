@@ -1,8 +1,8 @@
 //! Addresses as people type and save them: `r1.example:7441`, `https://R1.example/`, `::1`, `[fe80::1%eth0]:7441`.
 //!
 //! What never lives here: looking names up. Invariants: whoever takes an address from a command line, a file or the
-//! environment reads it here, so that a spelling works everywhere or nowhere; what an [`Address`] prints is read back as
-//! the same one, by every release; a text with two meanings is refused with both.
+//! environment reads it here, so that a spelling works everywhere or nowhere; what an [`Address`] prints is read back
+//! as the same one, by every release; a text with two meanings is refused with both.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};

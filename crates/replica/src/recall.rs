@@ -1,12 +1,12 @@
 //! What replicas remember of each other, so that one whose data went back in time takes no part.
 //!
-//! A folder that was put back from a copy has forgotten votes and entries that others count on, and looks like any other
-//! folder. So each replica tells the others once a second how far it is, and they keep that on disk. One that starts
-//! asks them before it votes or follows. (docs/decisions/old-copies.md)
+//! A folder that was put back from a copy has forgotten votes and entries that others count on, and looks like any
+//! other folder. So each replica tells the others once a second how far it is, and they keep that on disk. One that
+//! starts asks them before it votes or follows. (docs/decisions/old-copies.md)
 //!
-//! Invariants: what is told is durable where it comes from, and never falls: a vote, and an index up to which everything
-//! is committed. So only who has lost something is behind what others remember. Who takes no part answers no vote and
-//! keeps its disk as it is.
+//! Invariants: what is told is durable where it comes from, and never falls: a vote, and an index up to which
+//! everything is committed. So only who has lost something is behind what others remember. Who takes no part answers no
+//! vote and keeps its disk as it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -40,8 +40,8 @@ enum Verb {
     JournalVerify(JournalVerifyArgs),
     /// Lets a new admin in when no admin can get in.
     ///
-    /// For root and the user that the replica of the data folder runs as. That replica has to run, and as many others as
-    /// make a majority. The journal says who asked, and on which machine.
+    /// For root and the user that the replica of the data folder runs as. That replica has to run, and as many others
+    /// as make a majority. The journal says who asked, and on which machine.
     #[command(
         after_help = "Example:\n  palyrad admin-recover --data-dir /var/lib/palyra/r1 --out admin.json"
     )]
@@ -95,8 +95,8 @@ struct RunArgs {
     /// Needed once, after all of them have moved.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = peer_address)]
     peers: Vec<String>,
-    /// Take part although others remember more of this replica than its folder holds (E9116): all replicas were restored
-    /// from copies. With one that was not, changes would be lost.
+    /// Take part although others remember more of this replica than its folder holds (E9116): all replicas were
+    /// restored from copies. With one that was not, changes would be lost.
     #[arg(long)]
     restored: bool,
 }

@@ -4,8 +4,8 @@
 //! other, and they talk with certificates that their authorities issue: a cluster that was off for longer than these
 //! live could never begin. So a replica signs its ended authority anew, with the root's key in its own state.
 //!
-//! Invariants: the authority keeps its key and its name; what is signed here is in memory only, and the log has a new authority soon
-//! after there is a leader.
+//! Invariants: the authority keeps its key and its name; what is signed here is in memory only, and the log has a new
+//! authority soon after there is a leader.
 
 use std::sync::Arc;
 

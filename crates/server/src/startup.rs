@@ -225,8 +225,8 @@ fn serve_metrics(
     async move { Ok(served.await?) }
 }
 
-/// What goes on beside the listeners until the replica stops: telling what changes, certificates, and the way back in for
-/// admins.
+/// What goes on beside the listeners until the replica stops: telling what changes, certificates, and the way back in
+/// for admins.
 fn chores(
     dir: &Path,
     replica: Replica,
@@ -571,8 +571,8 @@ async fn birth(dir: &Path, replica: &Replica) -> Result<(), Failure> {
         )
     })?;
     palyra_control::found(replica, genesis).await.map_err(|error| {
-        let next =
-            "if the cluster lives elsewhere, remove the file; else `palyra cluster init --data-dir DIR` with a new folder";
+        let next = "if the cluster lives elsewhere, remove the file; else `palyra cluster init --data-dir \
+                DIR` with a new folder";
         let what = format!("{}: the cluster was not founded: {error}", path.display());
         match error.is_retryable() {
             true => Failure::new(Code::Internal, format!("{what}; start this replica again")),

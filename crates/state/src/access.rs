@@ -112,8 +112,8 @@ pub struct AddOperator {
     pub certificate: NewCertificate,
 }
 
-/// Lets an admin in for whom somebody on a replica's machine asked, because no admin can get in. A removed name may come
-/// back. Actor: replica. Reply: `Done`.
+/// Lets an admin in for whom somebody on a replica's machine asked, because no admin can get in. A removed name may
+/// come back. Actor: replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RecoverAdmin {
     /// The name; no operator that is let in has it.

@@ -116,7 +116,8 @@ macro_rules! commands {
             pub(crate) fn need(&self) -> Need {
                 match self {
                     $($(
-                        Command::$variant($domain::Command { action: Some($domain::Action::$action $command) }) => $need,
+                        Command::$variant($domain::Command { action: Some($domain::Action::$action $command) }) =>
+                            $need,
                     )*
                     Command::$variant($domain::Command { action: None }) => Need::System,
                     )*

@@ -103,7 +103,10 @@ fn remembers(r: &dyn Read, envelope: &Envelope) -> bool {
 /// it anew, under the same id, from its new session.
 /// Nor is a stale verdict: the replica evaluates again.
 fn is_final(answer: &Result<Reply, Reject>) -> bool {
-    !matches!(answer, Err(reject) if matches!(reject.kind(), Code::EpochStale | Code::SessionStale | Code::VerdictStale))
+    !matches!(
+        answer.as_ref().map_err(Reject::kind),
+        Err(Code::EpochStale | Code::SessionStale | Code::VerdictStale)
+    )
 }
 
 /// The account that a request is remembered in. An actor's keys have their own, so they never raise its floor.

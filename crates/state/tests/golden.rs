@@ -6,6 +6,8 @@
 
 #[path = "golden/approvals.rs"]
 mod approvals;
+#[path = "golden/authorities.rs"]
+mod authorities;
 #[path = "golden/fleet.rs"]
 mod fleet;
 #[path = "golden/later.rs"]
@@ -342,7 +344,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
     });
     let mut named: BTreeMap<String, Envelope> = named.collect();
     // By themselves, so that what others append does not move them.
-    let ca = (300..).zip(ca_commands(&mut world));
+    let ca = (300..).zip(authorities::commands(&mut world));
     let bans = (400..).zip(ban_commands(&mut world));
     let certificates = (500..).zip(certificate_commands(&mut world));
     let runs = (700..).zip(leases::commands());
@@ -564,58 +566,6 @@ fn liveness_commands(world: &mut World) -> Vec<Command> {
         nodes::Lapse {
             ids: vec![world.id("n1")],
             lost_after: 6,
-        }
-        .into(),
-    ]
-}
-
-fn ca_commands(world: &mut World) -> Vec<Command> {
-    let device = world.id("n1");
-    vec![
-        ca::BeginRoot {
-            reason: text("due"),
-            ..commands::begin_root("2")
-        }
-        .into(),
-        ca::AdvanceRoot {
-            from: ca::Phase::Issue as i32,
-            force: true,
-            reason: text("lost"),
-        }
-        .into(),
-        ca::RevertRoot {
-            from: ca::Phase::Distribute as i32,
-            reason: text("not yet"),
-        }
-        .into(),
-        commands::certify(2, 1, 2).into(),
-        commands::rotate_authority(2, 2, 1).into(),
-        ca::AskRotation {
-            replica_id: 2,
-            reason: text("lost"),
-        }
-        .into(),
-        ca::RetireAuthority {
-            replica_id: 2,
-            number: 1,
-        }
-        .into(),
-        ca::Acknowledge {
-            generation: 2,
-            devices: vec![device],
-            operators: vec![text("alice")],
-        }
-        .into(),
-        ca::ReplicaReady {
-            replica_id: 2,
-            step: 3,
-        }
-        .into(),
-        ca::PublishCrl {
-            crl: ca::Crl {
-                left_out: 2,
-                ..commands::crl(2, 1, 7, kit::T0).crl
-            },
         }
         .into(),
     ]

@@ -226,8 +226,8 @@ pub(crate) async fn work_in_flight_ends_right(cluster: &mut Cluster) {
         (Dies::Node, "flight-n"),
         (Dies::Both, "flight-b"),
     ] {
-        running(cluster, dies, name).await;
-        finished(cluster, dies, &format!("{name}-done")).await;
+        Box::pin(running(cluster, dies, name)).await;
+        Box::pin(finished(cluster, dies, &format!("{name}-done"))).await;
     }
     Box::pin(delivered(cluster)).await;
 }

@@ -53,8 +53,8 @@ pub(crate) fn inputs(given: &[String]) -> Result<Vec<Input>> {
     Ok(inputs)
 }
 
-/// The path and the name that one `--input` means. What exists under the whole text is meant, whatever signs are in it. A
-/// folder without a name of its own, as `.`, gives none to what is in it.
+/// The path and the name that one `--input` means. What exists under the whole text is meant, whatever signs are in it.
+/// A folder without a name of its own, as `.`, gives none to what is in it.
 fn named(given: &str) -> Result<(&Path, String)> {
     let exists = |path: &str| fs::symlink_metadata(path).is_ok();
     let splits = given

@@ -38,7 +38,8 @@ pub(super) async fn create(client: &Client, ask: &Start, run_id: &str) -> Result
 pub(super) fn left_open(grant: &GrantInfo) -> String {
     let (id, approval, tool) = (&grant.id, &grant.approval_id, &grant.tool);
     format!(
-        "interrupted; nothing was started, and approval {approval} is open\n  to take it back: palyra grant revoke {id} \
+        "interrupted; nothing was started, and approval {approval} is open\n  to take it back: \
+            palyra grant revoke {id} \
          --reason \"not needed\"\n  to go on: palyra run start --grant {id} --tool {tool}, with the rest as before"
     )
 }

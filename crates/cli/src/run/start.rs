@@ -59,8 +59,8 @@ pub(crate) struct Start {
     /// Its parameters: JSON, @FILE, or - for standard input; without it `{}`
     #[arg(long, value_name = "JSON", allow_hyphen_values = true)]
     params: Option<String>,
-    /// An input file, or a folder of them, and the name below `in` of the run; several. A path that exists is taken as it
-    /// is, also with a = in it
+    /// An input file, or a folder of them, and the name below `in` of the run; several. A path that exists is taken as
+    /// it is, also with a = in it
     #[arg(long = "input", value_name = "PATH[=NAME]")]
     inputs: Vec<String>,
     /// Write the output files there when it has ended

@@ -296,7 +296,8 @@ impl Refusal {
             Refusal::NoToken => {
                 "make one with palyra token create NAME, and send it as Authorization: Bearer TOKEN".to_owned()
             }
-            Refusal::NotYetValid { .. } => "set the clock that is wrong: compare `date -u` here and on the replica".to_owned(),
+            Refusal::NotYetValid { .. } => "set the clock that is wrong: compare `date -u` here and \
+                on the replica".to_owned(),
             Refusal::NotFound { kind, .. } => format!("see what there is: palyra {} ls", verb(kind)),
             Refusal::Ambiguous { kind, .. } if matches!(*kind, "device" | "worker") => {
                 "name it by its id; to tell them apart from now on: palyra node rename ID NAME".to_owned()

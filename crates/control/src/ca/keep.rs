@@ -28,8 +28,8 @@ const LOOK: Duration = Duration::from_millis(200);
 const TICK: Duration = Duration::from_secs(30);
 /// After a pass that did not get through.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The feature level from which each authority has a name of its own: a leader below it gives an authority that it signs
-/// with another root the name of its replica's first.
+/// The feature level from which each authority has a name of its own: a leader below it gives an authority that it
+/// signs with another root the name of its replica's first.
 const NAMES_LEVEL: u32 = 4;
 /// How long after its last certificate has expired an authority is kept: clocks differ.
 const RETIRE_AFTER_MS: u64 = 10 * limits::MINUTE;

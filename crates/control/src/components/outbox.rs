@@ -318,7 +318,8 @@ impl Outbox {
         self.end_with(inside, end)
     }
 
-    /// Ends the session behind what waits: the reader gets that, and then the goodbye. `false` when it had ended before.
+    /// Ends the session behind what waits: the reader gets that, and then the goodbye. `false` when it had ended
+    /// before.
     pub(crate) fn finish(&self, end: End) -> bool {
         self.end_with(self.lock(), end)
     }

@@ -88,7 +88,8 @@ impl Program {
             && nix::sys::prctl::get_no_new_privs().unwrap_or(false)
         {
             return Some(format!(
-                "{name} gives no rights to what systemd starts with NoNewPrivileges=yes, as palyra-node.service does; a \
+                "{name} gives no rights to what systemd starts with NoNewPrivileges=yes, as \
+                    palyra-node.service does; a \
                  node that administers its machine runs as root: docs/install.md, What the units limit"
             ));
         }

@@ -1,7 +1,7 @@
 //! Answers: one JSON value, or a stream of them as lines or as Server-Sent Events.
 //!
-//! Invariants: a call that fails before its first message is answered with that failure, never with a 200; a stream ends
-//! when its token does; an event's id is the cursor after which any replica goes on.
+//! Invariants: a call that fails before its first message is answered with that failure, never with a 200; a stream
+//! ends when its token does; an event's id is the cursor after which any replica goes on.
 
 use std::fmt::Write as _;
 use std::io::Write as _;

@@ -1,8 +1,8 @@
 //! What the API shows to those who connect: the operator's own certificate, or the replica's.
 //!
 //! Programs that trust the cluster's root need neither files nor care. A browser wants a name and an authority that it
-//! knows, so the files of one may be named in the configuration. Invariants: files that were replaced are shown from the
-//! next second on; ones that can't be read or don't belong together change nothing, and are logged once.
+//! knows, so the files of one may be named in the configuration. Invariants: files that were replaced are shown from
+//! the next second on; ones that can't be read or don't belong together change nothing, and are logged once.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Messages of the protocol as JSON, and back.
 //!
-//! Not protobuf's own JSON: fields have the names of the `.proto` files, zeros are written out, numbers stay numbers, and
-//! bytes are shown as what they hold. Invariant: what is written reads back to the same message, but for numbers above
-//! 2^53 - 1, which scripts in browsers would round: they mean "for ever", and so does the largest exact one.
+//! Not protobuf's own JSON: fields have the names of the `.proto` files, zeros are written out, numbers stay numbers,
+//! and bytes are shown as what they hold. Invariant: what is written reads back to the same message, but for numbers
+//! above 2^53 - 1, which scripts in browsers would round: they mean "for ever", and so does the largest exact one.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -374,8 +374,8 @@ impl Reader<'_> {
         Ok(Value::Message(message))
     }
 
-    /// Takes one `name=value` of a query over. A name is a field, or fields with dots between; one that the message does
-    /// not have is looked for in the messages that it holds, so that `limit=10` does for `page.limit=10`.
+    /// Takes one `name=value` of a query over. A name is a field, or fields with dots between; one that the message
+    /// does not have is looked for in the messages that it holds, so that `limit=10` does for `page.limit=10`.
     pub(super) fn read_parameter(
         &self,
         into: &mut DynamicMessage,

@@ -1,8 +1,8 @@
 //! The HTTP API: every call of operators as JSON, for scripts, browsers and whatever speaks no gRPC.
 //!
-//! What never lives here: what a call does, and who may do it. A request becomes the call's message and goes through the
-//! gRPC services of this process. Invariants: who calls is authenticated before the request is looked at; a call has
-//! the same limits, errors and effects over both protocols.
+//! What never lives here: what a call does, and who may do it. A request becomes the call's message and goes through
+//! the gRPC services of this process. Invariants: who calls is authenticated before the request is looked at; a call
+//! has the same limits, errors and effects over both protocols.
 
 mod answer;
 mod auth;

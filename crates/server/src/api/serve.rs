@@ -60,8 +60,8 @@ pub(crate) fn listen(
     })
 }
 
-/// Serves the connections of a listener until `stop`, which is the listener's own, is cancelled, and then those that are
-/// open until they end.
+/// Serves the connections of a listener until `stop`, which is the listener's own, is cancelled, and then those that
+/// are open until they end.
 async fn serve(listener: Listener, router: Router, stop: CancellationToken) {
     let (mut incoming, accepting) = listener.start();
     let connections = TaskTracker::new();

@@ -1,7 +1,7 @@
 //! Where a replica listens, and where others are told to find it.
 //!
-//! What never lives here: sockets. Invariants: once a configuration is read, each of its addresses is in the one spelling
-//! of [`Address`]; others are told nothing that they cannot connect to.
+//! What never lives here: sockets. Invariants: once a configuration is read, each of its addresses is in the one
+//! spelling of [`Address`]; others are told nothing that they cannot connect to.
 
 use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};

@@ -33,8 +33,8 @@ pub(crate) struct Args {
 /// Has the replica of a data folder let an admin in, and writes the credential.
 ///
 /// # Errors
-/// [`Code::Unreachable`] when no replica runs there or no majority does, [`Code::Precondition`] when the credential can't
-/// be written or the admin is refused.
+/// [`Code::Unreachable`] when no replica runs there or no majority does, [`Code::Precondition`] when the credential
+/// can't be written or the admin is refused.
 pub(crate) async fn ask(args: Args) -> Result<(), Failure> {
     let Args { data_dir, name, out } = args;
     let out = out.unwrap_or_else(|| PathBuf::from(format!("{name}.json")));

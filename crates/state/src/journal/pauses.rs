@@ -1,8 +1,8 @@
 //! How long the cluster was off, as its journal tells.
 //!
-//! A cluster that can write signs a list of revoked certificates every twelve hours, and the journal has a row for each.
-//! So a day without any row is a day on which it was off. Invariant: the answer follows from the rows alone, and is the
-//! same on every replica.
+//! A cluster that can write signs a list of revoked certificates every twelve hours, and the journal has a row for
+//! each. So a day without any row is a day on which it was off. Invariant: the answer follows from the rows alone, and
+//! is the same on every replica.
 
 use std::ops::ControlFlow;
 
@@ -22,8 +22,8 @@ struct Mark {
     at: u64,
 }
 
-/// For how much of the time from `since` to `now` the cluster was off, in milliseconds. What was trimmed counts as time in
-/// which it ran.
+/// For how much of the time from `since` to `now` the cluster was off, in milliseconds. What was trimmed counts as time
+/// in which it ran.
 pub(crate) fn off_between(r: &dyn Read, since: u64, now: u64) -> u64 {
     let held: Option<Mark> = read_after(r, before_first(r), 1).pop();
     let Some(first) = held else { return 0 };

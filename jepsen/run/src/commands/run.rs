@@ -483,7 +483,8 @@ mod tests {
         assert!(refused.is::<Unable>());
         assert_eq!(
             refused.to_string(),
-            "partition:leader cannot happen on this machine: it needs network: there is no nft: apt-get install nftables"
+            "partition:leader cannot happen on this machine: it needs network: there is no nft: \
+                apt-get install nftables"
         );
         abilities.yes(Ability::Network);
         check(&asked, &abilities).unwrap();

@@ -11,8 +11,8 @@ use super::{Rule, Rules, Seat, Way, tool};
 
 const TABLE: &str = "jepsen";
 /// A script that fails, and says why, where such rules cannot be had. It changes none.
-pub(crate) const FILTERS: &str = "command -v nft >/dev/null || { echo 'there is no nft: apt-get install nftables' >&2; exit 1; }; \
-    nft --check 'table inet t { chain input { type filter hook input priority 0; \
+pub(crate) const FILTERS: &str = "command -v nft >/dev/null || { echo 'there is no nft: apt-get \
+    install nftables' >&2; exit 1; }; nft --check 'table inet t { chain input { type filter hook input priority 0; \
     numgen random mod 100 < 5 counter drop; meta l4proto tcp counter reject with tcp reset; }; }'; \
     nft -j list ruleset >/dev/null";
 
