@@ -116,8 +116,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("openraft", &["palyra-replica", "palyra-jepsen-sim"]),
     ("bincode", &["palyra-replica"]),
     // The bench's are etcd's certificates, which are none of ours.
-    // A test of the server makes a foreign certificate for the HTTP listener.
-    ("rcgen", &["palyra-pki", "palyra-bench", "palyra-server"]),
+    ("rcgen", &["palyra-pki", "palyra-bench"]),
     ("etcd-client", &["palyra-bench"]),
     ("cedar-policy", &["palyra-policy"]),
     ("opaque-ke", &["palyra-pki"]),

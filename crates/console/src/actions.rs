@@ -144,7 +144,7 @@ impl Action {
         }
         request = request.and("request_id", given.get("request_id"));
         self.then
-            .outcome(self, given, visit.calls.call(self.call, request).await?)
+            .outcome(visit, self, given, visit.calls.call(self.call, request).await?)
     }
 
     /// The form with what was typed, under the refusal. An outcome that is unknown keeps its request id.

@@ -284,6 +284,11 @@ pub(crate) fn quiet(text: impl AsRef<str>) -> Span {
     styled("quiet", text.as_ref())
 }
 
+/// A reason, set off from what it explains.
+pub(crate) fn because(reason: impl AsRef<str>) -> Span {
+    quiet(format!("· {}", reason.as_ref())).when(!reason.as_ref().is_empty())
+}
+
 pub(crate) fn strong(text: impl AsRef<str>) -> Span {
     styled("name", text.as_ref())
 }

@@ -36,6 +36,8 @@ pub struct Visit<'a> {
     pub settings: Settings,
     /// The name of the replica that serves.
     pub replica: String,
+    /// Where machines enrol at that replica.
+    pub enrol_addr: String,
     /// Whether that replica hears a quorum.
     pub has_quorum: bool,
     /// The figures beside the navigation.

@@ -81,6 +81,15 @@ pub(crate) fn spaced(word: &str) -> String {
     word.replace('_', " ")
 }
 
+/// Why a node is not connected.
+pub(crate) fn absence(reason: &str) -> String {
+    match reason {
+        "left" => "its agent was stopped".to_owned(),
+        "registered" => "it has not connected yet".to_owned(),
+        other => spaced(other),
+    }
+}
+
 /// JSON for reading: a string as its text, anything else indented. Numbers keep their digits.
 pub(crate) fn json(bytes: &[u8]) -> String {
     if let Ok(text) = serde_json::from_slice::<String>(bytes) {

@@ -23,6 +23,8 @@ const QUORUM_AGE: Duration = Duration::from_secs(4);
 pub struct Standing {
     /// Its name.
     pub name: String,
+    /// Where machines enrol here.
+    pub enrol_addr: String,
     /// See [`Control::hears_quorum`].
     pub has_quorum: bool,
     /// The other members that serve HTTP: id and address.
@@ -49,10 +51,10 @@ impl Control {
             .filter(cluster::Replica::is_member);
         let others =
             members.filter(|other| other.id != self.replica_id() && !other.addresses.http.is_empty());
+        let own = cluster::replica(&view, self.replica_id()).unwrap_or_default();
         Standing {
-            name: cluster::replica(&view, self.replica_id())
-                .map(|own| own.name)
-                .unwrap_or_default(),
+            name: own.name,
+            enrol_addr: own.addresses.enrol,
             has_quorum: self.hears_quorum(),
             others: others.map(|other| (other.id, other.addresses.http)).collect(),
             fleet: FleetCounts {

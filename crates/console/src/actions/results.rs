@@ -10,7 +10,7 @@ use super::{Action, Outcome};
 use crate::charts::Qr;
 use crate::params::Params;
 use crate::view::{Body, Page, Section, Span, item, link, mono, quiet, row, state, text, time, tone};
-use crate::visit::{Result, decode};
+use crate::visit::{Result, Visit, decode};
 use crate::words::{count, grouped, quoted, short};
 
 pub(super) enum Then {
@@ -26,7 +26,13 @@ pub(super) enum Then {
 }
 
 impl Then {
-    pub(super) fn outcome(&self, action: &Action, given: &Params, answer: Bytes) -> Result<Outcome> {
+    pub(super) fn outcome(
+        &self,
+        visit: &Visit<'_>,
+        action: &Action,
+        given: &Params,
+        answer: Bytes,
+    ) -> Result<Outcome> {
         let back = |page: &str| Ok(Outcome::Redirect(Params::of("done", action.name).at(page)));
         let sections = match self {
             Then::Back | Then::Admitted => return back(&action.back(given)),
@@ -38,7 +44,8 @@ impl Then {
                 let minted: MintPinResponse = decode(answer)?;
                 let code = minted.code.unwrap_or_default();
                 let command = format!(
-                    "palyra node run --enrol HOST:7442 --code {} --pin {}",
+                    "palyra node run --enrol {} --code {} --pin {}",
+                    quoted(&visit.enrol_addr),
                     code.number,
                     quoted(&minted.pin)
                 );
@@ -115,6 +122,7 @@ pub(super) fn outcomes(action: &Action, answer: &BulkResponse) -> Section {
     let sums: Vec<String> = answer
         .outcomes
         .iter()
+        .filter(|(_, sum)| **sum > 0)
         .map(|(outcome, sum)| format!("{} {}", grouped(*sum), word(outcome)))
         .collect();
     let title = if answer.dry_run { "Preview" } else { "Result" };

@@ -105,8 +105,6 @@ pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
         ];
         let line = vec![
             strong(approval.prompt.unwrap_or_default().title),
-            quiet("for"),
-            actor(&approval.requested_by),
             quiet("· expires"),
             time(approval.expires_at_ms),
         ];

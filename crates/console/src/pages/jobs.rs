@@ -9,8 +9,8 @@ use crate::actions::table as action;
 use crate::list::{List, TEXT_AND_LABELS, newest};
 use crate::params::Params;
 use crate::view::{
-    Button, Line, Page, Row, Section, Span, actor, item, link, mono, number, quiet, row, state, strong, text,
-    time,
+    Button, Line, Page, Row, Section, Span, actor, because, item, link, mono, number, quiet, row, state,
+    strong, text, time,
 };
 use crate::visit::{Result, Visit};
 use crate::words::{count, duration, json};
@@ -70,7 +70,7 @@ pub(super) fn why(word: &str, waits_for: &str, error: &str) -> Line {
     vec![
         state(word),
         quiet(format!("for {waits_for}")).when(!waits_for.is_empty()),
-        quiet(error),
+        because(error),
     ]
 }
 
@@ -142,7 +142,7 @@ fn facts(job: &DispatchInfo) -> Section {
         ("Cause", vec![mono(&job.error_code), text(&job.error_message)]),
         (
             "Cancelled by",
-            vec![actor(&job.cancel_asked_by), quiet(&job.cancel_reason)],
+            vec![actor(&job.cancel_asked_by), because(&job.cancel_reason)],
         ),
         (
             "Submitted",

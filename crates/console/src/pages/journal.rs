@@ -6,8 +6,8 @@ use palyra_state::{Digest, Id};
 use crate::list::{List, newest};
 use crate::params::Params;
 use crate::view::{
-    Body, Button, Line, Note, Page, Row, Section, Span, actor, item, link, mono, quiet, row, state, strong,
-    text, time, tone,
+    Body, Button, Line, Note, Page, Row, Section, Span, actor, because, item, link, mono, quiet, row, state,
+    strong, text, time, tone,
 };
 use crate::visit::{Result, Visit, refusal};
 use crate::words::{grouped, short, spaced};
@@ -66,19 +66,16 @@ pub(super) async fn latest(visit: &Visit<'_>, title: &'static str, about: &str) 
     let found: ListRowsResponse = visit.ask(JOURNAL.call, newest(8).and("subject", about)).await?;
     let note = |entry: &Entry| {
         let detail = |name| entry.detail.get(name).map_or("", String::as_str);
-        let what = link(
-            format!("journal/{}", place(entry.cursor)),
-            &spaced(&entry.action)
-                .replace("dispatch.", "job ")
-                .replace('.', " "),
-        );
+        let words = spaced(&entry.action.replace("finished", detail("state")))
+            .replace("dispatch.", "job ")
+            .replace('.', " ");
+        let by_person = entry.actor.starts_with("operator/");
         let line = vec![
-            what,
+            link(format!("journal/{}", place(entry.cursor)), &words),
             subject(&found, entry).when(about.is_empty()),
-            text(spaced(detail("state"))),
-            quiet("by"),
-            who(&found, entry),
-            quiet(detail("reason")),
+            quiet("by").when(by_person),
+            who(&found, entry).when(by_person),
+            because(detail("reason")),
         ];
         Note::new(tone(detail("state")), line, vec![time(entry.at_ms)])
     };
@@ -113,11 +110,16 @@ fn who(found: &ListRowsResponse, entry: &Entry) -> Span {
 
 fn subject(found: &ListRowsResponse, entry: &Entry) -> Span {
     let id = &entry.subject;
+    let name = ["capability", "tool", "device_name"]
+        .iter()
+        .find_map(|name| entry.detail.get(*name))
+        .map_or("", String::as_str);
     match (found.names.get(id), entry.action.split('.').next()) {
         _ if Id::parse(id).is_none() => strong(id),
         (Some(name), _) => item("nodes", id, name),
-        (None, Some("dispatch")) => item("jobs", id, ""),
-        (None, Some("run")) => item("runs", id, ""),
+        (None, Some("dispatch")) => item("jobs", id, name),
+        (None, Some("run")) => item("runs", id, name),
+        (None, _) if !name.is_empty() => strong(name),
         (None, _) => Span::Link(
             "mono",
             Params::of("subject", id).at("journal"),

@@ -8,10 +8,10 @@ use super::{jobs, journal, nodes};
 use crate::actions::table as action;
 use crate::params::Params;
 use crate::view::{
-    Body, Note, Page, Section, Span, actor, mono, quiet, row, state, strong, text, time, tone,
+    Body, Note, Page, Section, Span, actor, because, mono, quiet, row, state, strong, text, time, tone,
 };
 use crate::visit::{Result, Visit};
-use crate::words::{duration, spaced};
+use crate::words::{absence, duration};
 
 pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
     let found: GetDeviceResponse = visit
@@ -100,15 +100,15 @@ fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section 
     for condition in node
         .conditions
         .iter()
-        .filter(|one| one.status.eq_ignore_ascii_case("false"))
+        .filter(|one| one.status.eq_ignore_ascii_case("false") && one.reason != node.status)
     {
         let line = vec![
             text(format!(
                 "Not {}: {}",
                 condition.r#type.to_lowercase(),
-                spaced(&condition.reason)
+                absence(&condition.reason)
             )),
-            quiet(&condition.message),
+            because(&condition.message),
         ];
         notes.push(Note::new("idle", line, vec![time(condition.since_ms)]));
     }
@@ -116,7 +116,7 @@ fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section 
         let line = vec![
             text("It takes no new jobs: cordoned by"),
             actor(&cordon.by),
-            quiet(&cordon.reason),
+            because(&cordon.reason),
         ];
         notes.push(Note::new("warn", line, vec![time(cordon.at_ms)]));
     }
@@ -141,7 +141,7 @@ fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section 
         let line = vec![
             text("It is to change its key, as asked by"),
             actor(&rotation.requested_by),
-            quiet(&rotation.reason),
+            because(&rotation.reason),
         ];
         notes.push(Note::new(
             "warn",
@@ -159,7 +159,7 @@ async fn revocation(visit: &Visit<'_>, device: &DeviceInfo) -> Result<Section> {
     let line = vec![
         text("Revoked by"),
         actor(&device.revoked_by),
-        quiet(&device.reason),
+        because(&device.reason),
     ];
     let mut notes = vec![Note::new("bad", line, vec![time(device.revoked_at_ms)])];
     notes.extend(progress.replicas.iter().map(|replica| {

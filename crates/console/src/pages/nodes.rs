@@ -5,9 +5,11 @@ use palyra_proto::node::v1::{DeviceInfo, ListDevicesResponse, ListNodesResponse,
 use crate::actions::table as action;
 use crate::list::{List, TEXT_AND_LABELS};
 use crate::params::Params;
-use crate::view::{Line, Page, Row, Span, actor, item, mono, number, quiet, row, state, strong, time};
+use crate::view::{
+    Line, Page, Row, Span, actor, because, item, mono, number, quiet, row, state, strong, time,
+};
 use crate::visit::{Result, Visit};
-use crate::words::{short, spaced, visible};
+use crate::words::{absence, short, visible};
 
 static NODES: List = List {
     path: "nodes",
@@ -79,8 +81,8 @@ pub(super) async fn devices(visit: &Visit<'_>, view: &Params) -> Result<Page> {
 
 fn node_row(node: &NodeInfo) -> Row {
     let why = match &node.cordon {
-        Some(cordon) => quiet(format!("· cordoned {}", cordon.reason)),
-        None => quiet(format!("· {}", spaced(&node.status_reason))).when(node.status != "online"),
+        Some(cordon) => because(format!("cordoned: {}", cordon.reason).trim_end_matches(": ")),
+        None => because(absence(&node.status_reason)).when(node.status != "online"),
     };
     row![node.device_id;
         [item("nodes", &node.device_id, &node.name)],
@@ -100,7 +102,7 @@ fn device_row(device: &DeviceInfo) -> Row {
         .filter(|one| ["active", "issued"].contains(&one.status.as_str()));
     row![device.id;
         [item("nodes", &device.id, &device.name)],
-        [state(&device.status), quiet(&device.reason), strong("clone suspected").when(device.suspicion.is_some())],
+        [state(&device.status), because(&device.reason), strong("clone suspected").when(device.suspicion.is_some())],
         [time(device.paired_at_ms)],
         [actor(&device.paired_by)],
         [time(good.map(|one| one.not_after_ms).max().unwrap_or(0))],

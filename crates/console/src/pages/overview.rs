@@ -12,9 +12,9 @@ use crate::actions::table as action;
 use crate::charts::Bar;
 use crate::list::newest;
 use crate::params::Params;
-use crate::view::{Body, Figure, Note, Page, Section, item, link, quiet, strong, text, time, tone};
+use crate::view::{Body, Figure, Note, Page, Section, because, item, link, strong, text, time, tone};
 use crate::visit::{Result, Visit};
-use crate::words::{count, grouped, spaced};
+use crate::words::{absence, count, grouped};
 
 /// Of one kind of trouble, this many are named; the list has the rest.
 const NAMED: u32 = 4;
@@ -100,7 +100,7 @@ async fn absent(visit: &Visit<'_>) -> Result<Vec<Note>> {
         let line = vec![
             item("nodes", &node.device_id, &node.name),
             text(format!("is {}", node.status)),
-            quiet(spaced(&node.status_reason)),
+            because(absence(&node.status_reason)),
             waiting,
         ];
         Note::new(tone(&node.status), line, vec![time(node.status_since_ms)])
@@ -146,7 +146,7 @@ fn figures(status: &StatusResponse, jobs: &BTreeMap<String, u64>, workers: &GetF
             "Jobs in the last hour",
             "jobs",
             jobs.values().sum(),
-            format!("{} open", grouped(fleet.open_dispatches)),
+            format!("with {} open", grouped(fleet.open_dispatches)),
             bar(jobs),
         ),
         figure(

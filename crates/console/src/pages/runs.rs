@@ -7,7 +7,7 @@ use super::journal;
 use crate::actions::table as action;
 use crate::list::{List, TEXT_AND_LABELS, newest};
 use crate::params::Params;
-use crate::view::{Page, Row, Section, Span, actor, item, mono, quiet, row, state, text, time};
+use crate::view::{Page, Row, Section, Span, actor, because, item, mono, quiet, row, state, text, time};
 use crate::visit::{Result, Visit};
 use crate::words::{json, size, visible};
 
@@ -106,7 +106,7 @@ fn facts(run: &RunInfo) -> Section {
             vec![
                 mono(&run.error_code),
                 text(&run.error_message),
-                quiet(&run.reason),
+                because(&run.reason),
             ],
         ),
         (

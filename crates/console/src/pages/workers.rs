@@ -7,7 +7,9 @@ use super::{journal, runs};
 use crate::actions::table as action;
 use crate::list::{List, TEXT_AND_LABELS};
 use crate::params::Params;
-use crate::view::{Line, Page, Row, Section, Span, actor, item, mono, number, quiet, row, state, text, time};
+use crate::view::{
+    Line, Page, Row, Section, Span, actor, because, item, mono, number, quiet, row, state, text, time,
+};
 use crate::visit::{Result, Visit};
 use crate::words::{spaced, visible};
 
@@ -75,7 +77,7 @@ pub(super) async fn leases(visit: &Visit<'_>, view: &Params) -> Result<Page> {
 fn worker_row(worker: &WorkerInfo) -> Row {
     row![worker.id;
         [item("workers", &worker.id, &worker.name)],
-        [state(&worker.lifecycle), quiet(spaced(&worker.lifecycle_reason))],
+        [state(&worker.lifecycle), because(spaced(&worker.lifecycle_reason))],
         [time(worker.lifecycle_since_ms)],
         [text(format!("{} of {}", worker.slots_used, worker.slots))],
         tools(worker),
@@ -99,7 +101,7 @@ fn lease_rows(visit: &Visit<'_>, leases: &[LeaseInfo]) -> Vec<Row> {
         row![lease.id;
             [item("runs", &lease.run_id, &lease.tool)],
             [item("workers", &lease.worker_id, &lease.worker_name)],
-            [state(&lease.state), quiet(spaced(&lease.end_reason)).when(!is_held)],
+            [state(&lease.state), because(spaced(&lease.end_reason)).when(!is_held)],
             [number(lease.fence)],
             [time(lease.granted_at_ms)],
             [time(if lease.ended_at_ms > 0 { lease.ended_at_ms } else { lease.deadline_at_ms })],
@@ -128,7 +130,7 @@ pub(super) async fn one(visit: &Visit<'_>, id: &str) -> Result<Page> {
             "Since",
             vec![
                 time(worker.lifecycle_since_ms),
-                quiet(spaced(&worker.lifecycle_reason)),
+                because(spaced(&worker.lifecycle_reason)),
             ],
         ),
         ("Quarantine", hold(&worker.quarantine)),

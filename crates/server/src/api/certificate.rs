@@ -117,6 +117,8 @@ fn read(path: &Path) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use palyra_pki::{Root, TrustDomain};
+
     use super::*;
 
     fn files(folder: &Path) -> Files {
@@ -126,13 +128,24 @@ mod tests {
         }
     }
 
-    fn write(files: &Files, name: &str) -> Vec<u8> {
-        let made = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
+    fn write(files: &Files, cluster: &str) -> Vec<u8> {
+        let domain = TrustDomain::for_cluster(cluster).unwrap();
+        let made = Root::create(
+            cluster,
+            &domain,
+            palyra_platform::wall_ms(),
+            &mut palyra_platform::fill_random,
+        )
+        .unwrap();
         // As a text editor on Windows leaves them.
         let saved = |pem: String| format!("\u{feff}{}", pem.replace('\n', "\r\n"));
-        std::fs::write(&files.certificate, saved(made.cert.pem())).unwrap();
-        std::fs::write(&files.key, saved(made.signing_key.serialize_pem())).unwrap();
-        made.cert.der().to_vec()
+        std::fs::write(
+            &files.certificate,
+            saved(palyra_pki::layout::certificates_to_pem(&[made.der()])),
+        )
+        .unwrap();
+        std::fs::write(&files.key, saved(made.key().to_pem().to_string())).unwrap();
+        made.der().to_vec()
     }
 
     #[test]
@@ -145,12 +158,12 @@ mod tests {
                 .to_string()
                 .contains("cannot read")
         );
-        let der = write(&files, "api.example");
+        let der = write(&files, "01JD7ZB2C4D6E8F0G1H3J5K7M8");
         let read = files.read().unwrap();
         assert_eq!(read.cert[0].as_ref(), der);
 
         let key = std::fs::read(&files.key).unwrap();
-        write(&files, "other.example");
+        write(&files, "01JD7ZB2C4D6E8F0G1H3J5K7M9");
         std::fs::write(&files.key, key).unwrap();
         let error = files.read().unwrap_err().to_string();
         assert!(error.contains("is not the key of"), "{error}");

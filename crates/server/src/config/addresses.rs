@@ -54,6 +54,7 @@ impl Config {
             ("advertise.peers", &mut told.peers, layout::PEERS_PORT),
             ("advertise.metrics", &mut told.metrics, layout::METRICS_PORT),
             ("advertise.quic", &mut told.quic, layout::QUIC_PORT),
+            ("advertise.http", &mut told.http, layout::HTTP_PORT),
         ];
         for (key, address, offset) in addresses {
             let may_be_off = matches!(key, "listen.quic" | "listen.http");
@@ -159,7 +160,10 @@ impl Config {
                 "" => String::new(),
                 listen => pick(&self.advertise.quic, listen),
             },
-            http: pick(&None, &listens.http),
+            http: match listens.http.as_str() {
+                "" => String::new(),
+                listen => pick(&self.advertise.http, listen),
+            },
         }
     }
 

@@ -144,6 +144,8 @@ pub(crate) struct AdvertiseSection {
     pub(crate) metrics: Option<String>,
     /// Nodes over QUIC.
     pub(crate) quic: Option<String>,
+    /// The API and the console.
+    pub(crate) http: Option<String>,
 }
 
 /// Bounds of connections and messages.

@@ -249,6 +249,11 @@ async fn start(
     found(&replica, Envelope::new(id, Actor::System, genesis))
         .await
         .unwrap();
+    // A replica admits nobody before its first contact with a quorum.
+    while control.check_fresh().is_err() {
+        control.read(None).await.unwrap();
+        tokio::task::yield_now().await;
+    }
     (control, replica)
 }
 

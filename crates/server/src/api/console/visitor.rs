@@ -57,6 +57,7 @@ impl Visitor {
             role,
             settings: self.settings.clone(),
             replica: standing.name,
+            enrol_addr: standing.enrol_addr,
             has_quorum: standing.has_quorum,
             fleet: standing.fleet,
             now_ms: standing.now_ms,
