@@ -69,7 +69,7 @@ impl Control {
     #[must_use]
     pub fn seal_hand_over(&self, secret: &str, to: u64) -> Option<Vec<u8>> {
         let ends = self.replica().log_ms() + millis(HAND_OVER_LIFE);
-        let plain = [&ends.to_be_bytes(), secret.as_bytes()].concat();
+        let plain = ticket(ends, secret);
         self.keys()
             .kek
             .seal(
@@ -89,9 +89,27 @@ impl Control {
             .kek
             .open(Purpose::SessionHandOver, &self.replica_id().to_be_bytes(), ticket)
             .ok()?;
-        let (ends, secret) = plain.split_first_chunk()?;
-        String::from_utf8(secret.to_vec())
-            .ok()
-            .filter(|_| self.replica().log_ms() < u64::from_be_bytes(*ends))
+        secret_of(&plain, self.replica().log_ms())
+    }
+}
+
+fn ticket(ends: u64, secret: &str) -> Vec<u8> { [&ends.to_be_bytes(), secret.as_bytes()].concat() }
+
+fn secret_of(ticket: &[u8], now: u64) -> Option<String> {
+    let (ends, secret) = ticket.split_first_chunk()?;
+    String::from_utf8(secret.to_vec()).ok().filter(|_| now < u64::from_be_bytes(*ends))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ticket_keeps_its_bytes_and_expires() {
+        let golden = b"\0\0\0\0\0\0\x01\x02secret";
+        assert_eq!(ticket(258, "secret"), golden);
+        assert_eq!(Purpose::SessionHandOver.as_str(), "session-hand-over");
+        assert_eq!(secret_of(golden, 257).as_deref(), Some("secret"));
+        assert_eq!(secret_of(golden, 258), None);
     }
 }
