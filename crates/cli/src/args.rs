@@ -37,7 +37,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Cluster",
         &[
-            "cluster", "ca", "operator", "policy", "token", "session", "journal",
+            "cluster", "console", "ca", "operator", "policy", "token", "session", "journal",
         ],
     ),
     (

@@ -93,11 +93,15 @@ impl Control {
     }
 }
 
-fn ticket(ends: u64, secret: &str) -> Vec<u8> { [&ends.to_be_bytes(), secret.as_bytes()].concat() }
+fn ticket(ends: u64, secret: &str) -> Vec<u8> {
+    [&ends.to_be_bytes(), secret.as_bytes()].concat()
+}
 
 fn secret_of(ticket: &[u8], now: u64) -> Option<String> {
     let (ends, secret) = ticket.split_first_chunk()?;
-    String::from_utf8(secret.to_vec()).ok().filter(|_| now < u64::from_be_bytes(*ends))
+    String::from_utf8(secret.to_vec())
+        .ok()
+        .filter(|_| now < u64::from_be_bytes(*ends))
 }
 
 #[cfg(test)]

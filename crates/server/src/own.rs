@@ -33,6 +33,7 @@ const RETRY: Duration = Duration::from_secs(2);
 /// removed.
 pub(crate) fn look_after(
     config: &Config,
+    serves_http: bool,
     replica: Replica,
     book: Arc<AddressBook>,
     stop: CancellationToken,
@@ -45,7 +46,8 @@ pub(crate) fn look_after(
         peer: told.peers,
         node: told.node,
         enrol: told.enrol,
-        http: told.http,
+        // A port that another program holds must not be sent sign-in links.
+        http: if serves_http { told.http } else { String::new() },
         metrics: told.metrics,
         quic: told.quic,
     };

@@ -194,7 +194,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     serving.run("the metrics listener", &stop_peers, told);
     serving.look_after(
         "the care for addresses",
-        own::look_after(config, replica.clone(), book, stop.gently.clone()),
+        own::look_after(config, has_api, replica.clone(), book, stop.gently.clone()),
     );
     serving.look_after(
         "the renewal of certificates",

@@ -45,6 +45,10 @@ impl Actor {
         let name = match self {
             // One key for all of them: otherwise strangers could fill the table with addresses.
             Actor::Anonymous { .. } => "anonymous".to_owned(),
+            // A token could otherwise raise the floor of its operator, who then could not even revoke it.
+            Actor::Operator { fingerprint, .. } if crate::access::is_token_key(*fingerprint) => {
+                format!("{self}/token")
+            }
             Actor::System | Actor::Replica { .. } | Actor::Operator { .. } | Actor::Node { .. } => {
                 self.to_string()
             }

@@ -274,3 +274,30 @@ fn idempotency_keys_are_forgotten_oldest_first_and_raise_no_floor() {
     assert_eq!(ask(&mut world, key(0)), Ok(false), "the oldest key made room");
     assert!(invariants::check(&world.state).is_empty());
 }
+
+#[test]
+fn a_token_cannot_raise_the_floor_of_its_operator() {
+    let mut world = World::born();
+    for line in [
+        "r1 cluster.update_replica_addresses id=1 host=r1 level=4",
+        "system cluster.raise_feature_level level=4",
+        "root access.create_token name=ci role=viewer",
+    ] {
+        let (actor, command, _) = crate::script::parse(&mut world, line);
+        world.accept(actor, command);
+    }
+    world.checked = false;
+    let (token, refused, _) =
+        crate::script::parse(&mut world, "root/token:ci access.revoke_token of=root name=none");
+    for number in 0..=limits::DEDUP_PER_ACTOR {
+        let ahead = id_at(world.at + 3_600_000 + number, 1);
+        assert!(
+            world
+                .apply(&Envelope::new(ahead, token.clone(), refused.clone()))
+                .reply
+                .is_err()
+        );
+    }
+    let (root, revoke, _) = crate::script::parse(&mut world, "root access.revoke_token of=root name=ci");
+    world.accept(root, revoke);
+}

@@ -81,7 +81,11 @@ impl Api {
             put(&mut headers, header::ETAG, &tag);
             put(&mut headers, header::CACHE_CONTROL, "private, no-cache");
             if let Some(next) = next_page(&answer, parts) {
-                put(&mut headers, header::LINK, &format!("<{next}>; rel=\"next\""));
+                put(
+                    &mut headers,
+                    header::LINK,
+                    &format!("<{}{next}>; rel=\"next\"", self.path_prefix),
+                );
             }
             if same {
                 return Ok((StatusCode::NOT_MODIFIED, headers).into_response());

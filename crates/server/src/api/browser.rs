@@ -1,6 +1,6 @@
 //! Browser sessions over HTTP: signing in and out, the cookie, and the refusal of cross-site writes.
 //!
-//! Invariant: a session's secret travels in the cookie only, where no script reads it.
+//! Invariant: a session's secret travels in the cookie, where no script reads it, or sealed in a hand-over ticket.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -47,6 +47,8 @@ struct Api {
     forms: Forms,
     guesses: Guesses,
     console: console::Console,
+    /// The path under which a proxy shows this listener; may be empty.
+    path_prefix: String,
     /// Origins besides the listener's own whose pages may write with a session cookie.
     trusted_origins: Vec<String>,
     /// Largest body, in bytes.
@@ -88,6 +90,7 @@ fn router(
         forms,
         guesses: Guesses::default(),
         console: console::Console::new(path_prefix),
+        path_prefix: path_prefix.to_owned(),
         trusted_origins,
         largest,
     };

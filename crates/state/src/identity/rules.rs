@@ -431,6 +431,17 @@ fn revoke_operator_certificate(
             ("reason", command.reason.clone()),
         ],
     );
+    // A token made before a renewal lies on the same machine, and its own certificate cannot be revoked any more.
+    let tokens = access::tokens(txn, Some(&certificate.subject));
+    for parent in tokens.iter().filter_map(|(_, token)| token.parent) {
+        let is_replaced = !access::is_token_key(parent)
+            && tables::CERTIFICATES
+                .get(txn, parent)
+                .is_none_or(|parent| parent.status() == CertificateStatus::Superseded);
+        if is_replaced {
+            access::revoke_children(txn, &certificate.subject, parent);
+        }
+    }
     access::revoke_children(txn, &certificate.subject, certificate.fingerprint);
     Ok(Reply::done())
 }

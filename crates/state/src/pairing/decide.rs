@@ -124,6 +124,8 @@ pub(super) fn approve(txn: &mut Txn<'_>, command: &Approve) -> Result<Reply, Rej
     let subject = device_id.to_string();
     let before = identity::device(txn, device_id);
     if before.is_some() {
+        // Another machine gets the id and a name here, and with them what a policy reserves for these.
+        crate::policy::check_rename(txn)?;
         // Whoever pairs a known device again has lost its key, or somebody else has it.
         identity::revoke_all(txn, CertificateKind::Node, &subject);
         nodes::close_session(txn, device_id, "paired again");

@@ -14,6 +14,7 @@ use palyra_state::access::TokenKind;
 use palyra_state::{Code, Digest, Reject};
 
 use super::SMALL_FORM;
+use crate::api::auth::Principal;
 use crate::api::problem::Problem;
 use crate::api::{Api, browser};
 
@@ -50,7 +51,7 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, request: Request) -> Re
     let secret = given.get("secret").rsplit("secret=").next().unwrap_or_default();
     let session = match secret.strip_prefix(TICKET) {
         Some(ticket) => api.take_over(&parts, ticket).await,
-        None => api.open_session(&parts, secret).await,
+        None => api.follow_link(&parts, secret).await,
     };
     Ok(match session {
         Ok((cookie, life)) => (
@@ -68,6 +69,34 @@ pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Resul
 }
 
 impl Api {
+    /// Whose secret this is. Any site can send a browser to a link, so none replaces another operator's session.
+    async fn newcomer(&self, parts: &Parts, secret: TokenSecret) -> Result<Principal, Error> {
+        let principal = self.authenticate(parts, secret).await?;
+        let present =
+            browser::session(&parts.headers).and_then(|session| self.control.identify(session).ok());
+        match present.filter(|present| present.id != principal.identity.id) {
+            None => Ok(principal),
+            Some(present) => {
+                let cause = format!(
+                    "it is for {}, and you are signed in as {}",
+                    principal.identity.id.id(),
+                    present.id.id()
+                );
+                Err(Error::invalid(
+                    "link",
+                    cause,
+                    "sign out first, or open it in a private window",
+                ))
+            }
+        }
+    }
+
+    async fn follow_link(&self, parts: &Parts, secret: &str) -> Result<(String, Duration), Error> {
+        self.newcomer(parts, TokenSecret::parse(TokenKind::SignIn, secret))
+            .await?;
+        self.open_session(parts, secret).await
+    }
+
     /// The session that a ticket carries, and how long it still lasts.
     async fn take_over(&self, parts: &Parts, ticket: &str) -> Result<(String, Duration), Error> {
         let ticket = hex::decode(ticket).unwrap_or_default();
@@ -77,7 +106,7 @@ impl Api {
             .filter(|_| self.console.spent.spend(&ticket));
         let cookie = cookie.ok_or_else(|| Reject::new(Code::SignInUnknown, []))?;
         let principal = self
-            .authenticate(parts, TokenSecret::parse(TokenKind::Session, &cookie))
+            .newcomer(parts, TokenSecret::parse(TokenKind::Session, &cookie))
             .await?;
         let left = principal
             .identity

@@ -70,3 +70,22 @@ async fn a_ticket_opens_once_at_its_replica_and_leads_nowhere_else() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_link_does_not_replace_the_session_of_another_operator() {
+    let served = Served::new().await;
+    let cookie = served
+        .cookie(&served.token(&served.fixture.admin, "admin").await)
+        .await;
+    let other = served
+        .token(&served.fixture.operator("vera", "viewer").await, "viewer")
+        .await;
+    let link = served.ask("POST", "/v1/sessions", &other, "").await.json();
+    let form = format!("secret={}", link["secret"].as_str().unwrap());
+    for (cookie, status) in [(cookie.as_str(), 401), ("", 303)] {
+        let answer = served
+            .with_headers("POST", "/console/sign-in", &[("cookie", cookie)], &form)
+            .await;
+        assert_eq!(answer.status, status);
+    }
+}
