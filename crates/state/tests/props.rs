@@ -92,6 +92,10 @@ fn send_again(world: &mut World, sent: &mut Sent) {
     let envelope = &sent.envelope;
     let again = world.apply(envelope);
     let name = envelope.command.name();
+    // Level 4 remembers no sweep of a replica, so one that level 3 had remembered is decided anew.
+    let is_raised = palyra_state::cluster::cluster(&world.state).is_some_and(|born| born.feature_level >= 4);
+    let by_operator = matches!(envelope.actor, palyra_state::Actor::Operator { .. });
+    sent.remembered &= !is_raised || by_operator || !SWEEPS.contains(&name);
     if again.duplicate {
         assert_eq!(
             again.reply, sent.answer,

@@ -8,13 +8,14 @@ use clap::error::ErrorKind;
 use super::tests::words;
 
 /// What may stand where a text has a value: most are ids, some numbers, some other options, some nothing.
-const VALUES: [&str; 7] = [
+const VALUES: [&str; 8] = [
     "01ARZ3NDEKTSV4RRFFQ69G5FAV",
     "7",
     "admin",
     "--yes",
     "--allow",
     "--tool=lint",
+    "once",
     "",
 ];
 
