@@ -176,11 +176,20 @@ impl Core {
     }
 
     /// Hears what the replica `from` says of itself; what is remembered of it.
-    pub(crate) fn recall(&self, from: u64, asked: &wire::RecallRequest) -> wire::RecallResponse {
-        if let Some(said) = asked.standing {
-            self.recall.note(from, said);
-        }
-        let standing = [self.recall.of(from), self.acknowledged_by(from)];
+    pub(crate) async fn recall(
+        self: &Arc<Self>,
+        from: u64,
+        asked: &wire::RecallRequest,
+    ) -> wire::RecallResponse {
+        let (core, said) = (Arc::clone(self), asked.standing);
+        // The note waits for the disk, and a disk that hangs must not hold the runtime's workers.
+        let remembered = platform::blocking(move || {
+            if let Some(said) = said {
+                core.recall.note(from, said);
+            }
+            core.recall.of(from)
+        });
+        let standing = [remembered.await, self.acknowledged_by(from)];
         wire::RecallResponse {
             standing: standing.into_iter().flatten().reduce(furthest),
         }

@@ -131,7 +131,7 @@ impl PeerService {
             }
             request::Body::Recall(asked) => {
                 self.core.check_admitted(from)?;
-                response::Body::Recall(self.core.recall(from, &asked))
+                response::Body::Recall(self.core.recall(from, &asked).await)
             }
         };
         Ok(wire::Response { body: Some(answer) }.encode_to_vec().into())
