@@ -27,9 +27,10 @@ pub fn boot_ms() -> u64 {
 /// machine did not count.
 #[must_use]
 pub fn ahead_ms() -> i64 {
+    // The reading bypasses libc: a library preloaded into the supervisor alone would give the warden another clock.
     let wall = || {
-        clock_gettime(ClockId::CLOCK_REALTIME)
-            .map_or(0, |now| now.tv_sec() * 1000 + now.tv_nsec() / 1_000_000)
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
+        now.tv_sec * 1000 + now.tv_nsec / 1_000_000
     };
     let read = |_| {
         let (before, wall, after) = (boot_ms(), wall(), boot_ms());
