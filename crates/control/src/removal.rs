@@ -1,8 +1,8 @@
 //! A replica is removed for good: first it loses its vote, then its record ends, then it leaves the group.
 //!
-//! In this order, because a replica whose record has ended takes part no more: it stops by itself, and nobody sends it
-//! anything. Were it still counted, its vote would be missing from every majority, the one that decides on its removal
-//! included; with another voter down, the cluster would stand still for good.
+//! The order matters because an operator may stop the replica once its record has ended. Were it still counted, its
+//! vote would be missing from every majority, the one that decides on its removal included; with another voter down,
+//! the cluster would stand still for good.
 //!
 //! What never lives here: the last step, which is the leader's reconciler's. Invariants: the record ends only after the
 //! group has decided that the replica has no vote; a removal that was broken off leaves a learner, which the reconciler

@@ -170,6 +170,10 @@ impl Core {
             .clone()
     }
 
+    pub(crate) fn has_vote(&self, id: u64) -> bool {
+        self.machine.members().voter_ids().any(|voter| voter == id)
+    }
+
     /// Refuses what a replica asks that the layer above knows to be none any more.
     pub(crate) fn check_admitted(&self, from: u64) -> Result<(), PeerError> {
         match self.handler() {

@@ -246,6 +246,12 @@ impl Replica {
         self.core.leader_hint()
     }
 
+    /// Whether a replica is a voter in the membership that is applied here. Its record may have ended already.
+    #[must_use]
+    pub fn has_vote(&self, id: u64) -> bool {
+        self.core.has_vote(id)
+    }
+
     /// The time by which deadlines are judged, milliseconds since the Unix epoch: what this replica would stamp on an
     /// entry if it led. Never before the state's clock, and never standing still.
     #[must_use]

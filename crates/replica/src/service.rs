@@ -130,7 +130,10 @@ impl PeerService {
                 response::Body::Application(answer.await?)
             }
             request::Body::Recall(asked) => {
-                self.core.check_admitted(from)?;
+                // The refusal stops the asker, and a voter may be needed to commit its own removal.
+                if !self.core.has_vote(from) {
+                    self.core.check_admitted(from)?;
+                }
                 response::Body::Recall(self.core.recall(from, &asked).await)
             }
         };

@@ -86,7 +86,8 @@ async fn look(
     let Some(me) = members.iter().find(|member| member.id == replica.id()) else {
         return Ok(true);
     };
-    if me.status() == ReplicaStatus::Removed {
+    // A voter whose record has ended stays until the group has let it go: that change may need its vote.
+    if me.status() == ReplicaStatus::Removed && !replica.has_vote(me.id) {
         return Err(unfit(me.id, &Unfit::Removed));
     }
     let level = cluster::cluster(&replica.view()).map_or(0, |born| born.feature_level);
@@ -103,9 +104,9 @@ async fn look(
             format!("the cluster is at feature level {level}, of a version that was never released; {next}");
         return Err(Failure::new(Code::Unsupported, message));
     }
-    let reachable = members
-        .iter()
-        .filter(|member| member.is_member() && !member.addresses.peer.is_empty());
+    let reachable = members.iter().filter(|member| {
+        (member.is_member() || replica.has_vote(member.id)) && !member.addresses.peer.is_empty()
+    });
     book.replace(
         reachable
             .map(|member| (member.id, member.addresses.peer.clone()))

@@ -253,7 +253,7 @@ fn admit_replica(replica: Replica) -> Admit {
         // What this replica has not heard of yet may be new: Raft itself asks for cluster, sender and
         // addressee.
         match cluster::replica(&replica.view(), id).map(|record| record.status()) {
-            Some(ReplicaStatus::Removed) => {
+            Some(ReplicaStatus::Removed) if !replica.has_vote(id) => {
                 if named.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
                     tracing::info!(replica = id, source = %peer.source, "a replica that was removed still runs");
                 }
