@@ -318,7 +318,6 @@ pub(super) fn takes_gzip(asked: &HeaderMap) -> bool {
 }
 
 pub(super) fn gzip(text: &[u8]) -> Option<Bytes> {
-    // The fastest level leaves a table of a hundred rows about twice as large.
     let mut packer = GzEncoder::new(Vec::with_capacity(text.len() / 4), Compression::new(4));
     packer
         .write_all(text)
