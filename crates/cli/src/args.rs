@@ -43,6 +43,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "This program",
         &[
+            "login",
+            "logout",
             "context",
             "config",
             "whoami",
@@ -126,6 +128,12 @@ pub(crate) enum Command {
     /// Clusters that this machine knows
     #[command(subcommand, alias = "contexts")]
     Context(crate::context::Verb),
+    /// Signs this machine in through a browser, for a working day
+    #[command(after_help = "Example:\n  palyra login https://palyra.example:7440\n  palyra login")]
+    Login(crate::login::Login),
+    /// Revokes and deletes the token of a login
+    #[command(after_help = "Example:\n  palyra logout")]
+    Logout,
     /// Who the cluster takes you for
     #[command(after_help = "Example:\n  palyra whoami")]
     Whoami,

@@ -1,4 +1,4 @@
-//! A client that authenticates by `PALYRA_TOKEN`, with or without a context.
+//! A client that authenticates by `PALYRA_TOKEN`, with or without a context, or by the token of `palyra login`.
 //!
 //! The token is no option, because other users of a machine can read a command line. Invariant: while a token is set,
 //! a context's certificate is neither presented nor changed.
@@ -13,16 +13,38 @@ use palyra_pki::layout::{BASE_PORT, HTTP_PORT, NODE_PORT};
 use crate::failure::{Failure, Result};
 use crate::session::Global;
 
-/// The client for `PALYRA_TOKEN`, with the name of the context that was used, if any; nothing without a token.
+/// The client for a token, with the name of the context that was used, if any; nothing without a token.
 pub(crate) fn client(
     name: Option<&str>,
     endpoint: Option<&str>,
     cacert: Option<&Path>,
 ) -> Result<Option<(Client, String)>> {
-    let Some(token) = std::env::var_os("PALYRA_TOKEN").filter(|token| !token.is_empty()) else {
-        return Ok(None);
-    };
-    let token = Token::parse(&token.to_string_lossy())?;
+    if let Some(token) = from_environment() {
+        return with_token(&token, name, endpoint, cacert).map(Some);
+    }
+    let home = Global::home()?;
+    let contexts = Contexts::load(&home)?;
+    let (name, context) = contexts.select(name)?;
+    let stored = context.login_token(&home)?;
+    stored
+        .map(|token| with_token(&token, Some(name), endpoint, cacert))
+        .transpose()
+}
+
+/// The token in `PALYRA_TOKEN`, which wins over any credential of a context.
+pub(crate) fn from_environment() -> Option<String> {
+    let token = std::env::var_os("PALYRA_TOKEN").filter(|token| !token.is_empty())?;
+    Some(token.to_string_lossy().into_owned())
+}
+
+/// [`client`] for this token.
+pub(crate) fn with_token(
+    token: &str,
+    name: Option<&str>,
+    endpoint: Option<&str>,
+    cacert: Option<&Path>,
+) -> Result<(Client, String)> {
+    let token = Token::parse(token)?;
     let mut endpoints = endpoint.map(parse_endpoints).transpose()?;
     let mut authorities = Vec::from_iter(cacert.map(read_authorities).transpose()?);
     let (mut system, mut used) = (cacert.is_none(), String::new());
@@ -60,10 +82,10 @@ pub(crate) fn client(
     for pem in authorities {
         trust.add(&pem, "the context")?;
     }
-    Ok(Some((
+    Ok((
         Client::with_token(token, trust, &endpoints, ConnectOptions::default())?,
         used,
-    )))
+    ))
 }
 
 /// Reads a list of HTTP listeners. A URL without a port means 443, as it does to every other client.

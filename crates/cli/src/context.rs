@@ -159,6 +159,7 @@ fn add_with_api(home: &Path, add: Add, cacert: Option<&Path>) -> Result<(String,
         let settings = ApiSettings {
             endpoints: listeners.unwrap_or(before.endpoints),
             authorities: authorities.unwrap_or(before.authorities),
+            login_url: before.login_url,
         };
         context.set_api(home, &settings)?;
     }
@@ -272,10 +273,11 @@ fn show(global: &Global, name: Option<&str>) -> Result {
         ("api trusts", trusted.to_owned()),
     ];
     if context.is_for_tokens() {
-        let pairs = [
-            ("context", name.to_owned()),
-            ("identity", "the token in PALYRA_TOKEN".to_owned()),
-        ];
+        let identity = match context.login_token(&home)? {
+            Some(_) => "the token of `palyra login`",
+            None => "the token in PALYRA_TOKEN",
+        };
+        let pairs = [("context", name.to_owned()), ("identity", identity.to_owned())];
         return global.out().plain(&view, &facts(&[pairs, api].concat()));
     }
     let identity = context.credential(&home).and_then(|credential| {

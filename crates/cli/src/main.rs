@@ -24,6 +24,7 @@ mod job;
 mod journal;
 mod known;
 mod lease;
+mod login;
 mod man;
 mod node;
 mod operator;
@@ -115,6 +116,8 @@ async fn run(cli: Cli) -> Result {
         Command::Config(verb) => settings::run(&global, verb),
         Command::Options => args::options(&global),
         Command::Context(verb) => context::run(&global, verb),
+        Command::Login(options) => login::login(&global, options).await,
+        Command::Logout => login::logout(&global).await,
         Command::Whoami => operator::whoami(&global).await,
         Command::Version => version::version(&global).await,
         Command::Completion { shell } => complete::script(&global, shell),

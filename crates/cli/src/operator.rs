@@ -11,7 +11,7 @@ use palyra_client::{Class, Client, fill_random, wall_ms};
 use palyra_pki::{Credential, KeyPair, TrustBundle, TrustDomain};
 use palyra_proto::access::v1::{
     AddOperatorRequest, AddOperatorResponse, ListOperatorsRequest, OperatorInfo, RemoveOperatorRequest,
-    WhoAmIResponse,
+    RestoreOperatorRequest, WhoAmIResponse,
 };
 use serde::Serialize;
 
@@ -62,6 +62,15 @@ pub(crate) enum Verb {
     /// Shuts an operator out; its certificates work no more
     #[command(after_help = "Example:\n  palyra operator remove anna --reason \"left the team\"")]
     Remove {
+        /// The operator's name
+        name: String,
+        /// Why; kept in the journal
+        #[arg(long, default_value = "", hide_default_value = true)]
+        reason: String,
+    },
+    /// Lets a removed person of the company sign-in sign in again
+    #[command(after_help = "Example:\n  palyra operator restore anna_example.com")]
+    Restore {
         /// The operator's name
         name: String,
         /// Why; kept in the journal
@@ -127,6 +136,18 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         }
         Verb::RevokeCertificate(revoke) => certificates::revoke(global, &session.client, revoke).await?,
         Verb::Add(add) => add_operator(global, &session, add).await?,
+        Verb::Restore { name, reason } => {
+            let request = RestoreOperatorRequest {
+                request_id: global.request_id(),
+                name: name.clone(),
+                reason,
+            };
+            let answer = session.client.restore_operator(request).await?;
+            let view = serde_json::json!({ "restored": name });
+            global
+                .out()
+                .one(&view, answer.write.into(), &[("restored", name)])?;
+        }
         Verb::Remove { name, reason } => {
             let request = RemoveOperatorRequest {
                 request_id: global.request_id(),
@@ -287,6 +308,8 @@ struct OperatorView {
     status: String,
     created_at: Moment,
     created_by: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    company_login: Option<String>,
 }
 
 impl From<OperatorInfo> for OperatorView {
@@ -297,6 +320,7 @@ impl From<OperatorInfo> for OperatorView {
             status: info.status,
             created_at: Moment(info.created_at_ms),
             created_by: info.created_by,
+            company_login: info.company.map(|person| person.login),
         }
     }
 }
@@ -308,6 +332,7 @@ impl Record for OperatorView {
         column("STATUS"),
         column("ADDED"),
         wide("ADDED BY"),
+        wide("COMPANY LOGIN"),
     ];
 
     fn key(&self) -> String {
@@ -321,6 +346,7 @@ impl Record for OperatorView {
             self.status.clone(),
             self.created_at.told(now_ms),
             self.created_by.clone(),
+            self.company_login.clone().unwrap_or_default(),
         ]
     }
 }
@@ -340,14 +366,25 @@ struct Identity<'a> {
 pub(crate) async fn whoami(global: &Global) -> Result {
     let session = global.open()?;
     let answer = session.client.whoami().await?;
-    print_identity(global.out(), &session.name, answer)?;
+    print_identity(
+        global.out(),
+        &session.name,
+        answer,
+        crate::bearer::from_environment().is_some(),
+    )?;
     session.close().await;
     Ok(())
 }
 
-fn print_identity(out: Out, context: &str, answer: WhoAmIResponse) -> Result {
+pub(crate) fn print_identity(
+    out: Out,
+    context: &str,
+    answer: WhoAmIResponse,
+    from_environment: bool,
+) -> Result {
     let ends = Moment(answer.certificate_not_after_ms).told(wall_ms());
     let shown = match &answer.token {
+        Some(token) if !from_environment => ("token", format!("{}; ends {ends}", token.name)),
         Some(token) => ("token", format!("{}, from PALYRA_TOKEN; ends {ends}", token.name)),
         None => ("certificate", format!("ends {ends}")),
     };

@@ -42,7 +42,7 @@ pub(crate) struct Global {
         value_name = "HOST:PORT"
     )]
     pub(crate) endpoint: Option<String>,
-    /// Authorities to trust when PALYRA_TOKEN is set, as PEM: the cluster's (`palyra ca export`) or the listener's own
+    /// Authorities to trust with a token or a login, as PEM: the cluster's (`palyra ca export`) or the listener's own
     #[arg(long, global = true, env = "PALYRA_CACERT", value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
     /// How the answer is printed
@@ -118,7 +118,7 @@ impl Global {
         )?)
     }
 
-    fn limited(&self, mut client: Client) -> Client {
+    pub(crate) fn limited(&self, mut client: Client) -> Client {
         if let Some(timeout) = self.timeout {
             client = client.with_timeout(timeout);
         }
@@ -227,6 +227,10 @@ impl Session {
     /// The context and its credential, for a command that is about them.
     pub(crate) fn stored(&self) -> Result<&Stored> {
         self.stored.as_ref().ok_or_else(|| {
+            if crate::bearer::from_environment().is_none() {
+                let message = "this command needs a certificate, and this context has a token";
+                return Failure::local(Class::Denied, message, "for a new token: palyra login");
+            }
             let message = "this command needs a context's certificate, and PALYRA_TOKEN is set";
             Failure::local(Class::Denied, message, "unset PALYRA_TOKEN")
         })

@@ -1,12 +1,15 @@
-//! Calls about API tokens and browser sessions.
+//! Calls about API tokens, browser sessions and signing in.
 
 use std::time::Duration;
 
+use palyra_proto::access::v1::access_service_client::AccessServiceClient;
+use palyra_proto::access::v1::login_service_client::LoginServiceClient;
 use palyra_proto::access::v1::session_service_client::SessionServiceClient;
 use palyra_proto::access::v1::token_service_client::TokenServiceClient;
 use palyra_proto::access::v1::{
     CreateSignInRequest, CreateSignInResponse, CreateTokenRequest, CreateTokenResponse, ListSessionsRequest,
-    ListSessionsResponse, ListTokensRequest, ListTokensResponse, RevokeSessionRequest, RevokeSessionResponse,
+    ListSessionsResponse, ListTokensRequest, ListTokensResponse, PollLoginRequest, PollLoginResponse,
+    RestoreOperatorRequest, RestoreOperatorResponse, RevokeSessionRequest, RevokeSessionResponse,
     RevokeTokenRequest, RevokeTokenResponse,
 };
 
@@ -37,7 +40,36 @@ impl Mutation for RevokeSessionRequest {
     }
 }
 
+impl Mutation for RestoreOperatorRequest {
+    fn request_id(&mut self) -> &mut String {
+        &mut self.request_id
+    }
+}
+
 impl Client {
+    /// Whether this client's token was approved in a browser. The client learns the other replicas from the answer.
+    pub async fn poll_login(&self) -> Result<PollLoginResponse, Error> {
+        let poll = |channel| async move {
+            LoginServiceClient::new(channel)
+                .poll_login(PollLoginRequest {})
+                .await
+        };
+        let answer = self.read(poll).await?;
+        self.pool().learn(&answer.http_addrs);
+        Ok(answer)
+    }
+
+    /// Lets a removed person of the company sign-in sign in again.
+    pub async fn restore_operator(
+        &self,
+        request: RestoreOperatorRequest,
+    ) -> Result<RestoreOperatorResponse, Error> {
+        self.mutate(request, Duration::ZERO, |channel, request| async move {
+            AccessServiceClient::new(channel).restore_operator(request).await
+        })
+        .await
+    }
+
     /// Makes a token that acts as the caller. Its secret is shown this once.
     pub async fn create_token(&self, request: CreateTokenRequest) -> Result<CreateTokenResponse, Error> {
         self.mutate(request, Duration::ZERO, |channel, request| async move {

@@ -65,6 +65,8 @@ pub struct SignIn<'a> {
     pub notice: &'a str,
     /// The address below the root at which to go on.
     pub next: &'a str,
+    /// The address below the root that begins the company sign-in, if there is one.
+    pub company: Option<String>,
 }
 
 impl Visit<'_> {

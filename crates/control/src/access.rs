@@ -232,5 +232,10 @@ fn operator_info(operator: Operator) -> wire::OperatorInfo {
         created_at_ms: operator.created_at,
         created_by: operator.created_by,
         certificates: Vec::new(),
+        company: operator.company.map(|person| wire::CompanyIdentity {
+            issuer: person.issuer,
+            subject: person.subject,
+            login: person.login,
+        }),
     }
 }

@@ -12,7 +12,7 @@ use palyra_pki::ca::describe;
 use palyra_pki::{Purpose, Root, TrustDomain, layout};
 use palyra_platform as platform;
 use palyra_proto::ca::v1 as wire;
-use palyra_state::access::{self, OperatorStatus};
+use palyra_state::access;
 use palyra_state::ca::{self, AdvanceRoot, AskRotation, BeginRoot, Ca, Phase, RevertRoot};
 use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::pairing::{self, Method};
@@ -68,7 +68,7 @@ impl Control {
         });
         let active: Vec<String> = access::operators(&view)
             .into_iter()
-            .filter(|one| one.status() == OperatorStatus::Active)
+            .filter(access::Operator::uses_certificates)
             .map(|one| one.name)
             .collect();
         let behind =

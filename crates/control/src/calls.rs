@@ -92,6 +92,7 @@ calls! {
         ListOperators         Viewer   unary  list_operators;
         AddOperator           Admin    unary  add_operator;
         RemoveOperator        Admin    unary  remove_operator;
+        RestoreOperator       Admin    unary  restore_operator;
         RenewCertificate      Viewer   unary  renew_operator;
         ConfirmCertificate    Viewer   unary  confirm_certificate;
         RevokeCertificate     Admin    unary  revoke_operator_certificate;
@@ -105,6 +106,7 @@ calls! {
         CreateToken           Viewer   unary  create_token;
         ListTokens            Viewer   unary  list_tokens;
         RevokeToken           Viewer   unary  revoke_token;
+        ApproveLogin          Viewer   unary  approve_login;
     }
     "palyra.approval.v1.ApprovalService" {
         List                  Viewer   unary  list_approvals;

@@ -93,11 +93,11 @@ impl Control {
     }
 }
 
-fn ticket(ends: u64, secret: &str) -> Vec<u8> {
+pub(crate) fn ticket(ends: u64, secret: &str) -> Vec<u8> {
     [&ends.to_be_bytes(), secret.as_bytes()].concat()
 }
 
-fn secret_of(ticket: &[u8], now: u64) -> Option<String> {
+pub(crate) fn secret_of(ticket: &[u8], now: u64) -> Option<String> {
     let (ends, secret) = ticket.split_first_chunk()?;
     String::from_utf8(secret.to_vec())
         .ok()
@@ -113,6 +113,7 @@ mod tests {
         let golden = b"\0\0\0\0\0\0\x01\x02secret";
         assert_eq!(ticket(258, "secret"), golden);
         assert_eq!(Purpose::SessionHandOver.as_str(), "session-hand-over");
+        assert_eq!(Purpose::SignInState.as_str(), "sign-in-state");
         assert_eq!(secret_of(golden, 257).as_deref(), Some("secret"));
         assert_eq!(secret_of(golden, 258), None);
     }

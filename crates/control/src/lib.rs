@@ -48,6 +48,7 @@ mod poll;
 mod removal;
 mod revocation;
 mod sessions;
+mod sign_in;
 mod tokens;
 mod workers;
 

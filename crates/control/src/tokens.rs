@@ -73,7 +73,7 @@ fn prefix(kind: TokenKind) -> &'static str {
 }
 
 /// A new secret of 256 random bits, and its key.
-fn generate(kind: TokenKind) -> (String, Fingerprint) {
+pub(crate) fn generate(kind: TokenKind) -> (String, Fingerprint) {
     let mut random = [0; 32];
     platform::fill_random(&mut random);
     let mut text = prefix(kind).to_owned();
@@ -379,7 +379,7 @@ impl Control {
     }
 }
 
-fn operator_of(caller: &Caller) -> Result<(&str, Role), Error> {
+pub(crate) fn operator_of(caller: &Caller) -> Result<(&str, Role), Error> {
     match caller {
         Caller::Operator { name, role, .. } => Ok((name, *role)),
         _ => Err(Reject::new(Code::NotAllowed, [&caller.actor(), &"tokens"]).into()),
@@ -400,7 +400,7 @@ pub(crate) fn parse_role(text: &str) -> Result<Role, Error> {
     })
 }
 
-fn role_or(text: &str, default: Role) -> Result<Role, Error> {
+pub(crate) fn role_or(text: &str, default: Role) -> Result<Role, Error> {
     if text.is_empty() {
         Ok(default)
     } else {

@@ -49,6 +49,8 @@ pub enum Purpose {
     KekHandOver,
     /// A browser session's secret on its way to another replica; context: that replica's id.
     SessionHandOver,
+    /// The `state` of a company sign-in; context: the cookie of the browser that began it.
+    SignInState,
 }
 
 impl Purpose {
@@ -62,6 +64,7 @@ impl Purpose {
             Self::JoinSecret => "join-secret",
             Self::KekHandOver => "kek-hand-over",
             Self::SessionHandOver => "session-hand-over",
+            Self::SignInState => "sign-in-state",
         }
     }
 }

@@ -5,14 +5,16 @@
 //! certificate; a removed operator's certificates are revoked in the same entry, and so are the grants and standing
 //! decisions of one that is removed or loses the role.
 
+mod company;
 mod rules;
 mod tokens;
 
+pub use company::{CompanyIdentity, CompanySignIn, RestoreOperator, company_operator};
 pub use rules::last_admin_certificate;
 pub(crate) use rules::{active, admit, apply, is_last_admin};
 pub use tokens::{
-    CreateToken, OpenSession, RevokeToken, Token, TokenKey, TokenKind, check_token, is_token_key, role_with,
-    token, token_key, tokens,
+    CreateToken, OpenSession, RevokeToken, Token, TokenKey, TokenKind, check_token, is_token_key,
+    login_digits, role_with, token, token_key, tokens,
 };
 pub(crate) use tokens::{check_issuer, revoke_children};
 
@@ -95,6 +97,17 @@ pub struct Operator {
     /// When it was removed; 0 when it was not.
     #[prost(uint64, tag = "6")]
     pub removed_at: u64,
+    /// Set for a person of the company sign-in.
+    #[prost(message, optional, tag = "7")]
+    pub company: Option<CompanyIdentity>,
+}
+
+impl Operator {
+    /// Whether it is let in by certificates, and so holds the cluster's roots and needs no provider.
+    #[must_use]
+    pub fn uses_certificates(&self) -> bool {
+        self.status() == OperatorStatus::Active && self.company.is_none()
+    }
 }
 
 /// Lets an operator in, with its first certificate. A removed name may come back. Actor: admin. Reply:

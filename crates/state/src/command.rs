@@ -155,7 +155,9 @@ fn access_is_known(action: &access::Action) -> bool {
         access::Action::AddOperator(command) => access::Role::is_valid(command.role),
         access::Action::SetRole(command) => access::Role::is_valid(command.role),
         access::Action::CreateToken(command) => access::Role::is_valid(command.role),
+        access::Action::CompanySignIn(command) => command.role.is_none_or(access::Role::is_valid),
         access::Action::RemoveOperator(_)
+        | access::Action::RestoreOperator(_)
         | access::Action::RecoverAdmin(_)
         | access::Action::RevokeToken(_)
         | access::Action::OpenSession(_) => true,

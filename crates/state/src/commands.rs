@@ -148,6 +148,9 @@ commands! {
         5 CreateToken(_) "access.create_token" 4 Always, Need::Role(Role::Viewer);
         6 RevokeToken(_) "access.revoke_token" 4 Always, Need::Role(Role::Viewer);
         10 OpenSession(_) "access.open_session" 4 Always, Need::Replica;
+        // The replica vouches for the provider's signature.
+        11 CompanySignIn(_) "access.company_sign_in" 4 Always, Need::Replica;
+        12 RestoreOperator(_) "access.restore_operator" 4 Always, Need::Issuer;
     }
     12 Identity identity {
         1 RevokeDevice(_) "identity.revoke_device" 3 Always, Need::Role(Role::Operator);

@@ -353,6 +353,8 @@ fn envelopes() -> BTreeMap<String, Envelope> {
         commands::create_token("ci", 5).into(),
         commands::revoke_token("alice", "ci").into(),
         commands::open_session("link", "cookie").into(),
+        commands::company_sign_in("7", "anna@example.com", "cookie").into(),
+        commands::restore_operator("anna").into(),
     ];
     let admins = (800..).zip(access);
     let rename = identity::RenameDevice {

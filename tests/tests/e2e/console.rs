@@ -1,7 +1,10 @@
 //! The console in a real browser: an operator's day by clicking. The modules hold what `tests/console` adds.
 
 pub(crate) mod faults;
+pub(crate) mod fronts;
 pub(crate) mod pages;
+pub(crate) mod sign_in;
+mod tools;
 
 use palyra_tests::browser::Browser;
 use palyra_tests::cluster::{Cluster, binary};

@@ -316,6 +316,21 @@ const TESTS: &[Test] = &[
 
 /// The tests that `tests/console` runs.
 const CONSOLE: &[Test] = &[
+    ("groups_of_the_company_decide_the_role", |_| {
+        Box::pin(async { console::sign_in::groups_of_the_company_decide_the_role() })
+    }),
+    ("a_company_sign_in_outlives_replicas_and_keys", |_| {
+        Box::pin(async { console::sign_in::a_company_sign_in_outlives_replicas_and_keys() })
+    }),
+    ("a_login_outlives_its_replica", |_| {
+        Box::pin(async { console::sign_in::a_login_outlives_its_replica() })
+    }),
+    ("all_of_it_works_behind_nginx", |_| {
+        Box::pin(async { console::fronts::all_of_it_works_behind_nginx() })
+    }),
+    ("one_dns_name_carries_a_page_over", |_| {
+        Box::pin(async { console::fronts::one_dns_name_carries_a_page_over() })
+    }),
     ("hostile_text_stays_text_without_javascript", |_| {
         Box::pin(async { console::pages::hostile_text_stays_text_without_javascript() })
     }),

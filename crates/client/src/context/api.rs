@@ -1,15 +1,16 @@
 //! How a context reaches the HTTP listeners, for commands that run with a token.
 //!
 //! The settings lie beside the credential, because the first release refuses a contexts file with entries that it does
-//! not know. Invariant: they hold no secret.
+//! not know. Invariant: they hold no secret; the token of `palyra login` has a file of its own.
 
 use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use palyra_host::files::{Folder, Mode, folder_of, make_dir};
 use serde::{Deserialize, Serialize};
 
-use super::{CREDENTIALS, Context, check_name, file_error, put, read_text};
+use super::{CREDENTIALS, Context, check_name, file_error, put, read_text, remove};
 use crate::error::{Class, Error};
 
 /// The HTTP listeners of a context.
@@ -20,6 +21,9 @@ pub struct ApiSettings {
     pub endpoints: Vec<String>,
     /// Authorities that are trusted besides the cluster's roots; PEM.
     pub authorities: String,
+    /// The address that `palyra login` was given.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub login_url: String,
 }
 
 impl Context {
@@ -77,6 +81,44 @@ impl Context {
         put(&path, text.as_bytes(), Mode::Initial(0o600))
     }
 
+    /// The token that `palyra login` has stored, if any.
+    ///
+    /// # Errors
+    /// When its file can't be read, or others than its owner may read it.
+    pub fn login_token(&self, home: &Path) -> Result<Option<String>, Error> {
+        let path = self.token_path(home);
+        match path.metadata() {
+            _ if !self.is_for_tokens() => Ok(None),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Ok(found) if found.permissions().mode() & 0o077 != 0 => {
+                let message = format!("others than its owner may read the token {}", path.display());
+                Err(Error::local(
+                    Class::Denied,
+                    message,
+                    format!("chmod 600 {}", path.display()),
+                ))
+            }
+            _ => read_text(&path)
+                .map(Some)
+                .map_err(|error| file_error("read", &path, &error)),
+        }
+    }
+
+    /// Stores or deletes that token, beside the settings.
+    ///
+    /// # Errors
+    /// When the folder of contexts can't be written.
+    pub fn set_login_token(&self, home: &Path, token: Option<&str>) -> Result<(), Error> {
+        match token {
+            Some(token) => put(&self.token_path(home), token.as_bytes(), Mode::Secret),
+            None => remove(&self.token_path(home)),
+        }
+    }
+
+    fn token_path(&self, home: &Path) -> PathBuf {
+        self.credential_path(home).with_extension("token")
+    }
+
     pub(super) fn api_path(&self, home: &Path) -> PathBuf {
         self.credential_path(home).with_extension("api.toml")
     }
@@ -99,5 +141,12 @@ mod tests {
             text
         );
         assert_eq!(context.api(home.path()).unwrap().endpoints, ["api.example:443"]);
+
+        let file = home.path().join("credentials/ci.token");
+        context.set_login_token(home.path(), Some("palyra_5ec")).unwrap();
+        assert_eq!(read_text(&file).unwrap(), "palyra_5ec");
+        assert_eq!(context.login_token(home.path()).unwrap().unwrap(), "palyra_5ec");
+        std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o640)).unwrap();
+        assert!(context.login_token(home.path()).is_err());
     }
 }

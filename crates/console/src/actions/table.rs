@@ -26,6 +26,25 @@ const ROLE: Input = Input::Choice(
     "Role",
     &[("viewer", "viewer"), ("operator", "operator"), ("admin", "admin")],
 );
+const LOGIN_ROLE: Input = Input::Choice(
+    "role",
+    "Role",
+    &[
+        ("", "that of this session"),
+        ("viewer", "viewer"),
+        ("operator", "operator"),
+        ("admin", "admin"),
+    ],
+);
+const LOGIN_LIFE: Input = Input::Choice(
+    "ttl_ms",
+    "Good for",
+    &[
+        ("43200000", "this session, 12 hours at most"),
+        ("3600000", "an hour"),
+    ],
+);
+const LOGIN_DIGITS: Input = Input::Required("digits", "Check digits in your terminal");
 const PRIORITY: Input = Input::Choice(
     "priority",
     "Priority",
@@ -165,6 +184,14 @@ actions! {
         Target::Named("name"), Lasting, [REASON],
         "The operator's certificates, tokens and sessions end on every replica."
         "palyra operator remove {name} --reason {reason}" => Back "security";
+    RESTORE_OPERATOR "restore-operator" "Restore" "AccessService/RestoreOperator",
+        Target::Named("name"), None, [REASON],
+        "The person can sign in again, with the role that their groups give."
+        "palyra operator restore {name} --reason {reason}" => Back "security";
+    LOGIN "login" "Sign in a terminal" "TokenService/ApproveLogin",
+        Target::None, None, [Input::Given("key"), LOGIN_DIGITS, LOGIN_ROLE, LOGIN_LIFE],
+        "The terminal will act as you. Go on only if you ran the command yourself: never with digits you were sent."
+        "palyra login --role {role}" => Admitted "security";
     CREATE_TOKEN "create-token" "Create a token" "TokenService/CreateToken",
         Target::None, None, [Input::Required("name", "Name"), ROLE, TOKEN_LIFE],
         "The token acts as you, and ends with this session at the latest. For one that lasts, use the command."

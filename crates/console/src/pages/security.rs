@@ -24,7 +24,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         .unwrap_or_default();
     let ca: StatusResponse = visit.get("CaService/Status").await?;
     let sections = vec![
-        operators(visit).await?,
+        operators(visit, &own).await?,
         tokens(visit).await?,
         sessions(visit, &own).await?,
         roots(&ca),
@@ -39,21 +39,30 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     ))
 }
 
-async fn operators(visit: &Visit<'_>) -> Result<Section> {
+async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
     let all = visit
         .get::<ListOperatorsResponse>("AccessService/ListOperators")
         .await?
         .operators;
     let admins = all
         .iter()
-        .filter(|one| one.role == "admin" && one.status == "active")
+        .filter(|one| one.role == "admin" && one.status == "active" && one.company.is_none())
         .count();
     let rows = all.iter().map(|one| {
         let deeds = Params::of("actor", format!("operator/{}", one.name)).at("journal");
         let is_active = one.status == "active";
-        let remove = action::REMOVE_OPERATOR
-            .button(visit, &one.name)
-            .off_if(one.role == "admin" && admins == 1, "it is the last admin");
+        let remove = action::REMOVE_OPERATOR.button(visit, &one.name).off_if(
+            one.role == "admin" && one.company.is_none() && admins == 1,
+            "it is the last admin",
+        );
+        let restore = action::RESTORE_OPERATOR.button(visit, &one.name).off_if(
+            !own.issue_credentials,
+            "sign in with: palyra console --issue-credentials",
+        );
+        let added_by = match &one.company {
+            Some(person) => text(format!("company sign-in, as {}", person.login)),
+            None => actor(&one.created_by),
+        };
         let good = one
             .certificates
             .iter()
@@ -63,8 +72,8 @@ async fn operators(visit: &Visit<'_>) -> Result<Section> {
             [text(&one.role)],
             [state(&one.status)],
             [time(good.map(|certificate| certificate.not_after_ms).max().unwrap_or(0))],
-            [actor(&one.created_by)],
-            [remove.when(is_active)],
+            [added_by],
+            [remove.when(is_active), restore.when(!is_active && one.company.is_some())],
         ]
     });
     Ok(Section::table(

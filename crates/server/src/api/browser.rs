@@ -91,6 +91,12 @@ pub(super) fn cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str
         })
 }
 
+/// The host and port that the request was sent to.
+pub(super) fn host(parts: &Parts) -> Option<&str> {
+    let authority = parts.uri.authority().map(http::uri::Authority::as_str);
+    authority.or_else(|| text_of(&parts.headers, "host"))
+}
+
 impl Api {
     /// Spends a sign-in secret, and returns the session's secret and how long it lasts.
     pub(super) async fn open_session(
@@ -115,11 +121,7 @@ impl Api {
             Some(site) => site == "same-origin" || site == "none",
             // Browsers send at least one of the two headers with a write, so this is a program.
             None if origin.is_none() => true,
-            None => {
-                let authority = parts.uri.authority().map(http::uri::Authority::as_str);
-                let host = authority.or_else(|| text_of(&parts.headers, "host"));
-                host.is_some_and(|host| is_from(&format!("https://{host}")))
-            }
+            None => host(parts).is_some_and(|host| is_from(&format!("https://{host}"))),
         };
         if parts.method.is_safe() || is_own || self.trusted_origins.iter().any(is_from) {
             return Ok(());

@@ -136,6 +136,7 @@ mod tests {
         "palyra.node.v1.NodeService",
         "palyra.pairing.v1.EnrolService",
         "palyra.cluster.v1.JoinService",
+        "palyra.access.v1.LoginService",
         "palyra.peer.v1.Peer",
     ];
 

@@ -1,8 +1,9 @@
 //! The console over HTTP: its routes, headers and cookies. The pages are `palyra-console`'s.
 //!
 //! Invariants: every page carries the Content-Security-Policy; a form is taken only from the console's own origin; a
-//! redirect never leaves the console.
+//! redirect leaves the console only for the identity provider.
 
+mod company;
 mod live;
 mod sign_in;
 mod visitor;
@@ -21,6 +22,8 @@ use palyra_console::{ASSETS, Outcome, Page, Params, Settings, Visit};
 use tokio::sync::Semaphore;
 
 use super::answer::{gzip, takes_gzip, weak_tag};
+use super::guesses::Guesses;
+use super::oidc::Provider;
 use super::problem::Problem;
 use super::{Api, browser, text_of};
 use visitor::Visitor;
@@ -39,14 +42,19 @@ pub(super) struct Console {
     root: String,
     live_pages: Arc<Semaphore>,
     spent: sign_in::SpentTickets,
+    provider: Option<Provider>,
+    /// Failed company sign-ins that were logged lately.
+    logged: Guesses,
 }
 
 impl Console {
-    pub(super) fn new(path_prefix: &str) -> Console {
+    pub(super) fn new(path_prefix: &str, provider: Option<Provider>) -> Console {
         Console {
             root: format!("{path_prefix}/console"),
             live_pages: Arc::new(Semaphore::new(LIVE_PAGES)),
             spent: sign_in::SpentTickets::default(),
+            provider,
+            logged: Guesses::default(),
         }
     }
 }
@@ -61,6 +69,8 @@ pub(super) fn routes() -> Router<Arc<Api>> {
         .route("/console/settings", get(show).post(save_settings))
         .route("/console/sign-in", get(sign_in::form).post(sign_in::sign_in))
         .route("/console/sign-out", post(sign_in::sign_out))
+        .route("/console/oidc/start", get(company::start))
+        .route("/console/oidc/callback", get(company::callback))
         .route("/console/ready", get(live::ready));
     for (name, kind, content) in ASSETS {
         let tag = weak_tag(content.as_bytes());

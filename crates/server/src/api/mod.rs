@@ -12,6 +12,8 @@ mod certificate;
 mod console;
 mod guesses;
 mod json;
+mod login;
+mod oidc;
 mod openapi;
 mod problem;
 mod request;
@@ -61,6 +63,7 @@ fn router(
     largest: usize,
     trusted_origins: Vec<String>,
     path_prefix: &str,
+    provider: Option<oidc::Provider>,
 ) -> anyhow::Result<Router> {
     let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS)?;
     let calls = calls::all(&pool)?;
@@ -72,6 +75,7 @@ fn router(
             "/openapi.json",
             get(async move |asked: HeaderMap| document.answer(&asked)),
         )
+        .route_service(login::POLL, login::service(control.clone()))
         .route(browser::SIGN_IN, post(browser::sign_in))
         .route(browser::SIGN_OUT, post(browser::sign_out));
     let mut by_rpc = HashMap::new();
@@ -89,7 +93,7 @@ fn router(
         calls: by_rpc,
         forms,
         guesses: Guesses::default(),
-        console: console::Console::new(path_prefix),
+        console: console::Console::new(path_prefix, provider),
         path_prefix: path_prefix.to_owned(),
         trusted_origins,
         largest,

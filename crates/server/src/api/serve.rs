@@ -43,11 +43,18 @@ pub(crate) fn listen(
     let files = files.map(|(certificate, key)| Files { certificate, key });
     let shown = certificate::config(&tls.identity, files)
         .map_err(|error| Failure::new(Code::Usage, format!("[http]: {error:#}")))?;
+    let provider = config
+        .oidc
+        .clone()
+        .map(super::oidc::Provider::new)
+        .transpose()
+        .map_err(|error| Failure::new(Code::Usage, format!("[oidc]: {error:#}")))?;
     let router = super::router(
         control.clone(),
         config.limits.message.get(),
         config.http.origins(),
         &config.http.prefix(),
+        provider,
     )?;
     let handshake = Arc::new(move || (Arc::clone(&shown), None));
     let admit = Arc::new(|_: &Arc<Peer>| Ok(Box::pin(std::future::pending()) as Closed));

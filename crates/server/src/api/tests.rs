@@ -66,6 +66,7 @@ impl Served {
             1 << 20,
             vec!["https://proxy.example".to_owned()],
             "",
+            None,
         )
         .unwrap();
         Served { fixture, router }

@@ -8,6 +8,7 @@
 mod addresses;
 mod explain;
 mod http;
+mod oidc;
 mod quantity;
 mod quic;
 
@@ -20,6 +21,7 @@ use serde::Deserialize;
 
 pub(crate) use addresses::{Addresses, resolve};
 use http::HttpSection;
+pub(crate) use oidc::{OidcSection, https_url};
 use quantity::{Count, Size, Span};
 use quic::QuicSection;
 
@@ -47,6 +49,8 @@ pub(crate) struct Config {
     /// What the API shows.
     #[serde(default)]
     pub(crate) http: HttpSection,
+    /// The company sign-in, if there is one.
+    pub(crate) oidc: Option<OidcSection>,
     /// Times.
     #[serde(default)]
     pub(crate) timers: TimersSection,
@@ -365,6 +369,9 @@ impl Config {
             .filter(|folder| !folder.as_os_str().is_empty())
             .unwrap_or(Path::new("."));
         config.http.settle(folder);
+        if let Some(oidc) = &mut config.oidc {
+            oidc.settle(folder);
+        }
         let dir = &config.replica.data_dir;
         config.replica.data_dir = if *dir == here() {
             folder.to_owned()
@@ -387,6 +394,9 @@ impl Config {
         self.check_listeners()?;
         self.check_reachable()?;
         self.http.check()?;
+        if let Some(oidc) = &self.oidc {
+            oidc.check(&self.http.prefix())?;
+        }
         let need = |holds: bool, key, rule: &str| {
             if holds {
                 Ok(())

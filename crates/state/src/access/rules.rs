@@ -1,8 +1,8 @@
 //! How operators change.
 
 use super::{
-    Action, AddOperator, Operator, OperatorStatus, RecoverAdmin, RemoveOperator, Role, SetRole, operator,
-    operators, tokens,
+    Action, AddOperator, Operator, OperatorStatus, RecoverAdmin, RemoveOperator, Role, SetRole, company,
+    operator, operators, tokens,
 };
 use crate::identity::{self, Certificate, CertificateKind};
 use crate::read::Read;
@@ -20,6 +20,8 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::CreateToken(command) => tokens::create(txn, command),
         Action::RevokeToken(command) => tokens::revoke(txn, command),
         Action::OpenSession(command) => tokens::open_session(txn, command),
+        Action::CompanySignIn(command) => company::sign_in(txn, command),
+        Action::RestoreOperator(command) => company::restore(txn, command),
     }
 }
 
@@ -49,10 +51,10 @@ pub fn last_admin_certificate(r: &dyn Read, now: u64) -> Option<Certificate> {
         .max_by_key(|certificate| certificate.not_after)
 }
 
-/// Admins that are let in, whether or not they have a certificate that works.
+/// Admins that are let in by certificates, whether or not they have one that works.
 fn admins(r: &dyn Read) -> Vec<Operator> {
     let mut all = operators(r);
-    all.retain(|operator| operator.status() == OperatorStatus::Active && operator.role() == Role::Admin);
+    all.retain(|operator| operator.uses_certificates() && operator.role() == Role::Admin);
     all
 }
 
@@ -77,11 +79,18 @@ fn recover(txn: &mut Txn<'_>, command: &RecoverAdmin) -> Result<Reply, Reject> {
 }
 
 /// Whether an operator may be let in under this name.
-fn check_new(txn: &Txn<'_>, name: &str) -> Result<(), Reject> {
+pub(super) fn check_new(txn: &Txn<'_>, name: &str) -> Result<(), Reject> {
     if !check::is_short_name(name) {
         return Err(Reject::new(Code::BadOperatorName, [&check::quoted(name)]));
     }
     match operator(txn, name) {
+        // A record that is overwritten would forget that its person is locked out.
+        Some(known) if known.company.is_some() => {
+            return Err(check::invalid(
+                "the name",
+                &"a person of the company sign-in has it",
+            ));
+        }
         Some(known) if known.status() == OperatorStatus::Active => {
             return Err(Reject::new(Code::OperatorExists, [&name]));
         }
@@ -108,6 +117,7 @@ pub(crate) fn admit(
         created_at: txn.now,
         created_by: txn.actor.to_string(),
         removed_at: 0,
+        company: None,
     };
     txn.put(&tables::OPERATORS, name, &operator);
     ca::operator_added(txn, name);
@@ -149,16 +159,20 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
 }
 
 fn set_role(txn: &mut Txn<'_>, command: &SetRole) -> Result<Reply, Reject> {
-    let name = command.name.as_str();
-    let mut operator = active(txn, name)?;
-    let (before, after) = (operator.role(), command.role());
+    let operator = active(txn, &command.name)?;
+    change_role(txn, operator, command.role())
+}
+
+pub(super) fn change_role(txn: &mut Txn<'_>, mut operator: Operator, after: Role) -> Result<Reply, Reject> {
+    let before = operator.role();
+    operator.set_role(after);
+    let name = operator.name.as_str();
     if before == after {
         return Ok(Reply::done());
     }
     if is_last_admin(txn, name, txn.now) {
         return Err(Reject::new(Code::LastAdmin, [&name]));
     }
-    operator.set_role(after);
     txn.put(&tables::OPERATORS, name, &operator);
     txn.emit(
         "access.role_changed",

@@ -5,7 +5,7 @@
 //! the hash of a secret, never the secret; a token ends in the entry that removes its operator or revokes its parent; a
 //! token expires no later than its parent token.
 
-use super::{Role, operator};
+use super::{CompanySignIn, Role, operator};
 use crate::actor::Actor;
 use crate::ids::{Digest, Fingerprint, Id};
 use crate::read::Read;
@@ -51,7 +51,7 @@ pub struct Token {
     /// What the secret is good for.
     #[prost(enumeration = "TokenKind", tag = "6")]
     pub kind: i32,
-    /// The certificate or token that it was made with.
+    /// The certificate or token that it was made with; a session of the company sign-in has none.
     #[prost(message, optional, tag = "7")]
     pub parent: Option<Fingerprint>,
     /// Whether it may add operators, replicas and roots, which outlive it.
@@ -149,6 +149,13 @@ pub fn token_key(secret: &[u8]) -> Fingerprint {
     let mut bytes = Digest::of(secret).to_bytes();
     bytes[..MARK.len()].copy_from_slice(&MARK);
     Digest::from_bytes(bytes)
+}
+
+/// The six check digits of `palyra login` for the key in its link.
+#[must_use]
+pub fn login_digits(key: Fingerprint) -> String {
+    let [a, b, c, d, ..] = Digest::of(format!("palyra login v1 {key}").as_bytes()).to_bytes();
+    format!("{:06}", u32::from_be_bytes([a, b, c, d]) % 1_000_000)
 }
 
 /// Whether this is a token's key, and no certificate's fingerprint.
@@ -335,6 +342,61 @@ pub(super) fn open_session(txn: &mut Txn<'_>, command: &OpenSession) -> Result<R
     Ok(Reply::done())
 }
 
+pub(super) fn open_company_session(
+    txn: &mut Txn<'_>,
+    owner: &str,
+    command: &CompanySignIn,
+) -> Result<(), Reject> {
+    check::text("the source", &command.source, limits::REASON_MAX)?;
+    let name = command.session.to_string();
+    check_fields(&CreateToken {
+        name: name.clone(),
+        key: command.key,
+        ttl_ms: command.ttl_ms,
+        browser: true,
+        ..CreateToken::default()
+    })?;
+    forget_expired(txn, owner);
+    if TOKENS_OF.has(txn, (Text(owner), name.as_str())) || TOKENS.has(txn, command.key) {
+        return Err(Reject::new(Code::TokenExists, [&name]));
+    }
+    // The oldest session makes room, because the person has no certificate to end one with.
+    let mut sessions = tokens(txn, Some(owner));
+    sessions.retain(|(_, token)| token.is_browser());
+    if let Some((key, oldest)) = sessions.first().filter(|_| sessions.len() >= limits::TOKENS) {
+        end(txn, *key, oldest, "its operator has too many sessions");
+        revoke_children(txn, owner, *key);
+    }
+    let session = Token {
+        name,
+        operator: owner.to_owned(),
+        role: command.role() as i32,
+        created_at: txn.now,
+        expires_at: txn.now.saturating_add(command.ttl_ms),
+        kind: TokenKind::Session as i32,
+        parent: None,
+        issue_credentials: false,
+        source: command.source.clone(),
+    };
+    store(txn, command.key, &session);
+    let detail = [
+        ("session", session.name),
+        ("source", session.source),
+        ("login", command.identity.login.clone()),
+        ("role", command.role().as_str().to_owned()),
+    ];
+    txn.emit("access.session_opened", owner, detail);
+    Ok(())
+}
+
+/// Ends all tokens and sessions of an operator that stays.
+pub(super) fn revoke_all(txn: &mut Txn<'_>, owner: &str, reason: &str) {
+    forget_expired(txn, owner);
+    for (key, token) in tokens(txn, Some(owner)) {
+        end(txn, key, &token, reason);
+    }
+}
+
 pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let (asker, shown) = asker(txn, "access.revoke_token")?;
@@ -352,8 +414,8 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
         false => Reject::new(Code::NoSuchToken, [&check::quoted(name), &check::quoted(owner)]),
     })?;
     if let Some(acting) = token(txn, shown).filter(|_| key != shown && found.parent != Some(shown)) {
-        // A session made with a certificate is its operator in person. A program must not end the others' tokens.
-        let in_person = acting.is_browser() && acting.parent.is_some_and(|parent| !is_token_key(parent));
+        // A session that no token made is its operator in person. A program must not end the others' tokens.
+        let in_person = acting.is_browser() && acting.parent.is_none_or(|parent| !is_token_key(parent));
         let needed = if in_person { found.role() } else { Role::Admin };
         need_role(txn, asker, shown, needed)?;
     }

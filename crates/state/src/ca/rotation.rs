@@ -6,7 +6,7 @@ use super::{
     AdvanceRoot, Authority, BeginRoot, Ca, Phase, RevertRoot, Root, authorities, ca, operator_ack,
     replica_step, root, roots,
 };
-use crate::access::{self, OperatorStatus};
+use crate::access;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
@@ -193,7 +193,7 @@ fn to_end(
 fn operators_behind(r: &dyn Read, generation: u64) -> u64 {
     let active = access::operators(r)
         .into_iter()
-        .filter(|one| one.status() == OperatorStatus::Active);
+        .filter(access::Operator::uses_certificates);
     active
         .filter(|one| operator_ack(r, &one.name).is_none_or(|ack| ack.number < generation))
         .count() as u64

@@ -85,9 +85,18 @@ fn operators(r: &dyn Read, findings: &mut Findings) {
     let operators = all(r, &tables::OPERATORS);
     let admins = operators
         .iter()
-        .filter(|operator| operator.status() == OperatorStatus::Active && operator.role() == Role::Admin)
+        .filter(|operator| operator.uses_certificates() && operator.role() == Role::Admin)
         .count();
     findings.expect("there is an admin", admins > 0, || "none".to_owned());
+    for operator in operators.iter().filter(|operator| operator.company.is_some()) {
+        let held = certificates_of(r, CertificateKind::Operator, &operator.name).len();
+        findings.equal(
+            "a person of the company sign-in has no certificate",
+            &operator.name,
+            held,
+            0,
+        );
+    }
     let count = operators.len();
     findings.expect("operators are bounded", count <= limits::OPERATORS, || {
         count.to_string()

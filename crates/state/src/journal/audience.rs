@@ -60,6 +60,7 @@ pub const AUDIENCES: &[Audience] = &[
     operators("access.admin_recovered", &[]),
     operators("access.operator_added", &[]),
     operators("access.operator_removed", &[]),
+    operators("access.operator_restored", &[]),
     operators("access.role_changed", &[]),
     operators("access.session_opened", &["source"]),
     operators("access.session_revoked", &[]),

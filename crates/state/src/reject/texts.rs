@@ -71,6 +71,10 @@ pub enum Code {
     NoSuchSession = 216,
     /// Operator … has … browser sessions.
     TooManySessions = 217,
+    /// An admin has locked … out.
+    LockedOut = 218,
+    /// … is no person of the company sign-in.
+    NoCompanyOperator = 219,
     /// Access policy … does not let … …: ….
     AccessDenied = 220,
     /// The access policy, the role or the node changed while the request was on its way.

@@ -119,8 +119,15 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
         created_at: 1,
         created_by: text("operator/root"),
         removed_at: 2,
+        company: None,
     };
     add(all, "record.operator", &operator);
+    let company = Some(crate::kit::commands::company_sign_in("7", "alice", "").identity);
+    add(
+        all,
+        "record.operator_company",
+        &access::Operator { company, ..operator },
+    );
     let token = access::Token {
         name: text("ci"),
         operator: text("alice"),

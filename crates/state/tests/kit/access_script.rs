@@ -6,7 +6,8 @@ use super::Args;
 use crate::kit::commands;
 
 pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
-    let role = access::Role::parse(&args.text("role")).unwrap_or(access::Role::Viewer) as i32;
+    let given = access::Role::parse(&args.text("role"));
+    let role = given.unwrap_or(access::Role::Viewer) as i32;
     let operator = args.text("name");
     match name {
         "access.add_operator" => access::AddOperator {
@@ -37,6 +38,12 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
         }
         .into(),
         "access.open_session" => commands::open_session(&args.text("sign_in"), &operator).into(),
+        "access.company_sign_in" => access::CompanySignIn {
+            role: given.map(i32::from),
+            ..commands::company_sign_in(&args.text("sub"), &args.text("login"), &operator)
+        }
+        .into(),
+        "access.restore_operator" => commands::restore_operator(&operator).into(),
         "access.revoke_token" => commands::revoke_token(&args.text("of"), &operator).into(),
         "access.set_role" => access::SetRole { name: operator, role }.into(),
         _ => panic!("no such command: {name}"),

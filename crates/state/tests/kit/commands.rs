@@ -357,3 +357,27 @@ pub fn end_of_some(world: &World, other: Id, remove: bool, chance: u8) -> Comman
     };
     purge.into()
 }
+
+/// The session's id follows from its cookie.
+pub fn company_sign_in(subject: &str, login: &str, cookie: &str) -> access::CompanySignIn {
+    let key = access::token_key(cookie.as_bytes());
+    access::CompanySignIn {
+        identity: access::CompanyIdentity {
+            issuer: "https://id.example".to_owned(),
+            subject: subject.to_owned(),
+            login: login.to_owned(),
+        },
+        role: Some(access::Role::Admin as i32),
+        session: palyra_state::Id::from_slice(&key.to_bytes()[..16]).unwrap(),
+        key,
+        ttl_ms: 3_600_000,
+        source: "192.0.2.1".to_owned(),
+    }
+}
+
+pub fn restore_operator(name: &str) -> access::RestoreOperator {
+    access::RestoreOperator {
+        name: name.to_owned(),
+        reason: "back".to_owned(),
+    }
+}

@@ -421,7 +421,13 @@ fn people_command(world: &mut World, step: &Step) -> (Actor, Command) {
     if signs_in.is_some_and(|secret| world.at < secret.ends_at()) {
         return (replica(1), commands::open_session("link", "cookie").into());
     }
+    let is_person = access::operator(&world.state, &name).is_some_and(|one| one.company.is_some());
     match (step.actor >> 2) % 10 {
+        _ if is_person && step.two.is_multiple_of(2) => later(world, root, commands::restore_operator(&name)),
+        1 | 4 if step.two > 3 => {
+            let sign_in = commands::company_sign_in(&name, &name, &world.index.to_string());
+            later(world, replica(1), sign_in)
+        }
         0 if step.two > 3 => later(world, replica(1), commands::recover_admin(&name)),
         3 if step.two > 2 => later(world, root, commands::create_sign_in("link", 60_000)),
         2 if step.two > 3 => later(world, root, commands::create_token(&name, 60_000)),

@@ -130,12 +130,23 @@ impl Api {
         self.sign_in_page(parts, StatusCode::UNAUTHORIZED, &notice, next)
     }
 
-    fn sign_in_page(&self, parts: &Parts, status: StatusCode, notice: &str, next: &str) -> Response {
+    pub(super) fn sign_in_page(
+        &self,
+        parts: &Parts,
+        status: StatusCode,
+        notice: &str,
+        next: &str,
+    ) -> Response {
         let page = SignIn {
             root: &self.console.root,
             settings: &super::settings(parts),
             notice,
             next,
+            company: self
+                .console
+                .provider
+                .as_ref()
+                .map(|_| Params::of("next", next).at("oidc/start")),
         };
         super::html(parts, status, page.to_string(), "")
     }

@@ -35,7 +35,7 @@ async fn a_form_counts_only_with_a_session_from_the_own_origin_and_once() {
 #[tokio::test]
 async fn a_ticket_opens_once_at_its_replica_and_leads_nowhere_else() {
     let mut served = Served::new().await;
-    served.router = router(served.fixture.control.clone(), 1 << 20, Vec::new(), "/ops").unwrap();
+    served.router = router(served.fixture.control.clone(), 1 << 20, Vec::new(), "/ops", None).unwrap();
     let cookie = served
         .cookie(&served.token(&served.fixture.admin, "viewer").await)
         .await;
@@ -87,5 +87,77 @@ async fn a_link_does_not_replace_the_session_of_another_operator() {
             .with_headers("POST", "/console/sign-in", &[("cookie", cookie)], &form)
             .await;
         assert_eq!(answer.status, status);
+    }
+}
+
+#[tokio::test]
+async fn a_callback_counts_only_in_time_and_in_the_browser_that_began_it() {
+    let served = Served::new().await;
+    let flow = r#"{"verifier":"v","nonce":"n","redirect_uri":"r","next":""}"#;
+    // A state that opens gets as far as the provider, which this replica lacks.
+    for (seconds, cookie, code) in [
+        (600, "__Host-palyra-sign-in=mine", "E1006"),
+        (0, "__Host-palyra-sign-in=mine", "E1007"),
+        (600, "__Host-palyra-sign-in=other", "E1007"),
+        (600, "", "E1007"),
+    ] {
+        let state =
+            served
+                .fixture
+                .control
+                .seal_sign_in(flow, "mine", std::time::Duration::from_secs(seconds));
+        let path = format!(
+            "/console/oidc/callback?code=c&state={}",
+            oidc::encode(state.unwrap())
+        );
+        let answer = served.with_headers("GET", &path, &[("cookie", cookie)], "").await;
+        assert!(
+            String::from_utf8_lossy(&answer.body).contains(code),
+            "{seconds} {cookie}"
+        );
+        assert_eq!(answer.header("set-cookie"), "");
+    }
+}
+
+#[tokio::test]
+async fn a_login_that_waits_costs_nothing_and_gets_no_more_than_its_approver_has() {
+    use palyra_state::access::{login_digits, token_key};
+
+    let served = Served::new().await;
+    let approver = served.token(&served.fixture.admin, "operator").await;
+    let secret = format!("palyra_{}", "7".repeat(64));
+    let (key, bearer) = (token_key(secret.as_bytes()), format!("Bearer {secret}"));
+    let is_approved = async || {
+        let headers = [
+            ("authorization", bearer.as_str()),
+            ("content-type", "application/grpc"),
+        ];
+        let answer = served
+            .with_headers("POST", login::POLL, &headers, "\0\0\0\0\0")
+            .await;
+        answer.body[5..].starts_with(&[8, 1])
+    };
+    for _ in 0..40 {
+        assert!(!is_approved().await);
+    }
+    assert_eq!(served.ask("GET", "/v1/whoami", &secret, "").await.status, 401);
+    let digits = login_digits(key);
+    assert_eq!(digits, "286198", "other releases show these");
+    for (token, digits, role, ttl_ms, status) in [
+        (&secret, digits.as_str(), "", 0, 401),
+        (&approver, "", "", 0, 400),
+        (&approver, &digits, "admin", 0, 403),
+        (&approver, &digits, "", 43_200_001, 400),
+        (&approver, &digits, "", 0, 200),
+    ] {
+        let body = json!({ "key": key.to_string(), "digits": digits, "role": role, "ttl_ms": ttl_ms });
+        assert_eq!(
+            served
+                .ask("POST", "/v1/logins", token, &body.to_string())
+                .await
+                .status,
+            status
+        );
+        assert_eq!(is_approved().await, status == 200);
     }
 }

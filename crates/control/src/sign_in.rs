@@ -1,0 +1,168 @@
+//! The company sign-in and `palyra login`, as far as the cluster takes part.
+//!
+//! What never lives here: the talk with the provider (the server's). Invariant: neither log nor memory holds anything
+//! of a sign-in before the provider, or an operator, has vouched for it.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use palyra_pki::seal::Purpose;
+use palyra_platform as platform;
+use palyra_proto::access::v1 as wire;
+use palyra_state::access::{
+    self, CompanyIdentity, CompanySignIn, CreateToken, RestoreOperator, Role, TokenKind,
+};
+use palyra_state::{Fingerprint, cluster};
+
+use crate::base::caller::Caller;
+use crate::base::convert::millis;
+use crate::base::error::Error;
+use crate::console::{secret_of, ticket};
+use crate::control::Control;
+use crate::tokens::{TokenSecret, generate, operator_of, role_or};
+
+/// A login lasts a long working day at most.
+const LOGIN_TTL_MS: u64 = 12 * 3_600_000;
+
+impl Control {
+    /// Seals the state of a sign-in, so that any replica can finish it for this browser within `life`.
+    #[must_use]
+    pub fn seal_sign_in(&self, state: &str, browser: &str, life: Duration) -> Option<Vec<u8>> {
+        let plain = ticket(self.replica().log_ms() + millis(life), state);
+        let kek = &self.keys().kek;
+        kek.seal(
+            Purpose::SignInState,
+            browser.as_bytes(),
+            &plain,
+            &mut platform::fill_random,
+        )
+        .ok()
+    }
+
+    /// The state that was sealed for this browser, unless it has expired.
+    #[must_use]
+    pub fn open_sign_in(&self, sealed: &[u8], browser: &str) -> Option<String> {
+        let plain = self
+            .keys()
+            .kek
+            .open(Purpose::SignInState, browser.as_bytes(), sealed);
+        secret_of(&plain.ok()?, self.replica().log_ms())
+    }
+
+    /// Opens a session for a person whom the provider has vouched for, and returns its secret. A person without a role
+    /// gets none, and loses the earlier ones.
+    ///
+    /// # Errors
+    /// What a write can say, such as that the person is locked out.
+    pub async fn company_sign_in(
+        &self,
+        identity: CompanyIdentity,
+        role: Option<Role>,
+        life: Duration,
+        source: IpAddr,
+    ) -> Result<Option<String>, Error> {
+        self.barrier().await?;
+        // A person who is turned away and has nothing to lose costs the log no entry.
+        let view = self.replica().view();
+        let has_access = access::company_operator(&view, &identity)?.is_some_and(|known| {
+            known.role() > Role::Viewer || !access::tokens(&view, Some(&known.name)).is_empty()
+        });
+        drop(view);
+        if role.is_none() && !has_access {
+            return Ok(None);
+        }
+        let (secret, key) = generate(TokenKind::Session);
+        let command = CompanySignIn {
+            identity,
+            role: role.map(i32::from),
+            session: self.fresh_id(),
+            key,
+            ttl_ms: millis(life),
+            source: source.to_string(),
+        };
+        let written = self.propose(self.fresh_id(), self.as_replica(), command).await?;
+        self.applied(written.receipt).await?;
+        Ok(role.map(|_| secret))
+    }
+
+    /// Lets a removed person of the company sign-in sign in again.
+    ///
+    /// # Errors
+    /// What the state machine refuses.
+    pub async fn restore_operator(
+        &self,
+        caller: &Caller,
+        request: wire::RestoreOperatorRequest,
+    ) -> Result<wire::RestoreOperatorResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let command = RestoreOperator {
+            name: request.name,
+            reason: request.reason,
+        };
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::RestoreOperatorResponse {
+            write: Some(written.info),
+        })
+    }
+
+    /// Makes the secret of a waiting `palyra login`, which is known by its hash, a token of the caller.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a damaged key, other check digits or too long a life; what the state machine refuses.
+    pub async fn approve_login(
+        &self,
+        caller: &Caller,
+        request: wire::ApproveLoginRequest,
+    ) -> Result<wire::ApproveLoginResponse, Error> {
+        let key = Fingerprint::parse(request.key.trim())
+            .filter(|key| access::is_token_key(*key))
+            .ok_or_else(|| {
+                Error::invalid("key", "the link is not whole", "copy it again from the terminal")
+            })?;
+        let digits: String = request.digits.chars().filter(char::is_ascii_digit).collect();
+        if digits != access::login_digits(key) {
+            let next = "type those in your own terminal; if you did, this link is somebody else's";
+            return Err(Error::invalid("digits", "they do not belong to this link", next));
+        }
+        let ttl_ms = match request.ttl_ms {
+            0 => LOGIN_TTL_MS,
+            asked @ 1..=LOGIN_TTL_MS => asked,
+            asked => {
+                return Err(Error::invalid(
+                    "ttl_ms",
+                    format!("{asked} ms"),
+                    "ask for at most 12 hours",
+                ));
+            }
+        };
+        let [.., a, b, c, d] = key.to_bytes();
+        let command = CreateToken {
+            name: format!("login-{:08x}", u32::from_be_bytes([a, b, c, d])),
+            role: role_or(&request.role, operator_of(caller)?.1)? as i32,
+            key,
+            ttl_ms,
+            browser: false,
+            issue_credentials: false,
+        };
+        let request_id = self.request_id(&request.request_id)?;
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::ApproveLoginResponse {
+            write: Some(written.info),
+        })
+    }
+
+    /// Whether a secret has become a token, by what this replica has applied, and where else to ask.
+    ///
+    /// # Errors
+    /// [`Error::Stale`], so that the caller moves to a replica that hears of approvals.
+    pub fn poll_login(&self, secret: TokenSecret) -> Result<wire::PollLoginResponse, Error> {
+        self.check_fresh()?;
+        let mut members = cluster::replicas(&self.replica().view());
+        members.retain(|one| one.is_member() && !one.addresses.http.is_empty());
+        members.sort_by_key(|one| one.id != self.replica_id());
+        Ok(wire::PollLoginResponse {
+            approved: self.identify(secret).is_ok(),
+            http_addrs: members.into_iter().map(|one| one.addresses.http).collect(),
+        })
+    }
+}

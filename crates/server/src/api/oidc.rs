@@ -1,0 +1,312 @@
+//! The client of the company's identity provider: OpenID Connect's code flow with PKCE.
+//!
+//! What never lives here: cookies and sessions (the console's). Invariants: a replica starts and serves without its
+//! provider; any failure means no sign-in; keys are read anew for each token, so a rotation holds at once.
+
+mod https;
+mod id_token;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, ensure};
+use base64::Engine as _;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use palyra_console::Params;
+use palyra_state::Digest;
+use palyra_state::access::CompanyIdentity;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::timeout;
+
+use crate::config::{OidcSection, https_url};
+use https::Https;
+
+/// A browser waits this long for the provider.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// The discovery document is kept this long, because anybody can begin a sign-in.
+const DISCOVERY_LIFE: Duration = Duration::from_secs(300);
+/// A failed discovery is kept too, so that those who waited for it do not each try in turn.
+const FAILURE_LIFE: Duration = Duration::from_secs(1);
+/// Codes that a replica redeems at a time.
+const EXCHANGES: usize = 16;
+
+/// The reason why a sign-in opened no session.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SignInError {
+    #[error(
+        "the identity provider cannot be used: {0:#}; try again, or have an admin check [oidc] in palyrad.toml"
+    )]
+    Provider(anyhow::Error),
+    #[error("the sign-in is refused: {0:#}; begin it again")]
+    Refused(anyhow::Error),
+    #[error(
+        "{login} is in no group that has a role here (the provider names {groups}); ask an admin for one"
+    )]
+    NoRole { login: String, groups: usize },
+    #[error("{}; {}", .0, .0.next())]
+    Cluster(palyra_control::Error),
+}
+
+impl SignInError {
+    pub(super) fn code(&self) -> String {
+        match self {
+            SignInError::Provider(_) => "E1006".to_owned(),
+            SignInError::Refused(_) => "E1007".to_owned(),
+            SignInError::NoRole { .. } => "E1008".to_owned(),
+            SignInError::Cluster(error) => error.code(),
+        }
+    }
+}
+
+/// One sign-in between its two redirects. It travels sealed, as the parameter `state`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Flow {
+    /// The secret of PKCE.
+    pub(super) verifier: String,
+    pub(super) nonce: String,
+    pub(super) redirect_uri: String,
+    /// The page to return to, below the console's root.
+    pub(super) next: String,
+}
+
+#[derive(Deserialize)]
+struct Discovery {
+    issuer: String,
+    authorization_endpoint: String,
+    token_endpoint: String,
+    jwks_uri: String,
+    userinfo_endpoint: Option<String>,
+    #[serde(default)]
+    token_endpoint_auth_methods_supported: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Tokens {
+    id_token: String,
+    access_token: String,
+}
+
+struct Discovered {
+    until: Instant,
+    outcome: Result<Arc<Discovery>, String>,
+}
+
+pub(super) struct Provider {
+    pub(super) config: OidcSection,
+    https: Https,
+    discovered: Mutex<Option<Discovered>>,
+    exchanges: Semaphore,
+}
+
+impl Provider {
+    /// Checks the files that the section names, and asks nobody.
+    pub(super) fn new(config: OidcSection) -> anyhow::Result<Provider> {
+        client_secret(&config)?;
+        Ok(Provider {
+            https: Https::new(config.ca_file.as_deref())?,
+            config,
+            discovered: Mutex::default(),
+            exchanges: Semaphore::new(EXCHANGES),
+        })
+    }
+
+    /// The provider's page at which the person signs in.
+    pub(super) async fn authorization_url(&self, flow: &Flow, state: &str) -> Result<String, SignInError> {
+        let endpoint = &self.discovery().await?.authorization_endpoint;
+        let scopes = self.config.scopes.iter().filter(|scope| *scope != "openid");
+        let query = Params::of("response_type", "code")
+            .and("client_id", &self.config.client_id)
+            .and("redirect_uri", &flow.redirect_uri)
+            .and(
+                "scope",
+                scopes.fold("openid".to_owned(), |all, scope| all + " " + scope),
+            )
+            .and("state", state)
+            .and("nonce", &flow.nonce)
+            .and(
+                "code_challenge",
+                encode(Digest::of(flow.verifier.as_bytes()).to_bytes()),
+            )
+            .and("code_challenge_method", "S256");
+        Ok(format!(
+            "{endpoint}{}{query}",
+            if endpoint.contains('?') { '&' } else { '?' }
+        ))
+    }
+
+    /// The person whom the callback's query stands for, and their groups.
+    pub(super) async fn redeem(
+        &self,
+        flow: &Flow,
+        query: &Params,
+    ) -> Result<(CompanyIdentity, Vec<String>), SignInError> {
+        if query.get("code").is_empty() {
+            let (error, why) = (query.get("error"), query.get("error_description"));
+            return Err(SignInError::Refused(anyhow!(
+                "the provider says {error:.64} {why:.200}"
+            )));
+        }
+        let discovery = self.discovery().await?;
+        if !["", &discovery.issuer].contains(&query.get("iss")) {
+            return Err(SignInError::Refused(anyhow!("the code is of another issuer")));
+        }
+        let identified = timeout(PATIENCE, self.identify(&discovery, flow, query.get("code"))).await;
+        identified
+            .context("it does not answer")
+            .map_err(SignInError::Provider)?
+    }
+
+    async fn identify(
+        &self,
+        discovery: &Discovery,
+        flow: &Flow,
+        code: &str,
+    ) -> Result<(CompanyIdentity, Vec<String>), SignInError> {
+        let _turn = self.exchanges.acquire().await;
+        let tokens = self
+            .exchange(discovery, flow, code)
+            .await
+            .map_err(SignInError::Provider)?;
+        let keys = self
+            .https
+            .json(&discovery.jwks_uri, None, None)
+            .await
+            .map_err(SignInError::Provider)?;
+        let expected = id_token::Expected {
+            issuer: &discovery.issuer,
+            client_id: &self.config.client_id,
+            nonce: &flow.nonce,
+            now: Duration::from_millis(palyra_platform::wall_ms()).as_secs_f64(),
+        };
+        let claims = id_token::validate(&tokens.id_token, &keys, &expected);
+        let claims = claims.context("the ID token").map_err(SignInError::Refused)?;
+        let (name, groups) = (&self.config.name_claim, &self.config.groups_claim);
+        let lacks = |name| id_token::claim(&claims, name).is_null();
+        let mut user_info = Value::Null;
+        // A provider may keep everything but the subject out of the ID token.
+        if let Some(endpoint) = discovery
+            .userinfo_endpoint
+            .as_ref()
+            .filter(|_| lacks(name) || lacks(groups))
+        {
+            let bearer = Some(format!("Bearer {}", tokens.access_token));
+            user_info = self
+                .https
+                .json(endpoint, bearer, None)
+                .await
+                .map_err(SignInError::Provider)?;
+            if user_info["sub"] != claims["sub"] {
+                return Err(SignInError::Refused(anyhow!(
+                    "the user info is of another subject"
+                )));
+            }
+        }
+        let holder = |name| if lacks(name) { &user_info } else { &claims };
+        let identity = CompanyIdentity {
+            issuer: discovery.issuer.clone(),
+            subject: claims["sub"].as_str().unwrap_or_default().to_owned(),
+            login: id_token::login(holder(name), name).map_err(SignInError::Refused)?,
+        };
+        Ok((identity, id_token::groups(holder(groups), groups)))
+    }
+
+    async fn exchange(&self, discovery: &Discovery, flow: &Flow, code: &str) -> anyhow::Result<Tokens> {
+        let form = Params::of("grant_type", "authorization_code")
+            .and("code", code)
+            .and("redirect_uri", &flow.redirect_uri)
+            .and("code_verifier", &flow.verifier);
+        let (id, methods) = (
+            &self.config.client_id,
+            &discovery.token_endpoint_auth_methods_supported,
+        );
+        let takes_basic = methods.is_empty() || methods.iter().any(|one| one == "client_secret_basic");
+        let (authorization, form) = match client_secret(&self.config)? {
+            Some(secret) if takes_basic => {
+                let pair = [id, &secret]
+                    .map(|part| String::from_iter(form_urlencoded::byte_serialize(part.as_bytes())));
+                (
+                    Some(format!("Basic {}", BASE64_STANDARD.encode(pair.join(":")))),
+                    form,
+                )
+            }
+            Some(secret) => (None, form.and("client_id", id).and("client_secret", secret)),
+            None => (None, form.and("client_id", id)),
+        };
+        self.https
+            .json(&discovery.token_endpoint, authorization, Some(form.to_string()))
+            .await
+    }
+
+    async fn discovery(&self) -> Result<Arc<Discovery>, SignInError> {
+        let mut kept = self.discovered.lock().await;
+        let outcome = if let Some(kept) = kept.as_ref().filter(|kept| Instant::now() < kept.until) {
+            kept.outcome.clone()
+        } else {
+            let outcome = self
+                .discover()
+                .await
+                .map(Arc::new)
+                .map_err(|error| format!("{error:#}"));
+            let until = Instant::now()
+                + if outcome.is_ok() {
+                    DISCOVERY_LIFE
+                } else {
+                    FAILURE_LIFE
+                };
+            kept.insert(Discovered { until, outcome }).outcome.clone()
+        };
+        outcome.map_err(|cause| SignInError::Provider(anyhow!(cause)))
+    }
+
+    async fn discover(&self) -> anyhow::Result<Discovery> {
+        let issuer = self.config.issuer.trim_end_matches('/');
+        let url = format!("{issuer}/.well-known/openid-configuration");
+        let found: Discovery = timeout(PATIENCE, self.https.json(&url, None, None))
+            .await
+            .context("it does not answer")??;
+        ensure!(
+            found.issuer.trim_end_matches('/') == issuer,
+            "it calls itself {:.200}, not {issuer}",
+            found.issuer
+        );
+        ensure!(
+            https_url(&found.authorization_endpoint).is_some(),
+            "its authorization endpoint is no https URL"
+        );
+        Ok(found)
+    }
+}
+
+/// The file is read at each use, so that a new secret needs no restart.
+fn client_secret(config: &OidcSection) -> anyhow::Result<Option<String>> {
+    let Some(path) = &config.client_secret_file else {
+        return Ok(None);
+    };
+    let text =
+        palyra_host::text::read(path).with_context(|| format!("client_secret_file {}", path.display()))?;
+    ensure!(
+        !text.trim().is_empty(),
+        "client_secret_file {} is empty",
+        path.display()
+    );
+    Ok(Some(text.trim().to_owned()))
+}
+
+/// Base64 as URLs and tokens have it.
+pub(super) fn encode(bytes: impl AsRef<[u8]>) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flow_keeps_its_form_between_releases() {
+        let golden = r#"{"verifier":"v","nonce":"n","redirect_uri":"https://r","next":"nodes"}"#;
+        let flow: Flow = serde_json::from_str(golden).unwrap();
+        assert_eq!(serde_json::to_string(&flow).unwrap(), golden);
+    }
+}

@@ -1,0 +1,268 @@
+//! Validation of an ID token (OpenID Connect Core, 3.1.3.7), and the person in its claims.
+//!
+//! Invariants: only asymmetric signatures by the provider's published keys count; a key in the token's own header never
+//! does; no claim is read before the signature holds.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use aws_lc_rs::signature::{self as algorithms, RsaPublicKeyComponents, UnparsedPublicKey};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde_json::Value;
+
+/// The clocks of provider and replica may differ by this many seconds.
+const LEEWAY: f64 = 60.0;
+
+/// The values that bind a token to one sign-in.
+pub(super) struct Expected<'a> {
+    pub(super) issuer: &'a str,
+    pub(super) client_id: &'a str,
+    pub(super) nonce: &'a str,
+    /// Seconds since the Unix epoch.
+    pub(super) now: f64,
+}
+
+/// The claims of a token that one of the keys (a JWKS) has signed for this sign-in.
+pub(super) fn validate(token: &str, keys: &Value, expected: &Expected<'_>) -> Result<Value> {
+    let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else {
+        bail!("it is no signed JWT");
+    };
+    let signed = &token.as_bytes()[..=header.len() + payload.len()];
+    let (header, signature): (Value, _) = (serde_json::from_slice(&decode(header)?)?, decode(signature)?);
+    ensure!(header["crit"].is_null(), "it needs an unknown extension");
+    let algorithm = header["alg"].as_str().unwrap_or_default();
+    let fits = |key: &&Value| {
+        (header["kid"].is_null() || key["kid"] == header["kid"])
+            && (key["alg"].is_null() || key["alg"] == algorithm)
+            && (key["use"].is_null() || key["use"] == "sig")
+    };
+    let mut candidates = members(&keys["keys"]).iter().filter(fits);
+    ensure!(
+        candidates.any(|key| verify(algorithm, key, signed, &signature).is_some()),
+        "its signature ({algorithm:.16}) is by no key that the provider publishes"
+    );
+    let claims = serde_json::from_slice(&decode(payload)?)?;
+    check_claims(&claims, expected)?;
+    Ok(claims)
+}
+
+fn verify(algorithm: &str, key: &Value, signed: &[u8], signature: &[u8]) -> Option<()> {
+    let part = |name: &str| decode(key[name].as_str()?).ok();
+    let rsa = |parameters| {
+        // Some providers publish the modulus with a sign byte.
+        let n = part("n")?.into_iter().skip_while(|byte| *byte == 0).collect();
+        RsaPublicKeyComponents { n, e: part("e")? }
+            .verify(parameters, signed, signature)
+            .ok()
+    };
+    let curve = |algorithm: &'static dyn algorithms::VerificationAlgorithm, point: Vec<u8>| {
+        UnparsedPublicKey::new(algorithm, point)
+            .verify(signed, signature)
+            .ok()
+    };
+    let point = || Some([vec![4], part("x")?, part("y")?].concat());
+    match (algorithm, key["kty"].as_str()?, key["crv"].as_str()) {
+        ("RS256", "RSA", _) => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA256),
+        ("RS384", "RSA", _) => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA384),
+        ("RS512", "RSA", _) => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA512),
+        ("PS256", "RSA", _) => rsa(&algorithms::RSA_PSS_2048_8192_SHA256),
+        ("ES256", "EC", Some("P-256")) => curve(&algorithms::ECDSA_P256_SHA256_FIXED, point()?),
+        ("ES384", "EC", Some("P-384")) => curve(&algorithms::ECDSA_P384_SHA384_FIXED, point()?),
+        ("EdDSA", "OKP", Some("Ed25519")) => curve(&algorithms::ED25519, part("x")?),
+        _ => None,
+    }
+}
+
+fn check_claims(claims: &Value, expected: &Expected<'_>) -> Result<()> {
+    ensure!(claims["iss"] == expected.issuer, "it is of another issuer");
+    let audiences = members(&claims["aud"]);
+    let is_ours = match &claims["azp"] {
+        Value::Null => audiences.len() == 1,
+        party => party == expected.client_id,
+    };
+    ensure!(
+        is_ours && audiences.iter().any(|one| one == expected.client_id),
+        "it is for another audience"
+    );
+    ensure!(
+        claims["nonce"] == expected.nonce,
+        "its nonce is of another sign-in"
+    );
+    ensure!(
+        claims["sub"].as_str().is_some_and(|sub| !sub.is_empty()),
+        "it has no subject"
+    );
+    let time = |name| {
+        claims[name]
+            .as_f64()
+            .with_context(|| format!("it has no time in {name}"))
+    };
+    ensure!(
+        expected.now < time("exp")? + LEEWAY,
+        "it has expired by this replica's clock"
+    );
+    let begins = time("iat")?.max(if claims["nbf"].is_null() {
+        0.0
+    } else {
+        time("nbf")?
+    });
+    ensure!(
+        begins <= expected.now + LEEWAY,
+        "it is not valid yet by this replica's clock"
+    );
+    Ok(())
+}
+
+/// A claim by its name, or by a path with dots such as `realm_access.roles`.
+pub(super) fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
+    claims
+        .get(name)
+        .unwrap_or_else(|| name.split('.').fold(claims, |inner, part| &inner[part]))
+}
+
+/// The person's name. A mail address that the provider calls unverified may be somebody else's.
+pub(super) fn login(claims: &Value, name: &str) -> Result<String> {
+    let verified = &claims["email_verified"];
+    ensure!(
+        name != "email" || verified.is_null() || verified == true || verified == "true",
+        "the provider has not verified your mail address"
+    );
+    let login = claim(claims, name).as_str().filter(|login| !login.is_empty());
+    let missing = || format!("the provider sends no claim {name:?} (oidc.name_claim, oidc.scopes)");
+    login.map(str::to_owned).with_context(missing)
+}
+
+pub(super) fn groups(claims: &Value, name: &str) -> Vec<String> {
+    members(claim(claims, name))
+        .iter()
+        .filter_map(|group| Some(group.as_str()?.to_owned()))
+        .collect()
+}
+
+/// A list of one may come as the bare value.
+fn members(value: &Value) -> &[Value] {
+    value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+fn decode(text: &str) -> Result<Vec<u8>> {
+    Ok(BASE64_URL_SAFE_NO_PAD.decode(text.trim_end_matches('='))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_lc_rs::hmac;
+    use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
+    use serde_json::json;
+
+    use super::super::encode;
+    use super::*;
+
+    const EXPECTED: Expected<'static> = Expected {
+        issuer: "https://id",
+        client_id: "us",
+        nonce: "n",
+        now: 1_000.0,
+    };
+
+    fn key(seed: u8) -> Ed25519KeyPair {
+        Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap()
+    }
+
+    fn jwk(seed: u8) -> Value {
+        json!({ "kty": "OKP", "crv": "Ed25519", "kid": seed.to_string(), "x": encode(key(seed).public_key()) })
+    }
+
+    fn unsigned(header: &Value, changes: &Value) -> String {
+        let mut claims =
+            json!({ "iss": "https://id", "aud": "us", "nonce": "n", "sub": "7", "iat": 9, "exp": 2_000 });
+        claims
+            .as_object_mut()
+            .unwrap()
+            .extend(changes.as_object().unwrap().clone());
+        format!("{}.{}", encode(header.to_string()), encode(claims.to_string()))
+    }
+
+    fn signed(seed: u8, text: &str) -> String {
+        format!("{text}.{}", encode(key(seed).sign(text.as_bytes())))
+    }
+
+    fn assert_verdict(token: &str, wanted: &str) {
+        let shared = json!({ "kty": "oct", "k": encode(key(1).public_key()) });
+        let mut for_encryption = jwk(4);
+        for_encryption["use"] = json!("enc");
+        let verdict = validate(
+            token,
+            &json!({ "keys": [shared, jwk(1), jwk(2), for_encryption] }),
+            &EXPECTED,
+        );
+        let verdict = verdict.map_or_else(|error| error.to_string(), |_| "accepted".to_owned());
+        assert!(verdict.contains(wanted), "{token}: {verdict}, not {wanted}");
+    }
+
+    #[test]
+    fn each_claim_binds_the_token() {
+        for (changes, wanted) in [
+            (json!({}), "accepted"),
+            (json!({ "aud": ["us"], "exp": 940.5, "nbf": 1_060 }), "accepted"),
+            (json!({ "aud": ["them", "us"], "azp": "us" }), "accepted"),
+            (json!({ "iss": "https://id/" }), "issuer"),
+            (json!({ "iss": null }), "issuer"),
+            (json!({ "aud": "them", "azp": "us" }), "audience"),
+            (json!({ "aud": ["them", "us"] }), "audience"),
+            (json!({ "aud": null }), "audience"),
+            (json!({ "azp": "them" }), "audience"),
+            (json!({ "nonce": "m" }), "nonce"),
+            (json!({ "nonce": null }), "nonce"),
+            (json!({ "sub": "" }), "subject"),
+            (json!({ "exp": 940 }), "expired"),
+            (json!({ "exp": null }), "no time"),
+            (json!({ "iat": 1_061 }), "not valid yet"),
+            (json!({ "nbf": 1_061 }), "not valid yet"),
+        ] {
+            assert_verdict(
+                &signed(1, &unsigned(&json!({ "alg": "EdDSA" }), &changes)),
+                wanted,
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_published_asymmetric_key_signs() {
+        let text = |header| unsigned(&header, &json!({}));
+        for (seed, header, wanted) in [
+            (2, json!({ "alg": "EdDSA", "kid": "2" }), "accepted"),
+            (2, json!({ "alg": "EdDSA", "kid": "1" }), "signature"),
+            (3, json!({ "alg": "EdDSA", "jwk": jwk(3) }), "signature"),
+            (4, json!({ "alg": "EdDSA" }), "signature"),
+            (1, json!({ "alg": "RS256" }), "signature"),
+            (1, json!({ "alg": "EdDSA", "crit": ["b64"] }), "extension"),
+        ] {
+            assert_verdict(&signed(seed, &text(header)), wanted);
+        }
+        let none = text(json!({ "alg": "none" }));
+        assert_verdict(&none, "no signed JWT");
+        assert_verdict(&format!("{none}."), "signature (none)");
+        let keyed = text(json!({ "alg": "HS256" }));
+        let tag = hmac::sign(
+            &hmac::Key::new(hmac::HMAC_SHA256, key(1).public_key().as_ref()),
+            keyed.as_bytes(),
+        );
+        assert_verdict(&format!("{keyed}.{}", encode(tag)), "signature (HS256)");
+        let header = json!({ "alg": "EdDSA" });
+        let (changed, first) = (unsigned(&header, &json!({ "sub": "8" })), text(header));
+        assert_verdict(&signed(1, &first).replace(&first, &changed), "signature");
+    }
+
+    #[test]
+    fn claims_are_read_in_the_shapes_that_providers_send() {
+        let claims = json!({ "a.b/groups": "x", "realm": { "roles": ["y", 1] }, "email": "e" });
+        assert_eq!(groups(&claims, "a.b/groups"), ["x"]);
+        assert_eq!(groups(&claims, "realm.roles"), ["y"]);
+        assert!(groups(&claims, "groups").is_empty() && login(&claims, "upn").is_err());
+        assert_eq!(login(&claims, "email").unwrap(), "e");
+        for verified in [json!(false), json!("false")] {
+            assert!(login(&json!({ "email": "e", "email_verified": verified }), "email").is_err());
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The `[oidc]` section.
+
+use std::path::{Path, PathBuf};
+
+use http::Uri;
+use palyra_state::access::Role;
+use palyra_state::limits::BROWSER_SESSION_TTL_MAX;
+use serde::Deserialize;
+
+use super::Problem;
+use super::quantity::Span;
+
+/// The company's identity provider, and the roles of its groups.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct OidcSection {
+    /// The provider's URL, under which its discovery document lies.
+    pub(crate) issuer: String,
+    pub(crate) client_id: String,
+    /// A public client has none.
+    pub(crate) client_secret_file: Option<PathBuf>,
+    /// The provider's authorities, in place of the system's; PEM.
+    pub(crate) ca_file: Option<PathBuf>,
+    /// Without it the callback is at the host that the browser has asked.
+    pub(crate) redirect_url: Option<String>,
+    /// Asked for besides `openid`.
+    pub(crate) scopes: Vec<String>,
+    pub(crate) name_claim: String,
+    pub(crate) groups_claim: String,
+    /// A change at the provider goes unnoticed for at most this long.
+    pub(crate) session_ttl: Span<60_000, BROWSER_SESSION_TTL_MAX>,
+    admin_groups: Vec<String>,
+    operator_groups: Vec<String>,
+    viewer_groups: Vec<String>,
+}
+
+impl Default for OidcSection {
+    fn default() -> OidcSection {
+        OidcSection {
+            issuer: String::new(),
+            client_id: String::new(),
+            client_secret_file: None,
+            ca_file: None,
+            redirect_url: None,
+            scopes: vec!["email".to_owned(), "profile".to_owned()],
+            name_claim: "email".to_owned(),
+            groups_claim: "groups".to_owned(),
+            session_ttl: Span::ms(8 * 3_600_000),
+            admin_groups: Vec::new(),
+            operator_groups: Vec::new(),
+            viewer_groups: Vec::new(),
+        }
+    }
+}
+
+impl OidcSection {
+    /// Files stand relative to the configuration's folder.
+    pub(super) fn settle(&mut self, folder: &Path) {
+        for path in [&mut self.client_secret_file, &mut self.ca_file]
+            .into_iter()
+            .flatten()
+        {
+            *path = folder.join(&*path);
+        }
+    }
+
+    pub(super) fn check(&self, path_prefix: &str) -> Result<(), Problem> {
+        if https_url(&self.issuer)
+            .is_none_or(|url| url.query().is_some() || url.path().contains("/.well-known"))
+        {
+            let cause =
+                "write the provider's issuer as https://HOST or https://HOST/PATH, without /.well-known";
+            return Err(("oidc.issuer", cause.to_owned()));
+        }
+        for (key, value) in [
+            ("oidc.client_id", &self.client_id),
+            ("oidc.name_claim", &self.name_claim),
+            ("oidc.groups_claim", &self.groups_claim),
+        ] {
+            if value.is_empty() || value.trim() != value {
+                return Err((key, "it must be set, without spaces around it".to_owned()));
+            }
+        }
+        let callback = format!("{path_prefix}/console/oidc/callback");
+        if let Some(given) = &self.redirect_url
+            && https_url(given).is_none_or(|url| url.path() != callback)
+        {
+            return Err(("oidc.redirect_url", format!("write it as https://HOST{callback}")));
+        }
+        if self.roles().iter().all(|(_, groups)| groups.is_empty()) {
+            let cause = "nobody could sign in; set admin_groups, operator_groups or viewer_groups";
+            return Err(("oidc", cause.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// The highest role that one of these groups has.
+    pub(crate) fn role_of(&self, groups: &[String]) -> Option<Role> {
+        let mut roles = self.roles().into_iter();
+        roles.find_map(|(role, named)| named.iter().any(|group| groups.contains(group)).then_some(role))
+    }
+
+    fn roles(&self) -> [(Role, &[String]); 3] {
+        [
+            (Role::Admin, &self.admin_groups),
+            (Role::Operator, &self.operator_groups),
+            (Role::Viewer, &self.viewer_groups),
+        ]
+    }
+}
+
+/// A URL with TLS, and without a user or a fragment.
+pub(crate) fn https_url(text: &str) -> Option<Uri> {
+    let url: Uri = text.parse().ok()?;
+    let is_plain = !url.authority()?.as_str().contains('@') && !text.contains('#');
+    (is_plain && url.scheme_str() == Some("https")).then_some(url)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = r#"
+        issuer = "https://id.example/"
+        client_id = "palyra"
+        redirect_url = "https://ops.example/p/console/oidc/callback"
+        admin_groups = ["sre"]
+    "#;
+
+    #[test]
+    fn a_section_that_cannot_work_is_refused_by_its_key() {
+        for (from, to, key) in [
+            ("", "", None),
+            ("https://id", "http://id", Some("oidc.issuer")),
+            (
+                "id.example/",
+                "id.example/.well-known/openid-configuration",
+                Some("oidc.issuer"),
+            ),
+            ("palyra", "", Some("oidc.client_id")),
+            ("/p/", "/", Some("oidc.redirect_url")),
+            ("admin_groups", "scopes", Some("oidc")),
+        ] {
+            let section: OidcSection = toml::from_str(&GOOD.replace(from, to)).unwrap();
+            assert_eq!(section.check("/p").err().map(|problem| problem.0), key);
+        }
+    }
+
+    #[test]
+    fn the_highest_role_wins_and_there_is_no_default() {
+        let section: OidcSection = toml::from_str(&format!("{GOOD}viewer_groups = ['all']")).unwrap();
+        let role = |groups: [&str; 2]| section.role_of(&groups.map(str::to_owned));
+        assert_eq!(role(["all", "sre"]), Some(Role::Admin));
+        assert_eq!(role(["all", "SRE"]), Some(Role::Viewer));
+        assert_eq!(role(["admin", ""]), None);
+    }
+}
