@@ -407,7 +407,7 @@ fn answer(output: Output) -> Answer {
 /// A shell that kills our processes when this one is gone: its standard input ends then.
 fn watch_over(path: &Path) -> (Child, ChildStdin) {
     let script = "cat >/dev/null; for file in \"$1\"/*.pid; do pid=$(cat \"$file\"); \
-                  case $(readlink \"/proc/$pid/exe\") in */palyra|*/palyrad) kill -9 \"$pid\";; esac; done; \
+                  case $(cat \"/proc/$pid/comm\") in palyra|palyrad) kill -9 \"$pid\";; esac; done; \
                   rm -rf \"$1\"";
     let mut child = Command::new("setsid")
         .args(["sh", "-c", script, "sh"])

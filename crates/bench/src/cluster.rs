@@ -521,7 +521,7 @@ pub(crate) type WatchDog = (Child, ChildStdin);
 /// then.
 pub(crate) fn watch_over(dir: &Path) -> Result<WatchDog> {
     let script = "cat >/dev/null; for file in \"$1\"/*.pid; do [ -f \"$file\" ] || continue; pid=$(cat \"$file\"); \
-                  case $(readlink \"/proc/$pid/exe\") in */palyra|*/palyrad|*/etcd) kill -9 \"$pid\";; esac; done";
+                  case $(cat \"/proc/$pid/comm\") in palyra|palyrad|etcd) kill -9 \"$pid\";; esac; done";
     let mut command = Command::new("setsid");
     command.args(["sh", "-c", script, "sh"]).arg(dir.as_os_str());
     command

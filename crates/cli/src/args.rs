@@ -34,6 +34,7 @@ const DEFAULTS: &str = "Your defaults for them: ~/.config/palyra/config.toml, or
 const GROUPS: &[(&str, &[&str])] = &[
     ("Machines", &["node", "device", "pairing"]),
     ("Work", &["job", "run", "worker", "lease", "grant", "approval"]),
+    ("Secrets", &["secret", "vault"]),
     (
         "Cluster",
         &[
@@ -113,6 +114,12 @@ pub(crate) enum Command {
     /// Who may use which capability or tool on which nodes
     #[command(subcommand, alias = "policies")]
     Policy(crate::policy::Verb),
+    /// Credentials that tools use and never see
+    #[command(subcommand, alias = "secrets")]
+    Secret(crate::secret::Verb),
+    /// The key that seals secrets, and its rotation
+    #[command(subcommand)]
+    Vault(crate::vault::Verb),
     /// What programs show to the HTTP API
     #[command(subcommand, alias = "tokens")]
     Token(crate::token::Verb),
@@ -346,6 +353,7 @@ mod tests {
         for c in line.chars() {
             match (quote, c) {
                 (None, '|') => break,
+                (None, '<') if line.contains(" < ") => break,
                 (None, '>') => {
                     // The number of the channel in `2>`.
                     open &= !word.chars().all(|c| c.is_ascii_digit());

@@ -34,6 +34,7 @@ pub(crate) enum Kind {
     Pairing,
     Replica,
     Run,
+    Secret,
     Session,
     Token,
     Tool,
@@ -51,6 +52,7 @@ impl Kind {
             ("operator", "name") if verb != "add" => Kind::Operator,
             ("journal", "actor") | ("token", "operator") | ("policy", "principal") => Kind::Operator,
             ("token", "name") if verb != "create" => Kind::Token,
+            ("secret", "name") => Kind::Secret,
             ("journal", "subject") => Kind::Device,
             // Questions lie on the machine itself.
             ("node", "id") => return None,
@@ -213,6 +215,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Known>> {
         ),
         Kind::Code
         | Kind::Operator
+        | Kind::Secret
         | Kind::Session
         | Kind::Token
         | Kind::Replica
@@ -248,6 +251,10 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Known>> {
             sessions
                 .map(|one| known(one.id, String::new(), one.operator))
                 .collect()
+        }
+        Kind::Secret => {
+            let secrets = client.list_secrets(Default::default()).await?.secrets;
+            secrets.into_iter().map(|one| named(one.name, "")).collect()
         }
         Kind::Token => {
             let answer = client.list_tokens(ListTokensRequest::default()).await?;

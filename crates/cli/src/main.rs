@@ -34,10 +34,12 @@ mod pairing;
 mod policy;
 mod run;
 mod search;
+mod secret;
 mod session;
 mod settings;
 mod short;
 mod token;
+mod vault;
 mod version;
 mod watch;
 mod worker;
@@ -110,6 +112,8 @@ async fn run(cli: Cli) -> Result {
         Command::Journal(verb) => journal::run(&global, verb).await,
         Command::Operator(verb) => operator::run(&global, verb).await,
         Command::Policy(verb) => policy::run(&global, verb).await,
+        Command::Secret(verb) => secret::run(&global, verb).await,
+        Command::Vault(verb) => vault::run(&global, verb).await,
         Command::Token(verb) => token::run(&global, verb).await,
         Command::Console(options) => console::run(&global, options).await,
         Command::Session(verb) => browser::run(&global, verb).await,

@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use crate::failure::Result;
 use crate::settings::Color;
-pub(crate) use ask::{agreed, ask, confirm, interactive};
+pub(crate) use ask::{agreed, ask, ask_hidden, confirm, interactive};
 use table::{Column, Style};
 
 /// The age from which a table's reader is told that the answer may be old, in milliseconds.

@@ -50,7 +50,13 @@ fn typed(matches: &ArgMatches) -> Vec<Typed> {
         let kind = Kind::of(&names, id.as_str())?;
         let has_ids = !matches!(
             kind,
-            Kind::Context | Kind::Operator | Kind::Token | Kind::Replica | Kind::Capability | Kind::Tool
+            Kind::Context
+                | Kind::Operator
+                | Kind::Secret
+                | Kind::Token
+                | Kind::Replica
+                | Kind::Capability
+                | Kind::Tool
         );
         let ends = values(matches, id.as_str())
             .into_iter()

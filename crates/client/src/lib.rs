@@ -30,6 +30,7 @@ mod runs;
 mod services;
 mod story;
 mod tokens;
+mod vault;
 mod workers;
 
 pub use bearer::{ApiTrust, Token};

@@ -157,7 +157,7 @@ impl Control {
             )?
         };
         let context = layout::root_context(&cluster_id);
-        let sealed = self.keys().kek.seal(
+        let sealed = self.kek()?.seal(
             Purpose::RootKey,
             &context,
             root.key().to_pkcs8(),

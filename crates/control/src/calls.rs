@@ -211,6 +211,21 @@ calls! {
         GetLease              Viewer   unary  get_lease;
         RevokeLease           Operator unary  revoke_lease;
     }
+    "palyra.vault.v1.SecretService" {
+        SetSecret             Admin    unary  set_secret;
+        ListSecrets           Viewer   unary  list_secrets;
+        GetSecret             Viewer   unary  get_secret;
+        UseSecretVersion      Admin    unary  use_secret_version;
+        DestroySecretVersion  Admin    unary  destroy_secret_version;
+        RemoveSecret          Admin    unary  remove_secret;
+    }
+    "palyra.vault.v1.VaultService" {
+        GetVault              Viewer   unary  get_vault;
+        BeginRekey            Admin    unary  begin_rekey;
+        AdvanceRekey          Admin    unary  advance_rekey;
+        AbortRekey            Admin    unary  abort_rekey;
+        ExportKek             Admin    unary  export_kek;
+    }
     "palyra.worker.v1.WorkerService" {
         ListWorkers           Viewer   unary  list_workers;
         GetWorker             Viewer   unary  get_worker;

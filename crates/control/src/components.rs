@@ -7,6 +7,7 @@ pub(crate) mod endpoints;
 pub(crate) mod ends;
 pub(crate) mod evaluator;
 pub(crate) mod exchange;
+pub(crate) mod keks;
 pub(crate) mod leaving;
 pub(crate) mod lists;
 pub(crate) mod liveness;

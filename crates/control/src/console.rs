@@ -70,8 +70,8 @@ impl Control {
     pub fn seal_hand_over(&self, secret: &str, to: u64) -> Option<Vec<u8>> {
         let ends = self.replica().log_ms() + millis(HAND_OVER_LIFE);
         let plain = ticket(ends, secret);
-        self.keys()
-            .kek
+        self.kek()
+            .ok()?
             .seal(
                 Purpose::SessionHandOver,
                 &to.to_be_bytes(),
@@ -85,9 +85,7 @@ impl Control {
     #[must_use]
     pub fn open_hand_over(&self, ticket: &[u8]) -> Option<String> {
         let plain = self
-            .keys()
-            .kek
-            .open(Purpose::SessionHandOver, &self.replica_id().to_be_bytes(), ticket)
+            .open_sealed(Purpose::SessionHandOver, &self.replica_id().to_be_bytes(), ticket)
             .ok()?;
         secret_of(&plain, self.replica().log_ms())
     }

@@ -25,6 +25,7 @@ use crate::components::endpoints::Told;
 use crate::components::ends::Ends;
 use crate::components::evaluator::Policies;
 use crate::components::exchange::Exchanges;
+use crate::components::keks::HeldKeks;
 use crate::components::leaving::Leaving;
 use crate::components::lists::{Found, Lists, Query};
 use crate::components::liveness::Liveness;
@@ -83,7 +84,8 @@ pub struct Control {
 struct Inner {
     config: ControlConfig,
     replica: Replica,
-    keys: Keys,
+    first_authority: Authority,
+    keks: HeldKeks,
     registry: Registry,
     connections: Arc<Connections>,
     waiters: Waiters,
@@ -152,7 +154,8 @@ impl Control {
             inner: Arc::new(Inner {
                 config,
                 replica,
-                keys,
+                first_authority: keys.authority,
+                keks: HeldKeks::new(keys.kek, vault.keks()),
                 registry: Registry::new(&limits, timings.heartbeat_timeout.min(timings.stall_timeout)),
                 connections: Connections::new(limits.connections),
                 waiters: Waiters::new(limits.waiters),
@@ -250,8 +253,13 @@ impl Control {
         &self.inner.replica
     }
 
-    pub(crate) fn keys(&self) -> &Keys {
-        &self.inner.keys
+    /// The authority that this replica started with.
+    pub(crate) fn first_authority(&self) -> &Authority {
+        &self.inner.first_authority
+    }
+
+    pub(crate) fn keks(&self) -> &HeldKeks {
+        &self.inner.keks
     }
 
     pub(crate) fn registry(&self) -> &Registry {

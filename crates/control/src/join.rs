@@ -97,8 +97,7 @@ impl Control {
             .map_err(|error| Error::Internal(format!("join token: {error}")))?;
         let (context, secret) = (token.id.as_bytes(), token.secret.as_bytes());
         let sealed = self
-            .keys()
-            .kek
+            .kek()?
             .seal(Purpose::JoinSecret, context, secret, &mut platform::fill_random);
         let sealed = sealed.map_err(|error| Error::Internal(error.to_string()))?;
         let command = MintJoinToken {
@@ -170,7 +169,7 @@ impl Control {
             return Err(Refusal::WrongJoinProof.into());
         }
         let wrapped_kek = asked
-            .wrap_kek(&secret, &self.keys().kek, &mut platform::fill_random)
+            .wrap_kek(&secret, &self.kek()?, &mut platform::fill_random)
             .map_err(|error| Error::Internal(error.to_string()))?;
         let replica_id = self.admit(token_id, &join).await?;
         let mut joined = self.joined(replica_id, wrapped_kek)?;
@@ -295,11 +294,7 @@ impl Control {
         let token = cluster::join_token(&self.replica().view(), token_id)
             .ok_or_else(|| Reject::new(Code::NoSuchJoinToken, [&token_id]))?;
         let context = token_id.to_string();
-        let opened = self
-            .keys()
-            .kek
-            .open(Purpose::JoinSecret, context.as_bytes(), &token.secret_key_sealed);
-        let opened = opened.map_err(|error| Error::Internal(format!("join token {token_id}: {error}")))?;
+        let opened = self.open_sealed(Purpose::JoinSecret, context.as_bytes(), &token.secret_key_sealed)?;
         ticket::Secret::from_bytes(&opened).map_err(|error| Error::Internal(error.to_string()))
     }
 
@@ -359,11 +354,7 @@ impl Control {
     pub(crate) fn open_root_of(&self, record: &ca::Root) -> Result<Root, Error> {
         let context = layout::root_context(&self.cluster_id().to_string());
         let internal = |cause: String| Error::Internal(format!("the key of root {}: {cause}", record.number));
-        let opened = self
-            .keys()
-            .kek
-            .open(Purpose::RootKey, &context, &record.key_sealed);
-        let opened = opened.map_err(|error| internal(error.to_string()))?;
+        let opened = self.open_sealed(Purpose::RootKey, &context, &record.key_sealed)?;
         let key = KeyPair::from_pkcs8(&opened).map_err(|error| internal(error.to_string()))?;
         Root::open(record.der.to_vec(), key).map_err(|error| internal(error.to_string()))
     }

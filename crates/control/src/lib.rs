@@ -45,11 +45,13 @@ mod pairing;
 mod peers;
 mod policy;
 mod poll;
+mod rekey;
 mod removal;
 mod revocation;
 mod sessions;
 mod sign_in;
 mod tokens;
+mod vault;
 mod workers;
 
 pub use access::Recovered;

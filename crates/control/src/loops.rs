@@ -2,6 +2,7 @@
 
 mod ends;
 mod feed;
+mod keks;
 mod reconcile;
 mod sweep;
 mod watch;
@@ -48,6 +49,7 @@ impl Control {
         run_vital("the sweeper of deadlines", control.clone().sweep());
         run_vital("the reconciler of members", control.clone().reconcile());
         run_vital("the care for authorities", control.clone().keep_authorities());
+        run_vital("the care for key encryption keys", control.clone().keep_keks());
         control
     }
 }

@@ -26,7 +26,7 @@ fn addresses() -> Addresses {
     }
 }
 
-fn calls() -> [(&'static str, Call); 10] {
+fn calls() -> [(&'static str, Call); 11] {
     let id = Id::from_bytes([7; 16]);
     let output = AskOutput {
         dispatch_id: id,
@@ -60,6 +60,7 @@ fn calls() -> [(&'static str, Call); 10] {
                 keys: vec![palyra_state::Fingerprint::from_bytes([7; 32])],
             }),
         ),
+        ("call.kek", Call::Kek(AskKek { id: "a".to_owned() })),
         ("call.seen", Call::Seen(seen)),
         ("call.output", Call::Output(output.clone())),
         ("call.run_output", Call::RunOutput(output)),
@@ -67,7 +68,7 @@ fn calls() -> [(&'static str, Call); 10] {
     ]
 }
 
-fn answers() -> [(&'static str, Answer); 9] {
+fn answers() -> [(&'static str, Answer); 10] {
     let problem = || HandedOver {
         problem: "no".to_owned(),
     };
@@ -105,6 +106,7 @@ fn answers() -> [(&'static str, Answer); 9] {
             "answer.last_uses",
             Answer::LastUses(LastUses { at_ms: vec![0, 5] }),
         ),
+        ("answer.kek", Answer::Kek(KekText { text: "a".to_owned() })),
         ("answer.seen", Answer::Seen(SeenAges { ages: vec![0, 5] })),
         ("answer.output", Answer::Output(piece)),
         ("answer.addresses", Answer::Addresses(addresses())),

@@ -7,6 +7,7 @@
 //! ```text
 //! palyrad.toml               configuration
 //! kek.key                    the cluster's key encryption key; mode 0600
+//! kek.next                   further such keys, during a rekey; mode 0600
 //! tls/authority.key.sealed   this replica's issuing key, PKCS#8, sealed under the KEK
 //! tls/authority.pem          certificate of that key, signed by the root
 //! tls/root.pem               the cluster's root certificates
@@ -22,6 +23,8 @@
 pub const CONFIG: &str = "palyrad.toml";
 /// The cluster's key encryption key; mode 0600.
 pub const KEK: &str = "kek.key";
+/// The keys of a rekey that this replica has not finished, as [`crate::Keyring::to_text`] writes them; mode 0600.
+pub const KEK_NEXT: &str = "kek.next";
 /// Folder of the certificates and the sealed key; mode 0700.
 pub const TLS_DIR: &str = "tls";
 /// The replica's issuing key, sealed for [`crate::Purpose::ReplicaKey`] in [`authority_context`]; mode 0600.

@@ -51,6 +51,14 @@ pub enum Purpose {
     SessionHandOver,
     /// The `state` of a company sign-in; context: the cookie of the browser that began it.
     SignInState,
+    /// The data key of a secret's version; context: the secret's name.
+    DataKey,
+    /// A secret's value, under its data key; context: the secret's name.
+    SecretValue,
+    /// The key that the seeds of leases are derived from; no context.
+    LeaseSeed,
+    /// A KEK, under the one that replaces it; no context.
+    Predecessor,
 }
 
 impl Purpose {
@@ -65,6 +73,10 @@ impl Purpose {
             Self::KekHandOver => "kek-hand-over",
             Self::SessionHandOver => "session-hand-over",
             Self::SignInState => "sign-in-state",
+            Self::DataKey => "data-key",
+            Self::SecretValue => "secret-value",
+            Self::LeaseSeed => "lease-seed",
+            Self::Predecessor => "predecessor",
         }
     }
 }

@@ -28,6 +28,7 @@ package!(node, "palyra.node.v1");
 package!(pairing, "palyra.pairing.v1");
 package!(peer, "palyra.peer.v1");
 package!(policy, "palyra.policy.v1");
+package!(vault, "palyra.vault.v1");
 package!(quic, "palyra.quic.v1");
 package!(run, "palyra.run.v1");
 package!(worker, "palyra.worker.v1");

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
+use nix::sys::resource::{Resource, setrlimit};
 use palyra_pki::address::read_host;
 use palyra_pki::{Address, layout};
 
@@ -145,6 +146,7 @@ pub(crate) struct JoinArgs {
 /// Reads the command line and does what it says.
 #[must_use]
 pub fn main() -> ExitCode {
+    forbid_core_dumps();
     let command = Command::parse();
     // Whoever links a library that asks for a default gets the same provider as everything here.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
@@ -190,6 +192,17 @@ fn man(dir: &Path) -> Result<(), Failure> {
         })?;
     println!("read: man {}", dir.join("palyrad.1").display());
     Ok(())
+}
+
+/// Keeps keys and secrets out of core dumps. The limit alone would not: the kernel ignores it for a handler behind a
+/// pipe. It is set for `kek.command`, which inherits only that.
+fn forbid_core_dumps() {
+    let forbidden = setrlimit(Resource::RLIMIT_CORE, 0, 0);
+    #[cfg(target_os = "linux")]
+    let forbidden = forbidden.and(nix::sys::prctl::set_dumpable(false));
+    if let Err(error) = forbidden {
+        eprintln!("palyrad: warning: core dumps cannot be turned off, and would hold keys: {error}");
+    }
 }
 
 /// Has the kernel back memory by small pages only. What the allocator sets aside would be resident in steps of 2 MiB,

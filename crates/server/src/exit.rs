@@ -55,6 +55,8 @@ pub(crate) enum Code {
     Clock,
     /// The data folder is absent or empty, as before its disk is mounted.
     Absent,
+    /// `kek.command` failed, as when its key service is down.
+    KekCommand,
 }
 
 impl Code {
@@ -70,7 +72,9 @@ impl Code {
             Code::Removed | Code::Outdated | Code::Overruled => 7,
             Code::Conflict => 11,
             Code::Problems => 14,
-            Code::Address | Code::InUse | Code::Disk | Code::Clock | Code::Absent => MAY_PASS,
+            Code::Address | Code::InUse | Code::Disk | Code::Clock | Code::Absent | Code::KekCommand => {
+                MAY_PASS
+            }
         }
     }
 
@@ -95,6 +99,7 @@ impl Code {
             Code::Disk => "E9113",
             Code::Clock => "E9114",
             Code::Absent => "E9115",
+            Code::KekCommand => "E9122",
         }
     }
 }
@@ -162,7 +167,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    const ALL: [Code; 19] = [
+    const ALL: [Code; 20] = [
         Code::Internal,
         Code::Usage,
         Code::Auth,
@@ -182,6 +187,7 @@ mod tests {
         Code::Disk,
         Code::Clock,
         Code::Absent,
+        Code::KekCommand,
     ];
 
     fn text(path: &str) -> String {

@@ -20,6 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::config::Config;
 use crate::exit::Code;
+use crate::kek::KekStore;
 
 /// No file that is read here is larger.
 const MAX_FILE: u64 = 1 << 20;
@@ -33,7 +34,7 @@ pub(crate) struct FilesError {
 }
 
 impl FilesError {
-    fn new(code: Code, text: String) -> FilesError {
+    pub(crate) fn new(code: Code, text: String) -> FilesError {
         FilesError { code, text }
     }
 
@@ -45,8 +46,8 @@ impl FilesError {
 
 /// What a replica starts from.
 pub(crate) struct ReplicaFiles {
-    /// The cluster's key encryption key.
-    pub(crate) kek: Kek,
+    /// The cluster's key encryption keys.
+    pub(crate) keks: KekStore,
     /// This replica's issuing authority, with the first of its certificates.
     pub(crate) authority: Authority,
     /// Its certificates, DER: one for each root that trusts it.
@@ -59,9 +60,7 @@ impl ReplicaFiles {
     /// Reads the files of the folder that the configuration names.
     pub(crate) fn load(config: &Config) -> Result<ReplicaFiles, FilesError> {
         let dir = &config.replica.data_dir;
-        let kek_path = dir.join(layout::KEK);
-        let text = secret_text(&kek_path)?;
-        let kek = Kek::from_text(&text).map_err(|error| unusable(&kek_path, &error))?;
+        let keks = KekStore::load(config)?;
         let domain = TrustDomain::new(&config.replica.trust_domain)
             .map_err(|error| lasting(format!("replica.trust_domain: {error}")))?;
         let root_path = dir.join(layout::ROOT_CERT);
@@ -70,14 +69,8 @@ impl ReplicaFiles {
             .map_err(|error| unusable(&root_path, &error))?;
         let open_key = |path: &Path| {
             let context = layout::authority_context(&config.replica.cluster_id, config.replica.id);
-            let key = kek.open(Purpose::ReplicaKey, &context, &read(path)?).map_err(|error| {
-                lasting(format!(
-                    "{} does not open with {}: {error}; put back the key file that belongs to this folder, and \
-                     replica.id and replica.cluster_id as they were",
-                    path.display(),
-                    kek_path.display()
-                ))
-            })?;
+            let key = keks.ring().open(Purpose::ReplicaKey, &context, &read(path)?);
+            let key = key.map_err(|error| unusable(path, &error))?;
             KeyPair::from_pkcs8(&key).map_err(|error| unusable(path, &error))
         };
         let key = open_key(&dir.join(layout::AUTHORITY_KEY))?;
@@ -94,7 +87,7 @@ impl ReplicaFiles {
         };
         let authority = authority.map_err(|error| unusable(&certificate_path, &error))?;
         Ok(ReplicaFiles {
-            kek,
+            keks,
             authority,
             own: certificates(&certificate_path)?,
             trust,
@@ -125,6 +118,18 @@ pub(crate) fn refuse_early(authority: &Authority, now_ms: u64) -> Result<(), Fil
 pub(crate) fn key_path(dir: &Path, name: &[u8; 32]) -> PathBuf {
     let name: String = name.iter().map(|byte| format!("{byte:02x}")).collect();
     dir.join(layout::KEYS_DIR).join(format!("{name}.sealed"))
+}
+
+/// All files that [`key_path`] has named.
+pub(crate) fn key_paths(dir: &Path) -> Result<Vec<PathBuf>, FilesError> {
+    let dir = dir.join(layout::KEYS_DIR);
+    let listed = fs::read_dir(&dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> = match listed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(|error| failed("read", &dir, &error))?,
+    };
+    paths.retain(|path| path.extension().is_some_and(|end| end == "sealed"));
+    Ok(paths)
 }
 
 /// The first certificate of a PEM file.
@@ -393,11 +398,11 @@ fn may_pass(error: &io::Error) -> bool {
 }
 
 /// What somebody has to put right first.
-fn lasting(text: String) -> FilesError {
+pub(crate) fn lasting(text: String) -> FilesError {
     FilesError::new(Code::Precondition, text)
 }
 
-fn unusable(path: &Path, error: &dyn std::error::Error) -> FilesError {
+pub(crate) fn unusable(path: &Path, error: &dyn std::error::Error) -> FilesError {
     lasting(format!(
         "{} is unusable: {error}; restore it from a backup",
         path.display()

@@ -9,9 +9,9 @@
 
 use std::sync::Arc;
 
-use palyra_pki::{Authority, KeyPair, Purpose, Root, layout};
+use palyra_pki::{Authority, KeyPair, Keyring, Purpose, Root, layout};
 use palyra_replica::View;
-use palyra_state::ca;
+use palyra_state::{ca, vault};
 use palyra_storage::{Options, RocksEngine};
 
 use crate::config::Config;
@@ -27,12 +27,16 @@ pub(crate) fn sign_anew(config: &Config, files: &mut ReplicaFiles) -> Result<(),
     if now < ended || !db.join("CURRENT").exists() {
         return Ok(());
     }
+    let mut keks = files.keks.ring();
     let roots = {
         let engine = RocksEngine::open(&db, Options::default()).map_err(startup::engine_failure)?;
         let view = View::of(&engine).map_err(|error| startup::open_failure(&error))?;
+        keks.add_predecessors(&vault::keks(&view).predecessors);
         ca::trusted_roots(&view)
     };
-    let own = roots.iter().map(|root| signed_by(root, config, files, now));
+    let own = roots
+        .iter()
+        .map(|root| signed_by(root, &keks, config, files, now));
     let own = own.collect::<anyhow::Result<Vec<_>>>()?;
     if let Some(first) = own.first() {
         let key = Arc::clone(files.authority.key());
@@ -46,9 +50,15 @@ pub(crate) fn sign_anew(config: &Config, files: &mut ReplicaFiles) -> Result<(),
     Ok(())
 }
 
-fn signed_by(root: &ca::Root, config: &Config, files: &ReplicaFiles, now: u64) -> anyhow::Result<Vec<u8>> {
+fn signed_by(
+    root: &ca::Root,
+    keks: &Keyring,
+    config: &Config,
+    files: &ReplicaFiles,
+    now: u64,
+) -> anyhow::Result<Vec<u8>> {
     let context = layout::root_context(&config.replica.cluster_id);
-    let key = files.kek.open(Purpose::RootKey, &context, &root.key_sealed)?;
+    let key = keks.open(Purpose::RootKey, &context, &root.key_sealed)?;
     let root = Root::open(root.der.to_vec(), KeyPair::from_pkcs8(&key)?)?;
     let signed = root.extend_authority(files.authority.der(), now, &mut palyra_platform::fill_random)?;
     Ok(signed.der)

@@ -21,6 +21,7 @@ mod grpc;
 mod health;
 mod http;
 mod join;
+mod kek;
 mod lapsed;
 mod listener;
 mod logging;

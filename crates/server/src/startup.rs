@@ -153,6 +153,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     let transport = ports::transport(&tls, &book);
     let (fail, failed) = watch::channel(None);
     let (replica, meter, disk, watch) = open_replica(config, database, transport, fail.clone()).await?;
+    let kek = files.keks.own();
     let control = start_control(config, files, &tls, &replica)?;
 
     let (stop, stop_peers) = (Stop::default(), Stop::default());
@@ -176,7 +177,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     );
     let quic_meter = Arc::new(quic::Meter::default());
     if let Some(socket) = sockets.quic {
-        let served = quic::serve(config, &tls, socket, &control, &quic_meter, &stop)?;
+        let served = quic::serve(config, &tls, &kek, socket, &control, &quic_meter, &stop)?;
         serving.run("the QUIC listener", &stop, served);
     }
     let has_api = sockets.http.is_some();
@@ -251,8 +252,8 @@ fn start_control(
     replica: &Replica,
 ) -> Result<Control, Failure> {
     let settings = control_config(config)?;
-    let vault = FileVault::new(config, settings.trust_domain.clone(), Arc::clone(tls));
-    let keys = keys_of(files)?;
+    let keys = keys_of(&files)?;
+    let vault = FileVault::new(config, settings.trust_domain.clone(), Arc::clone(tls), files.keks);
     Ok(Control::start_with(
         settings,
         replica.clone(),
@@ -281,10 +282,10 @@ async fn open_replica(
     Ok((replica, meter, disk, watch))
 }
 
-fn keys_of(files: ReplicaFiles) -> Result<Keys, Failure> {
+fn keys_of(files: &ReplicaFiles) -> Result<Keys, Failure> {
     Ok(Keys {
         authority: copy(&files.authority)?,
-        kek: files.kek,
+        kek: files.keks.own(),
     })
 }
 

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use palyra_control::{Installed, Vault};
-use palyra_pki::{TrustBundle, TrustDomain, layout};
+use palyra_pki::{Kek, Keyring, TrustBundle, TrustDomain, layout};
 
 use crate::config::Config;
 use crate::files::{self, FilesError};
+use crate::kek::KekStore;
 use crate::tls::Tls;
 
 /// [`Vault`] over the data folder and the listeners.
@@ -20,6 +21,7 @@ pub(crate) struct FileVault {
     cluster_id: String,
     domain: TrustDomain,
     tls: Arc<Tls>,
+    keks: KekStore,
 }
 
 impl std::fmt::Debug for FileVault {
@@ -29,12 +31,13 @@ impl std::fmt::Debug for FileVault {
 }
 
 impl FileVault {
-    pub(crate) fn new(config: &Config, domain: TrustDomain, tls: Arc<Tls>) -> FileVault {
+    pub(crate) fn new(config: &Config, domain: TrustDomain, tls: Arc<Tls>, keks: KekStore) -> FileVault {
         FileVault {
             dir: config.replica.data_dir.clone(),
             cluster_id: config.replica.cluster_id.clone(),
             domain,
             tls,
+            keks,
         }
     }
 
@@ -54,14 +57,14 @@ impl FileVault {
         }
         update(&path, own.as_bytes(), 0o644)?;
         if before != Some(name) {
-            files::replace(&key, &installed.key_sealed, 0o600)?;
+            self.keks.write_sealed(&key, &installed.key_sealed)?;
         }
         Ok(())
     }
 
     fn save(&self, name: &[u8; 32], sealed: &[u8]) -> Result<(), FilesError> {
         files::make_private_dir(&self.dir.join(layout::KEYS_DIR))?;
-        files::replace(&files::key_path(&self.dir, name), sealed, 0o600)
+        self.keks.write_sealed(&files::key_path(&self.dir, name), sealed)
     }
 }
 
@@ -89,20 +92,21 @@ impl Vault for FileVault {
     }
 
     fn keys(&self) -> Result<Vec<Vec<u8>>, String> {
-        let dir = self.dir.join(layout::KEYS_DIR);
-        let entries = match std::fs::read_dir(&dir) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(format!("cannot read {}: {error}", dir.display())),
-        };
-        let mut keys = Vec::new();
-        for entry in entries {
-            let path = entry.map_err(|error| error.to_string())?.path();
-            if path.extension().is_some_and(|end| end == "sealed") {
-                keys.push(files::read(&path).map_err(|error| error.to_string())?);
-            }
-        }
-        Ok(keys)
+        files::key_paths(&self.dir)
+            .and_then(|paths| paths.iter().map(|path| files::read(path)).collect())
+            .map_err(|error| error.to_string())
+    }
+
+    fn keks(&self) -> Keyring {
+        self.keks.ring()
+    }
+
+    fn store_kek(&self, kek: &Kek) -> Result<(), String> {
+        self.keks.store(kek).map_err(|error| error.to_string())
+    }
+
+    fn switch_kek(&self, kek: &Kek) -> Result<(), String> {
+        self.keks.switch(kek).map_err(|error| error.to_string())
     }
 
     fn forget_key(&self, name: &[u8; 32]) -> Result<(), String> {

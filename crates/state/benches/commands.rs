@@ -130,6 +130,16 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::policy_set("policy.set")]
 #[bench::policy_remove("policy.remove")]
 #[bench::policy_permit("policy.permit")]
+#[bench::vault_set_secret("vault.set_secret")]
+#[bench::vault_use_version("vault.use_version")]
+#[bench::vault_destroy_version("vault.destroy_version")]
+#[bench::vault_remove_secret("vault.remove_secret")]
+#[bench::vault_begin_rekey("vault.begin_rekey")]
+#[bench::vault_acknowledge("vault.acknowledge")]
+#[bench::vault_advance_rekey("vault.advance_rekey")]
+#[bench::vault_abort_rekey("vault.abort_rekey")]
+#[bench::vault_reseal("vault.reseal")]
+#[bench::vault_export_kek("vault.export_kek")]
 fn apply(case: &'static Case) -> Applied {
     let applied = black_box(case).apply();
     assert!(applied.reply.is_ok());

@@ -264,6 +264,9 @@ pub struct Approval {
     /// First moment at which nothing can rest on it any more, and it may be forgotten; 0: it waits.
     #[prost(uint64, tag = "18")]
     pub over_at: u64,
+    /// The tool's secrets when it was asked.
+    #[prost(message, repeated, tag = "23")]
+    pub secrets: Vec<crate::vault::Usage>,
 }
 
 /// Where a grant stands.
@@ -360,6 +363,9 @@ pub struct Grant {
     /// When it became useless: used, denied, revoked or expired; 0: it is pending or active.
     #[prost(uint64, tag = "14")]
     pub ended_at: u64,
+    /// The secrets that its run may use.
+    #[prost(message, repeated, tag = "19")]
+    pub secrets: Vec<crate::vault::Usage>,
 }
 
 /// What approvals are held to; there is one, or the defaults.

@@ -11,7 +11,7 @@ use crate::actor::{Actor, WireActor};
 pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
-use crate::{access, approvals, ca, cluster, dispatch, fleet, leases, limits, nodes, pairing, policy};
+use crate::{access, approvals, ca, cluster, dispatch, fleet, leases, limits, nodes, pairing, policy, vault};
 
 /// A request: who asks for what, under which request id.
 #[derive(Clone, Debug, PartialEq)]
@@ -139,7 +139,15 @@ impl Command {
             Command::Fleet(command) => command.action.as_ref().is_some_and(fleet_is_known),
             Command::Leases(command) => command.action.as_ref().is_some_and(leases_is_known),
             Command::Policy(command) => command.action.is_some(),
+            Command::Vault(command) => command.action.as_ref().is_some_and(vault_is_known),
         }
+    }
+}
+
+fn vault_is_known(action: &vault::Action) -> bool {
+    match action {
+        vault::Action::Reseal(command) => command.blobs.iter().all(|blob| blob.place.is_some()),
+        _ => true,
     }
 }
 

@@ -251,4 +251,16 @@ commands! {
         2 Remove(_) "policy.remove" 4 Always, Need::Role(Role::Admin);
         3 Permit(_) "policy.permit" 4 Never, Need::Replica;
     }
+    21 Vault vault {
+        1 SetSecret(_) "vault.set_secret" 4 Always, Need::Role(Role::Admin);
+        2 UseVersion(_) "vault.use_version" 4 Always, Need::Role(Role::Admin);
+        3 DestroyVersion(_) "vault.destroy_version" 4 Always, Need::Role(Role::Admin);
+        4 RemoveSecret(_) "vault.remove_secret" 4 Always, Need::Role(Role::Admin);
+        5 BeginRekey(_) "vault.begin_rekey" 4 Always, Need::Role(Role::Admin);
+        6 Acknowledge(_) "vault.acknowledge" 4 Always, Need::Replica;
+        7 AdvanceRekey(_) "vault.advance_rekey" 4 Always, Need::Role(Role::Admin);
+        8 AbortRekey(_) "vault.abort_rekey" 4 Always, Need::Role(Role::Admin);
+        9 Reseal(_) "vault.reseal" 4 Always, Need::Replica;
+        10 ExportKek(_) "vault.export_kek" 4 Always, Need::Issuer;
+    }
 }

@@ -11,6 +11,7 @@ mod leases;
 mod people;
 mod steps;
 mod trust;
+mod vault;
 mod workers;
 
 pub use steps::check_step;
@@ -82,6 +83,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     approvals::check(r, &mut findings);
     workers::check(r, &mut findings);
     leases::check(r, &mut findings);
+    vault::check(r, &mut findings);
     findings.found
 }
 

@@ -36,6 +36,7 @@ mod reject;
 pub mod reply;
 pub mod tables;
 mod txn;
+pub mod vault;
 
 pub use actor::Actor;
 pub use apply::{Applied, Position, apply};

@@ -324,6 +324,27 @@ pub const TIMEBOX_MAX: u64 = DAY;
 /// Longest summary of a prompt.
 pub const SUMMARY_MAX: usize = 2_048;
 
+/// Secrets in the vault; one answer lists them all.
+pub const SECRETS: usize = 1_000;
+/// Secrets of one tool: a person reads them in each approval.
+pub const SECRETS_PER_TOOL: usize = 8;
+/// Versions that are kept of a secret.
+pub const SECRET_VERSIONS: usize = 10;
+/// Bytes of a value, which has to fit [`SEALED_MAX`] when it is sealed.
+pub const SECRET_VALUE: usize = 8_000;
+/// Hosts of a secret.
+pub const SECRET_HOSTS: usize = 8;
+/// Bytes of a host's name, as in DNS.
+pub const SECRET_HOST: usize = 253;
+/// Tools of a secret.
+pub const SECRET_TOOLS: usize = 16;
+/// Bytes of a header's value around the secret.
+pub const SECRET_TEMPLATE: usize = 256;
+/// Replaced KEKs that are kept for blobs that arrive late.
+pub const KEK_PREDECESSORS: usize = 32;
+/// Blobs that one entry seals anew; that many of [`SEALED_MAX`] fit [`ENVELOPE_MAX`].
+pub const RESEAL_BATCH: usize = 100;
+
 /// Entries of a page when none is asked for.
 pub const PAGE: usize = 500;
 /// Most entries of a page.

@@ -77,6 +77,9 @@ pub enum Reply {
     /// A grant was asked for.
     #[prost(message, tag = "35")]
     GrantCreated(GrantCreated),
+    /// A secret has a new version.
+    #[prost(message, tag = "40")]
+    SecretSet(SecretSet),
 }
 
 impl Reply {
@@ -434,4 +437,12 @@ pub struct GrantCreated {
     /// First moment at which it starts nothing any more.
     #[prost(uint64, tag = "4")]
     pub expires_at: u64,
+}
+
+/// A secret has a new version.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct SecretSet {
+    /// Its number.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
 }

@@ -13,7 +13,7 @@ use crate::ids::{Digest, Id};
 use crate::read::{Read, Visit};
 use crate::{
     access, approvals, ca, cluster, dedup, dispatch, fleet, identity, journal, leases, meta, nodes, pairing,
-    policy,
+    policy, vault,
 };
 
 /// Bookkeeping of the state machine: clock, position, hash, journal head.
@@ -227,6 +227,15 @@ pub const POLICY_VERSIONS: Table<policy::Revision> = Table::new(0x79, "policy_ve
 /// Permits by the hash of version, principal, tool and worker.
 pub const POLICY_PERMITS: Table<Present> = Table::new(0x7A, "policy_permits");
 
+/// The key encryption keys.
+pub const KEKS: Table<vault::Keks> = Table::new(0x7F, "keks");
+/// Secrets by name.
+pub const SECRETS: Table<vault::Secret> = Table::new(0x80, "secrets");
+/// Sealed values by (the secret's serial, version).
+pub const SECRET_VALUES: Table<Blob> = Table::new(0x81, "secret_values");
+/// Secrets whose version in use is live, by (tool, name).
+pub const SECRETS_OF_TOOLS: Table<Present> = Table::new(0x82, "secrets_of_tools");
+
 /// Tag and name of every table, in order of tags.
 pub const ALL: &[(u8, &str)] = &[
     META.entry(),
@@ -321,6 +330,10 @@ pub const ALL: &[(u8, &str)] = &[
     POLICY_HEAD.entry(),
     POLICY_VERSIONS.entry(),
     POLICY_PERMITS.entry(),
+    KEKS.entry(),
+    SECRETS.entry(),
+    SECRET_VALUES.entry(),
+    SECRETS_OF_TOOLS.entry(),
 ];
 
 // Tags rise strictly: no two tables share one.

@@ -24,6 +24,8 @@ mod policy;
 mod records;
 #[path = "golden/replies.rs"]
 mod replies;
+#[path = "golden/vault.rs"]
+mod vault;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -86,6 +88,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     all.extend(shape_samples());
     leases::records(&mut all);
     policy::samples(&mut all);
+    vault::samples(&mut all);
     for name in Command::ALL {
         assert!(
             all.contains_key(&format!("command.{name}")),

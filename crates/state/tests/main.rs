@@ -21,4 +21,5 @@ mod limits;
 mod props;
 mod requests;
 mod scripts;
+mod vault;
 mod workers;

@@ -55,6 +55,9 @@ fn play(steps: &[Step]) -> World {
             send_again(&mut world, &mut sent[last - back]);
             continue;
         }
+        if let Some((actor, command)) = history::vaults::command(&mut world, step) {
+            world.run(actor, command);
+        }
         let (actor, command) = command(&mut world, step);
         let request_id = id_at(world.at, (3 << 40) + world.index);
         let envelope = Envelope::new(request_id, actor, command);

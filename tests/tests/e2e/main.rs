@@ -28,6 +28,7 @@ mod revocation;
 mod sandboxes;
 mod selections;
 mod unclean;
+mod vault;
 mod workers;
 
 use palyra_tests::runner::{self, Test};
@@ -54,6 +55,9 @@ const TESTS: &[Test] = &[
     }),
     ("a_day_goes_by_in_the_console", |_| {
         Box::pin(async { console::a_day_goes_by_in_the_console() })
+    }),
+    ("a_secret_stays_sealed_through_rekeys", |_| {
+        Box::pin(vault::a_secret_stays_sealed_through_rekeys())
     }),
     ("a_ticket_pairs", |c| Box::pin(pairing::a_ticket_pairs(c))),
     ("a_pairing_goes_on_after_an_interruption", |c| {

@@ -82,7 +82,7 @@ fn commands(text: &str, tree: &Tree) -> Vec<String> {
     });
     let found = begins.map(|(at, _)| {
         let rest = &text[at..];
-        let ends = ["\n", "`", ";", ", ", ": ", " (", ")", " >", " | ", "  "];
+        let ends = ["\n", "`", ";", ", ", ": ", " (", ")", " >", " < ", " | ", "  "];
         let end = ends.iter().filter_map(|end| rest.find(end)).min();
         let command = &rest[..end.unwrap_or(rest.len())];
         // Three dots stand for a value.

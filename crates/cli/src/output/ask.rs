@@ -5,7 +5,7 @@
 
 use std::io::{IsTerminal, Write};
 
-use rustix::termios::{QueueSelector, tcflush};
+use rustix::termios::{LocalModes, OptionalActions, QueueSelector, tcflush, tcgetattr, tcsetattr};
 
 use super::table::harmless;
 use crate::failure::{Failure, Result};
@@ -28,6 +28,20 @@ pub(crate) fn ask(question: &str) -> Result<String> {
     let mut line = String::new();
     stdin.read_line(&mut line)?;
     Ok(line.trim().to_owned())
+}
+
+/// [`ask`] at a terminal, which does not show what is typed.
+pub(crate) fn ask_hidden(question: &str) -> Result<String> {
+    let stdin = std::io::stdin();
+    let before = tcgetattr(&stdin).map_err(std::io::Error::from)?;
+    let mut hidden = before.clone();
+    hidden.local_modes.remove(LocalModes::ECHO);
+    hidden.local_modes.insert(LocalModes::ECHONL);
+    tcsetattr(&stdin, OptionalActions::Now, &hidden).map_err(std::io::Error::from)?;
+    let answer = ask(question);
+    // The flush keeps further pasted lines from the shell.
+    let _ = tcsetattr(&stdin, OptionalActions::Flush, &before);
+    answer
 }
 
 /// Whether the answer to a question is yes.

@@ -230,6 +230,7 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     let prompt = approval.prompt.unwrap_or_default();
     let facts = vec![
         ("Summary", vec![text(&prompt.summary)]),
+        ("Secrets", vec![text(prompt.secrets.join("; "))]),
         ("Risk", vec![text(&prompt.risk)]),
         ("Asked by", vec![actor(&approval.requested_by)]),
         ("Expires", vec![Span::Countdown(approval.expires_at_ms)]),

@@ -4,6 +4,7 @@ use palyra_proto::access::v1::{
     ListOperatorsResponse, ListSessionsResponse, ListTokensResponse, SessionInfo, WhoAmIResponse,
 };
 use palyra_proto::ca::v1::StatusResponse;
+use palyra_proto::vault::v1::ListSecretsResponse;
 use palyra_state::access::Role;
 
 use crate::actions::table as action;
@@ -27,6 +28,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         operators(visit, &own).await?,
         tokens(visit).await?,
         sessions(visit, &own).await?,
+        secrets(visit).await?,
         roots(&ca),
         rotation(visit, &ca, &own),
         authorities(visit, &ca),
@@ -133,6 +135,23 @@ async fn sessions(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
         rows.collect(),
     )
     .command("palyra session ls"))
+}
+
+async fn secrets(visit: &Visit<'_>) -> Result<Section> {
+    let found: ListSecretsResponse = visit.get("SecretService/ListSecrets").await?;
+    let rows = found.secrets.into_iter().map(|secret| {
+        let current = secret.current.unwrap_or_default();
+        row![secret.name;
+            [strong(&secret.name), quiet(format!("version {}", current.version))],
+            [state(&current.status)],
+            [text(current.hosts.join(", "))],
+            [text(current.tools.join(", "))],
+            [time(current.set_at_ms)],
+            [time(secret.last_used_at_ms)],
+        ]
+    });
+    let columns = &["Name", "State", "Hosts~", "Tools~", "Set~", "Last used~"];
+    Ok(Section::table("Secrets", columns, rows.collect()).command("palyra secret ls"))
 }
 
 fn roots(ca: &StatusResponse) -> Section {

@@ -3,6 +3,7 @@
 use palyra_proto::approval::v1 as wire;
 use palyra_state::Read;
 use palyra_state::approvals::{self as records, Approval, ApprovalState, Grant, Policy, Prompt};
+use palyra_state::vault::Usage;
 
 pub(crate) fn approval_info(record: Approval, now: u64) -> wire::ApprovalInfo {
     let status = records::approval_status(&record, now);
@@ -23,7 +24,7 @@ pub(crate) fn approval_info(record: Approval, now: u64) -> wire::ApprovalInfo {
         valid_until_ms: record.valid_until,
         covered: record.covered,
         standing: record.standing,
-        prompt: Some(prompt_info(record.prompt)),
+        prompt: Some(prompt_info(record.prompt, &record.secrets)),
         requested_by: record.requested_by,
         decided_by: record.decided_by,
         reason: record.reason,
@@ -32,7 +33,12 @@ pub(crate) fn approval_info(record: Approval, now: u64) -> wire::ApprovalInfo {
     }
 }
 
-fn prompt_info(prompt: Prompt) -> wire::Prompt {
+fn usage_info(usage: &Usage) -> String {
+    let plain = if usage.plain { " (also over http://)" } else { "" };
+    format!("{} at {}{plain}", usage.name, usage.hosts.join(", "))
+}
+
+fn prompt_info(prompt: Prompt, secrets: &[Usage]) -> wire::Prompt {
     let risk = prompt.risk().as_str().to_owned();
     let options = prompt.options.into_iter().map(|option| wire::PromptOption {
         decision: if option.allow { "allow" } else { "deny" }.to_owned(),
@@ -45,6 +51,7 @@ fn prompt_info(prompt: Prompt) -> wire::Prompt {
         title: prompt.title,
         risk,
         summary: prompt.summary,
+        secrets: secrets.iter().map(usage_info).collect(),
     }
 }
 

@@ -144,7 +144,7 @@ impl Control {
         if self.authorities().read().keys.is_some() {
             return Ok(());
         }
-        let own = self.keys().authority.key();
+        let own = self.first_authority().key();
         let held = HeldKey {
             key: Arc::clone(own),
             sealed: self.seal_key(own.to_pkcs8())?,
@@ -152,9 +152,7 @@ impl Control {
         let mut keys = BTreeMap::from([(own.spki_sha256(), held)]);
         for sealed in self.authorities().vault.keys().map_err(Error::Internal)? {
             let opened = self
-                .keys()
-                .kek
-                .open(Purpose::ReplicaKey, &self.key_context(), &sealed)
+                .open_sealed(Purpose::ReplicaKey, &self.key_context(), &sealed)
                 .map_err(|error| internal("a stored key", &error))?;
             let key = KeyPair::from_pkcs8(&opened).map_err(|error| internal("a stored key", &error))?;
             let held = HeldKey {
@@ -172,7 +170,7 @@ impl Control {
     }
 
     fn seal_key(&self, pkcs8: &[u8]) -> Result<Vec<u8>, Error> {
-        let sealed = self.keys().kek.seal(
+        let sealed = self.keks().first().seal(
             Purpose::ReplicaKey,
             &self.key_context(),
             pkcs8,

@@ -29,6 +29,8 @@ pub(crate) enum Call {
     Addresses(Addresses),
     #[prost(message, tag = "60")]
     LastUses(AskLastUses),
+    #[prost(message, tag = "65")]
+    Kek(AskKek),
 }
 
 /// Has everything up to `index` been carried out, and is no connection of `subject` left? Waits for it.
@@ -119,6 +121,8 @@ pub(crate) enum Answer {
     Addresses(Addresses),
     #[prost(message, tag = "60")]
     LastUses(LastUses),
+    #[prost(message, tag = "65")]
+    Kek(KekText),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -220,4 +224,25 @@ pub(crate) struct AskLastUses {
 pub(crate) struct LastUses {
     #[prost(uint64, repeated, tag = "1")]
     pub(crate) at_ms: Vec<u64>,
+}
+
+/// Asks for the key encryption key with this id.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct AskKek {
+    #[prost(string, tag = "1")]
+    pub(crate) id: String,
+}
+
+/// The key as in its file; empty when it is not handed out.
+#[derive(Clone, PartialEq, prost::Message)]
+#[prost(skip_debug)]
+pub(crate) struct KekText {
+    #[prost(string, tag = "1")]
+    pub(crate) text: String,
+}
+
+impl std::fmt::Debug for KekText {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("KekText")
+    }
 }

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use palyra_pki::ca::Described;
-use palyra_pki::{Authority, KeyPair};
+use palyra_pki::{Authority, Kek, KeyPair, Keyring};
 use tokio::sync::Notify;
 
 use crate::components::acks::Acks;
@@ -58,6 +58,22 @@ pub trait Vault: Send + Sync + fmt::Debug {
     /// # Errors
     /// As [`Vault::install`].
     fn forget_key(&self, name: &[u8; 32]) -> Result<(), String>;
+
+    /// The key encryption keys that were found at the start.
+    fn keks(&self) -> Keyring;
+
+    /// Makes sure that the next start finds this key encryption key too. May block.
+    ///
+    /// # Errors
+    /// As [`Vault::install`].
+    fn store_kek(&self, kek: &Kek) -> Result<(), String>;
+
+    /// Seals the stored keys, and those that come later, under a key encryption key that is stored, and removes the
+    /// other ones. May block.
+    ///
+    /// # Errors
+    /// As [`Vault::install`].
+    fn switch_kek(&self, kek: &Kek) -> Result<(), String>;
 }
 
 /// Keeps keys in memory and shows nothing: for a replica without files and sockets.
@@ -86,6 +102,18 @@ impl Vault for MemoryVault {
 
     fn forget_key(&self, name: &KeyName) -> Result<(), String> {
         self.lock().remove(name);
+        Ok(())
+    }
+
+    fn keks(&self) -> Keyring {
+        Keyring::default()
+    }
+
+    fn store_kek(&self, _kek: &Kek) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn switch_kek(&self, _kek: &Kek) -> Result<(), String> {
         Ok(())
     }
 }

@@ -49,7 +49,7 @@ impl Control {
         let _slot = self.minting().try_acquire().map_err(|_| Error::Busy {
             what: "PINs in the making",
         })?;
-        let (pin, kek, id) = (pin.clone(), self.keys().kek.clone(), code_id.to_string());
+        let (pin, kek, id) = (pin.clone(), self.kek()?, code_id.to_string());
         let made = platform::blocking(move || {
             let verifier =
                 pin::mint(&pin, &id, &mut platform::fill_random).map_err(|error| error.to_string())?;
@@ -85,8 +85,7 @@ impl Control {
             .to_text()
             .map_err(|error| Error::Internal(format!("ticket: {error}")))?;
         let sealed = self
-            .keys()
-            .kek
+            .kek()?
             .seal(
                 Purpose::TicketKey,
                 ticket.id.as_bytes(),

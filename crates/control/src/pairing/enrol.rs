@@ -371,8 +371,7 @@ impl Control {
 
     fn unseal(&self, purpose: Purpose, code: &CodeRecord) -> Result<Zeroizing<Vec<u8>>, Error> {
         let context = code.id.to_string();
-        let opened = self.keys().kek.open(purpose, context.as_bytes(), &code.sealed);
-        opened.map_err(|error| Error::Internal(format!("code {context}: {error}")))
+        self.open_sealed(purpose, context.as_bytes(), &code.sealed)
     }
 
     fn transcript(

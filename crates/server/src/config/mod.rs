@@ -60,6 +60,9 @@ pub(crate) struct Config {
     /// The Raft group.
     #[serde(default)]
     pub(crate) raft: RaftSection,
+    /// The source of the key encryption key.
+    #[serde(default)]
+    pub(crate) kek: KekSection,
     /// What is logged.
     #[serde(default)]
     pub(crate) log: LogSection,
@@ -86,6 +89,14 @@ pub(crate) struct ReplicaSection {
     /// Where its files are, relative to the configuration file; that file's folder when absent.
     #[serde(default = "here")]
     pub(crate) data_dir: PathBuf,
+}
+
+/// The source of the key encryption key.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct KekSection {
+    /// A program and its arguments, which prints one or more key files; empty: `kek.key` in the data folder.
+    pub(crate) command: Vec<String>,
 }
 
 fn here() -> PathBuf {

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use palyra_control::Control;
-use palyra_pki::layout;
+use palyra_pki::Kek;
 use palyra_quic::close::Close;
 use palyra_quic::{reset, settings};
 use quinn::crypto::rustls::QuicServerConfig;
@@ -29,7 +29,6 @@ use zeroize::Zeroizing;
 
 use crate::config::Config;
 use crate::exit::{Code, Failure};
-use crate::files;
 use crate::listener::{Stop, Throttle};
 use crate::nodeplane::NodePlane;
 use crate::tls::Tls;
@@ -153,13 +152,14 @@ struct Shared {
 pub(crate) fn serve(
     config: &Config,
     tls: &Arc<Tls>,
+    kek: &Kek,
     socket: UdpSocket,
     control: &Control,
     meter: &Arc<Meter>,
     stop: &Stop,
 ) -> Result<impl Future<Output = anyhow::Result<()>> + use<>, Failure> {
     let limits = Limits::of(config);
-    let endpoint = endpoint(&tls.quic, socket, &limits, &secret(config)?)
+    let endpoint = endpoint(&tls.quic, socket, &limits, &secret(config, kek))
         .map_err(|error| Failure::new(Code::Internal, format!("QUIC can't be served: {error:#}")))?;
     let shared = Arc::new(Shared {
         control: control.clone(),
@@ -177,9 +177,8 @@ pub(crate) fn serve(
 }
 
 /// What only this replica has, and has after each start.
-fn secret(config: &Config) -> Result<Zeroizing<String>, Failure> {
-    let kek = files::secret_text(&config.replica.data_dir.join(layout::KEK))?;
-    Ok(Zeroizing::new(format!("{} {}", config.replica.id, *kek)))
+fn secret(config: &Config, kek: &Kek) -> Zeroizing<String> {
+    Zeroizing::new(format!("{} {}", config.replica.id, *kek.to_text()))
 }
 
 fn endpoint(

@@ -60,15 +60,16 @@ pub(super) fn check_room(txn: &Txn<'_>) -> Result<(), Reject> {
 
 /// A decision of earlier that covers what this operator asks for now. Of those that could, the one that lasts
 /// longest.
-pub(super) fn covering(
-    txn: &Txn<'_>,
-    asker: &str,
-    tool: &str,
-    session: &str,
-    risk: Risk,
-) -> Option<Approval> {
+pub(super) fn covering(txn: &Txn<'_>, asker: &str, asked: &super::Grant, risk: Risk) -> Option<Approval> {
     let four_eyes = policy(txn).four_eyes;
-    let covers = |known: &Approval| may_decide(txn, known) && !(four_eyes && known.decided_by == asker);
+    let (tool, session) = (asked.tool.as_str(), asked.session.as_str());
+    let showed_secrets = |known: &Approval| {
+        let showed = |wanted| known.secrets.iter().any(|shown| shown.covers(wanted));
+        asked.secrets.iter().all(showed)
+    };
+    let covers = |known: &Approval| {
+        showed_secrets(known) && may_decide(txn, known) && !(four_eyes && known.decided_by == asker)
+    };
     let sessions = [Some(""), Some(session).filter(|session| !session.is_empty())];
     let risks = risk as u32..=Risk::Critical as u32;
     sessions

@@ -10,7 +10,7 @@ use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::{GrantCreated, Reply};
 use crate::txn::Txn;
-use crate::{check, leases, limits};
+use crate::{check, leases, limits, vault};
 
 pub(super) fn create(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
     let Actor::Operator { name, .. } = txn.actor else {
@@ -42,10 +42,11 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, 
         approval_id: command.approval_id,
         created_at: txn.now,
         expires_at: txn.now + ttl,
+        secrets: vault::usages_of_tool(txn, &command.tool),
         ..Grant::default()
     };
     let asker = txn.actor.to_string();
-    let known = decide::covering(txn, &asker, &command.tool, &command.session, command.risk());
+    let known = decide::covering(txn, &asker, &new, command.risk());
     match known {
         Some(known) => cover(txn, &mut new, &known),
         None => ask(txn, &new, command)?,
@@ -136,7 +137,14 @@ fn cover(txn: &mut Txn<'_>, new: &mut Grant, known: &Approval) {
 fn ask(txn: &mut Txn<'_>, new: &Grant, command: &CreateGrant) -> Result<(), Reject> {
     decide::check_room(txn)?;
     let rules = policy(txn);
-    let title = format!("{} asks to run {}", new.requested_by, new.tool);
+    let mut title = format!("{} asks to run {}", new.requested_by, new.tool);
+    // The title names them because lists and older clients show nothing else.
+    let names: Vec<&str> = new.secrets.iter().map(|usage| usage.name.as_str()).collect();
+    match names.as_slice() {
+        [] => {}
+        [name] => title += &format!(" with the secret {name}"),
+        _ => title += &format!(" with the secrets {}", names.join(", ")),
+    }
     let approval = Approval {
         id: new.approval_id,
         prompt: decide::grant_prompt(
@@ -150,6 +158,7 @@ fn ask(txn: &mut Txn<'_>, new: &Grant, command: &CreateGrant) -> Result<(), Reje
         expires_at: new.expires_at.min(txn.now + rules.timeout),
         session: new.session.clone(),
         tool: new.tool.clone(),
+        secrets: new.secrets.clone(),
         ..Approval::default()
     };
     decide::open(txn, Subject::Grant, new.id, approval);

@@ -283,9 +283,13 @@ fn nodes_are_waited_for(before: &dyn Read, after: &dyn Read, findings: &mut Find
 }
 
 fn pairings_are_final(before: &dyn Read, after: &dyn Read, findings: &mut Findings) {
-    use crate::pairing::{CodeStatus, RequestStatus, code, request};
+    use crate::pairing::{Code, CodeStatus, RequestStatus, code, request};
     for old in all(before, &tables::CODES) {
-        let new = code(after, old.id);
+        // A rekey seals its blob anew.
+        let new = code(after, old.id).map(|new| Code {
+            sealed: old.sealed.clone(),
+            ..new
+        });
         let kept = old.status() == CodeStatus::Open || new.as_ref().is_none_or(|new| *new == old);
         findings.expect("a closed code stays closed", kept, || format!("C{}", old.number));
     }

@@ -315,6 +315,9 @@ pub struct Run {
     /// Its principal, if it was accepted under an access policy: then each of its workers needs a permit.
     #[prost(message, optional, boxed, tag = "35")]
     pub principal: Option<Box<crate::policy::Principal>>,
+    /// The secrets that its grant allows.
+    #[prost(message, repeated, tag = "50")]
+    pub secrets: Vec<crate::vault::Usage>,
 }
 
 /// A file that arrives, or has arrived.

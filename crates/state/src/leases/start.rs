@@ -26,6 +26,7 @@ pub(super) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
     check_open(txn, &new)?;
     let grant = approvals::use_grant(txn, id, &command.tool, name)?;
     new.grant_id = grant.id;
+    new.secrets = grant.secrets;
     if !artifacts::missing(txn, &new).is_empty() {
         new.set_state(RunState::AwaitingInput);
     }

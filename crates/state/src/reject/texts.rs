@@ -421,6 +421,26 @@ pub enum Code {
     DecisionVoid = 929,
     /// Node … was cordoned by … at ….
     NodeCordoned = 1090,
+    /// There is no secret ….
+    NoSuchSecret = 1201,
+    /// Secret … exists, and uses version ….
+    SecretChanged = 1202,
+    /// Secret … has no live version ….
+    NoSuchSecretVersion = 1203,
+    /// A new secret needs a host, a header and a tool.
+    SecretUnbound = 1204,
+    /// Secret … fills that header already when … calls ….
+    SecretOverlaps = 1205,
+    /// … has … secrets, which is the limit.
+    TooManySecrets = 1206,
+    /// The key encryption key … is being distributed already.
+    RekeyUnderWay = 1210,
+    /// No new key encryption key is being distributed.
+    NoRekey = 1211,
+    /// The new key encryption key is not stored at ….
+    KekNotStored = 1212,
+    /// The key encryption key is …, not ….
+    KekChanged = 1213,
 }
 
 impl Code {

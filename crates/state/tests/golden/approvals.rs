@@ -42,6 +42,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         covered: 7,
         standing: true,
         over_at: 8,
+        secrets: Vec::new(),
     };
     add(all, "record.approval", &approval);
     let grant = Grant {
@@ -57,6 +58,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         ended_by: text("operator/bob"),
         reason: text("no"),
         covered: true,
+        secrets: Vec::new(),
         used_at: 6,
         ended_at: 7,
     };

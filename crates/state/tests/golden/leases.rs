@@ -199,6 +199,7 @@ fn run() -> Run {
         tried: 1,
         tail_size: 34,
         principal: None,
+        secrets: Vec::new(),
     }
 }
 

@@ -9,6 +9,8 @@ mod authorities;
 mod lives;
 #[path = "policies.rs"]
 mod policies;
+#[path = "vaults.rs"]
+pub(crate) mod vaults;
 
 #[path = "fleets.rs"]
 mod fleets;

@@ -17,6 +17,8 @@ mod fleet_script;
 pub(crate) mod lease_script;
 #[path = "policy_script.rs"]
 mod policy_script;
+#[path = "vault_script.rs"]
+mod vault_script;
 
 use palyra_state::cluster::ReplicaStatus;
 use palyra_state::{Actor, Command, Id, access, cluster, identity, nodes, pairing};
@@ -150,6 +152,7 @@ fn command_of(args: &mut Args<'_>, name: &str) -> Command {
         "approvals" => approvals_script::command(args, name),
         "leases" => lease_script::command(args, name),
         "policy" => policy_script::command(args, name),
+        "vault" => vault_script::command(args, name),
         "fleet" => fleet_script::command(args, name),
         _ => panic!("no such domain: {name}"),
     }

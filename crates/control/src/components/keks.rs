@@ -1,0 +1,75 @@
+//! The key encryption keys that this replica has in memory.
+//!
+//! Invariant: no key is dropped while the process runs, so a view from before a rekey stays readable.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use palyra_pki::{Kek, Keyring, Purpose};
+use palyra_state::{Read, vault};
+use zeroize::Zeroizing;
+
+use crate::base::error::Error;
+
+/// The keys that this replica started with, drew or fetched.
+pub(crate) struct HeldKeks {
+    first: Kek,
+    ring: Mutex<Keyring>,
+}
+
+impl HeldKeks {
+    pub(crate) fn new(first: Kek, mut ring: Keyring) -> HeldKeks {
+        ring.add(&first);
+        HeldKeks {
+            first,
+            ring: Mutex::new(ring),
+        }
+    }
+
+    /// The key that this replica started with.
+    pub(crate) fn first(&self) -> &Kek {
+        &self.first
+    }
+
+    pub(crate) fn add(&self, kek: &Kek) {
+        self.lock().add(kek);
+    }
+
+    pub(crate) fn get(&self, id: &str) -> Option<Kek> {
+        self.lock().get(id).cloned()
+    }
+
+    /// The held keys and their predecessors in the state.
+    pub(crate) fn all(&self, view: &dyn Read) -> Keyring {
+        let mut ring = self.lock().clone();
+        ring.add_predecessors(&vault::keks(view).predecessors);
+        ring
+    }
+
+    /// The key that seals. A replica that has not fetched it yet is unavailable, so that callers try another.
+    pub(crate) fn current(&self, view: &dyn Read) -> Result<Kek, Error> {
+        match vault::keks(view).current.as_str() {
+            "" => Ok(self.first.clone()),
+            id => self.get(id).ok_or(Error::Unavailable { leader_hint: None }),
+        }
+    }
+
+    /// Opens a blob under whichever key has sealed it.
+    pub(crate) fn open(
+        &self,
+        view: &dyn Read,
+        purpose: Purpose,
+        context: &[u8],
+        blob: &[u8],
+    ) -> Result<Zeroizing<Vec<u8>>, Error> {
+        let opened = self.lock().open(purpose, context, blob);
+        let opened = opened.or_else(|_| self.all(view).open(purpose, context, blob));
+        opened.or_else(|error| {
+            self.current(view)?;
+            Err(Error::Internal(format!("{}: {error}", context.escape_ascii())))
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Keyring> {
+        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,143 @@
+//! Several key encryption keys at once, as a replica holds them during a rekey, and keys that are sealed under keys.
+//!
+//! A blob does not name its key: the keys are tried in turn, and its tag tells the right one.
+
+use zeroize::Zeroizing;
+
+use crate::Entropy;
+use crate::codec::hmac256;
+use crate::seal::{Kek, Purpose, SealError};
+
+/// Distinct keys, in the order in which they were added.
+#[derive(Debug, Clone, Default)]
+pub struct Keyring(Vec<Kek>);
+
+impl Keyring {
+    /// Reads the texts of one or more key files.
+    pub fn from_text(text: &str) -> Result<Self, SealError> {
+        let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+        if lines.is_empty() {
+            return Err(SealError::KeyFile("it is empty"));
+        }
+        let mut ring = Self::default();
+        for file in lines.chunks(2) {
+            ring.add(&Kek::from_text(&Zeroizing::new(file.join("\n")))?);
+        }
+        Ok(ring)
+    }
+
+    /// The texts of the keys' files, one after the other.
+    pub fn to_text(&self) -> Zeroizing<String> {
+        let texts: Vec<_> = self.0.iter().map(Kek::to_text).collect();
+        Zeroizing::new(
+            texts
+                .iter()
+                .map(|text| text.as_str())
+                .collect::<Vec<_>>()
+                .concat(),
+        )
+    }
+
+    /// Adds a key, unless it is there.
+    pub fn add(&mut self, kek: &Kek) {
+        if self.get(&kek.id()).is_none() {
+            self.0.push(kek.clone());
+        }
+    }
+
+    /// Adds the keys that can be reached through `sealed`, in which each is sealed under the next.
+    pub fn add_predecessors(&mut self, sealed: &[impl AsRef<[u8]>]) {
+        for blob in sealed.iter().rev() {
+            let opened = self.open(Purpose::Predecessor, &[], blob.as_ref());
+            if let Ok(kek) = opened.and_then(|bytes| Kek::from_bytes(&bytes)) {
+                self.add(&kek);
+            }
+        }
+    }
+
+    /// All keys.
+    pub fn keys(&self) -> &[Kek] {
+        &self.0
+    }
+
+    /// The key with this [`Kek::id`].
+    pub fn get(&self, id: &str) -> Option<&Kek> {
+        self.0.iter().find(|kek| kek.id() == id)
+    }
+
+    /// Opens what any of the keys has sealed.
+    pub fn open(
+        &self,
+        purpose: Purpose,
+        context: &[u8],
+        blob: &[u8],
+    ) -> Result<Zeroizing<Vec<u8>>, SealError> {
+        let opened = self
+            .0
+            .iter()
+            .rev()
+            .find_map(|kek| kek.open(purpose, context, blob).ok());
+        opened.ok_or(SealError::WontOpen(purpose.as_str()))
+    }
+}
+
+impl Kek {
+    /// Seals another key under this one.
+    pub fn wrap(
+        &self,
+        purpose: Purpose,
+        context: &[u8],
+        key: &Kek,
+        rng: &mut dyn Entropy,
+    ) -> Result<Vec<u8>, SealError> {
+        self.seal(purpose, context, key.bytes(), rng)
+    }
+
+    /// Secret bytes that depend on this key and the context alone (HMAC-SHA-256).
+    pub fn derive(&self, context: &[u8]) -> Zeroizing<[u8; 32]> {
+        Zeroizing::new(hmac256(self.bytes(), &[b"palyra derive v1", context]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_key_opens_what_its_predecessors_sealed_and_not_the_other_way() {
+        let rng = &mut |out: &mut [u8]| out.fill(7);
+        let keys = [1, 2, 3].map(|byte| Kek::from_bytes(&[byte; 32]).unwrap());
+        let links = [1, 2].map(|at| {
+            keys[at]
+                .wrap(Purpose::Predecessor, &[], &keys[at - 1], rng)
+                .unwrap()
+        });
+        for (held, key) in keys.iter().enumerate() {
+            let mut ring = Keyring(vec![key.clone()]);
+            ring.add_predecessors(&links);
+            for (sealer, key) in keys.iter().enumerate() {
+                let blob = key.seal(Purpose::DataKey, b"git", b"x", rng).unwrap();
+                assert_eq!(ring.open(Purpose::DataKey, b"git", &blob).is_ok(), sealer <= held);
+            }
+        }
+    }
+
+    #[test]
+    fn labels_and_the_text_keep_their_form() {
+        let purposes = [
+            Purpose::DataKey,
+            Purpose::SecretValue,
+            Purpose::LeaseSeed,
+            Purpose::Predecessor,
+        ];
+        assert_eq!(
+            purposes.map(Purpose::as_str),
+            ["data-key", "secret-value", "lease-seed", "predecessor"]
+        );
+        let second = Kek::from_bytes(&[1; 32]).unwrap().to_text();
+        let text = [include_str!("../tests/golden/kek.key"), &second].concat();
+        let read = Keyring::from_text(&text.replace('\n', "\r\n\r\n")).unwrap();
+        assert_eq!(*read.to_text(), text);
+        assert!(Keyring::from_text("").is_err() && Keyring::from_text(&(text + "more")).is_err());
+    }
+}

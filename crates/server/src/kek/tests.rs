@@ -1,0 +1,77 @@
+//! Folders that a rekey was cut off in, and commands that fail.
+
+use std::fs;
+use std::time::Duration;
+
+use super::*;
+
+fn key(byte: u8) -> Kek {
+    Kek::from_bytes(&[byte; 32]).unwrap()
+}
+
+fn sealed() -> Vec<u8> {
+    key(1)
+        .seal(
+            Purpose::ReplicaKey,
+            &[],
+            b"issuing",
+            &mut palyra_platform::fill_random,
+        )
+        .unwrap()
+}
+
+/// Starts from the folder, and insists that all of its files open.
+fn start(dir: &Path) -> KekStore {
+    let store = KekStore::open(dir, &[], Vec::new()).unwrap();
+    for path in files::key_paths(dir).unwrap() {
+        store
+            .ring()
+            .open(Purpose::ReplicaKey, &[], &fs::read(path).unwrap())
+            .unwrap();
+    }
+    store
+}
+
+#[test]
+fn a_switch_that_is_cut_off_at_any_file_leaves_a_folder_that_starts() {
+    let sealed_files = ["tls/keys/a.sealed", "tls/keys/b.sealed", layout::AUTHORITY_KEY];
+    for cut in sealed_files.into_iter().chain([layout::KEK]) {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path();
+        fs::create_dir_all(dir.join(layout::KEYS_DIR)).unwrap();
+        files::replace(&dir.join(layout::KEK), key(1).to_text().as_bytes(), 0o600).unwrap();
+        for name in sealed_files {
+            fs::write(dir.join(name), sealed()).unwrap();
+        }
+        // A folder in the place of the temporary file stops the switch there.
+        let obstacle = dir.join(format!("{cut}.tmp"));
+        fs::create_dir(&obstacle).unwrap();
+        start(dir).store(&key(2)).unwrap();
+        start(dir).switch(&key(2)).unwrap_err();
+        fs::remove_dir(obstacle).unwrap();
+
+        start(dir).store(&key(3)).unwrap();
+        let store = start(dir);
+        store.switch(&key(3)).unwrap();
+        store
+            .write_sealed(&dir.join("tls/keys/late.sealed"), &sealed())
+            .unwrap();
+        assert_eq!(start(dir).ring().to_text(), key(3).to_text(), "{cut}");
+    }
+}
+
+#[test]
+fn a_command_that_fails_is_named_without_its_output() {
+    for (script, patience, cause) in [
+        ("echo canary; exit 3", command::PATIENCE, "exit status: 3"),
+        ("echo canary", command::PATIENCE, "not a key"),
+        ("yes canary", command::PATIENCE, "too much"),
+        ("sleep 600", Duration::ZERO, "did not end"),
+    ] {
+        let words = ["sh", "-c", script].map(str::to_owned);
+        let error = command::run(&words, Path::new("."), patience)
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains(cause) && !error.contains("canary"), "{error}");
+    }
+}
