@@ -20,6 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-platform", &["palyra-fault"]),
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
     ("palyra-console", &["palyra-proto", "palyra-state"]),
+    ("palyra-egress", &["palyra-fault", "palyra-state", "palyra-pki"]),
     ("palyra-quic", &["palyra-proto"]),
     (
         "palyra-replica",
@@ -87,7 +88,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "palyra-bench",
-        &["palyra-client", "palyra-state", "palyra-pki", "palyra-proto"],
+        &["palyra-client", "palyra-egress", "palyra-state", "palyra-pki", "palyra-proto"],
     ),
 ];
 

@@ -36,6 +36,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Work", &["job", "run", "worker", "lease", "grant", "approval"]),
     ("Secrets", &["secret", "vault"]),
     (
+        "Work",
+        &["job", "run", "worker", "lease", "grant", "approval", "egress"],
+    ),
+    (
         "Cluster",
         &[
             "cluster", "console", "ca", "operator", "policy", "token", "session", "journal",
@@ -103,6 +107,9 @@ pub(crate) enum Command {
     /// Permission to run one tool once
     #[command(subcommand, alias = "grants")]
     Grant(crate::grant::Verb),
+    /// What the tools on workers may reach
+    #[command(subcommand)]
+    Egress(crate::egress::Verb),
     /// Who did what: the record of every accepted action
     #[command(
         after_help = "Example:\n  palyra journal --since yesterday --actor anna\n  palyra journal --subject web-1"

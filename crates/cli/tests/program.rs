@@ -437,3 +437,31 @@ fn what_was_typed_before_a_question_does_not_answer_it() {
         "it is there"
     );
 }
+
+#[test]
+fn egress_test_answers_with_its_exit_code() {
+    let home = Home::new();
+    let file = "\u{feff}[none]\r\n[api]\r\nschemes = ['https']\r\nhosts = ['a.example']\r\nports = [443]\r\n";
+    std::fs::write(home.0.join("p.toml"), file).unwrap();
+    for (words, code, said) in [
+        ("p.toml#api", 0, "\"provisional\":true"),
+        ("p.toml#api --answers 9.9.9.9", 0, "\"provisional\":false"),
+        ("p.toml#api --answers 9.9.9.9,10.0.0.1", 6, "E1304"),
+        ("p.toml#api --answers -", 6, "E1306"),
+        ("p.toml#api --answers=", 6, "E1306"),
+        ("p.toml#api --answers 9.9.9", 2, "no IP address"),
+        ("p.toml#api https://b.example", 6, "E1302"),
+        ("p.toml#api a.example", 6, "E1300"),
+        ("p.toml#none", 6, "nothing is allowed"),
+        ("p.toml", 2, "FILE#NAME"),
+    ] {
+        let line = format!("egress test -o jsonl https://a.example --policy {words}");
+        let ran = home.palyra(&line.split(' ').collect::<Vec<_>>());
+        let text = ran.out + &ran.err;
+        assert!(
+            ran.code == code && text.contains(said),
+            "{words}: {} {text}",
+            ran.code
+        );
+    }
+}

@@ -22,6 +22,7 @@ mod codec;
 pub mod credential;
 mod entropy;
 pub mod identity;
+pub mod interception;
 pub mod join;
 mod keyring;
 pub mod keys;

@@ -9,6 +9,7 @@
 pub mod access;
 mod actor;
 mod admit;
+pub mod allowlist;
 mod apply;
 pub mod approvals;
 pub mod ca;

@@ -8,6 +8,7 @@ mod times;
 
 mod kit;
 
+mod allowlist;
 mod attacks;
 mod bans;
 mod counted;

@@ -1,0 +1,181 @@
+//! `palyra egress test`: the verdict of a policy file on URLs.
+//!
+//! Invariant: nothing is looked up and nothing is sent.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use palyra_state::allowlist::{Allowlist, Denial, Host, Target, split_url};
+use serde::Serialize;
+
+use super::file;
+use crate::failure::{Failure, Result};
+use crate::output::table::{Column, column, text};
+use crate::output::{Record, Source, note};
+use crate::session::Global;
+
+/// The exit code of a refusal by policy.
+const REFUSED: u8 = 6;
+
+/// The arguments of `test`.
+#[derive(Debug, Args)]
+pub(crate) struct Test {
+    /// The URLs to judge
+    #[arg(value_name = "URL", required = true)]
+    urls: Vec<String>,
+    /// The policy in TOML; FILE#NAME for one of several tables, - for standard input
+    #[arg(long, value_name = "FILE")]
+    policy: PathBuf,
+    /// The addresses that the names resolve to, - for none; without it a name's addresses are not judged
+    #[arg(long, value_name = "IP,IP")]
+    answers: Option<Vec<String>>,
+}
+
+#[derive(Debug, Serialize)]
+struct Verdict {
+    url: String,
+    allowed: bool,
+    rule: &'static str,
+    code: Option<&'static str>,
+    message: String,
+    quarantines: bool,
+    scheme: Option<String>,
+    host: Option<String>,
+    port: Option<u16>,
+    /// The name is allowed, but its addresses could still refuse it.
+    provisional: bool,
+}
+
+impl Record for Verdict {
+    const COLUMNS: &'static [Column] = &[
+        text("URL"),
+        column("VERDICT"),
+        column("RULE"),
+        column("CODE"),
+        column("WHY"),
+    ];
+
+    fn key(&self) -> String {
+        self.url.escape_debug().to_string()
+    }
+
+    fn cells(&self, _now_ms: u64) -> Vec<String> {
+        let verdict = if self.allowed { "allowed" } else { "refused" };
+        let effect = if self.quarantines { "; quarantines" } else { "" };
+        let why = format!("{}{effect}", self.message);
+        [&self.url, verdict, self.rule, self.code.unwrap_or("-"), &why]
+            .map(String::from)
+            .to_vec()
+    }
+}
+
+pub(super) fn run(global: &Global, args: &Test) -> Result {
+    let answers = args.answers.as_deref().map(addresses).transpose()?;
+    let list = file::read(&args.policy)?;
+    for warning in list.warnings() {
+        note(&format!("warning: {warning}"));
+    }
+    let verdicts: Vec<Verdict> = args
+        .urls
+        .iter()
+        .map(|url| judge(&list, url, answers.as_deref()))
+        .collect();
+    let printed = global.out().list(&verdicts, Source::default());
+    if verdicts.iter().any(|verdict| verdict.provisional) {
+        note("note: addresses were not judged; give them with --answers IP,IP, or --answers - if none came");
+    }
+    match printed {
+        // A closed pipe must not turn a refusal into exit code 0.
+        Ok(()) | Err(Failure::Silent(_)) if verdicts.iter().any(|verdict| !verdict.allowed) => {
+            Err(Failure::Silent(REFUSED))
+        }
+        printed => printed,
+    }
+}
+
+fn addresses(arguments: &[String]) -> Result<Vec<IpAddr>> {
+    let address = |word: &str| {
+        // A resolver prints a link-local answer with its zone.
+        let bare = word.split_once('%').map_or(word, |(address, _)| address);
+        Host::parse(bare)
+            .ok()
+            .and_then(|host| host.address())
+            .ok_or_else(|| {
+                Failure::usage(
+                    format!("{word:?} is no IP address"),
+                    "write it like --answers 10.1.2.3,fd12::1",
+                )
+            })
+    };
+    let words = arguments.join(" ").replace(',', " ");
+    words
+        .split_whitespace()
+        .filter(|word| *word != "-")
+        .map(address)
+        .collect()
+}
+
+fn target(url: &str) -> std::result::Result<Target, Denial> {
+    let (scheme, host, port) = split_url(url)?;
+    Target::new(scheme, &file::to_ascii(host).map_err(Denial::malformed)?, port)
+}
+
+fn judge(list: &Allowlist, url: &str, answers: Option<&[IpAddr]>) -> Verdict {
+    let target = target(url);
+    let outcome = target.clone().and_then(|target| match answers {
+        Some(answers) => list.judge(&target, answers),
+        None => list.judge_target(&target),
+    });
+    let (allowed, target) = (outcome.is_ok(), target.as_ref().ok());
+    let (rule, code, message, quarantines) = match outcome {
+        Ok(listed) => (listed.rule, None, format!("{} is listed", listed.entry), false),
+        Err(denial) => (denial.rule, Some(denial.code), denial.message, denial.counts),
+    };
+    Verdict {
+        url: url.to_owned(),
+        allowed,
+        rule,
+        code,
+        message,
+        quarantines,
+        scheme: target.map(|target| target.scheme.clone()),
+        host: target.map(|target| target.host.as_str().to_owned()),
+        port: target.map(|target| target.port),
+        provisional: allowed
+            && answers.is_none()
+            && target.is_some_and(|target| target.host.address().is_none()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn international_names_are_mapped_without_transitional_rules() {
+        for (host, ascii) in [
+            ("BÜCHER.example.", Some("xn--bcher-kva.example")),
+            ("bu\u{308}cher。example", Some("xn--bcher-kva.example")),
+            ("XN--BCHER-KVA.example", Some("xn--bcher-kva.example")),
+            ("faß.example", Some("xn--fa-hia.example")),
+            ("ａｐ\u{ad}ｉ.example", Some("api.example")),
+            ("\u{430}pi.example", Some("xn--pi-6kc.example")),
+            ("①②⑦.0.0.1", Some("127.0.0.1")),
+            ("a\u{200d}pi.example", None),
+            ("a\u{5d0}.example", None),
+            ("other.test／.example", None),
+            ("other.test＠api.example", None),
+            ("［：：1］", None),
+            ("xn--a.example", None),
+            ("xn--api-.example", None),
+        ] {
+            let target = target(&format!("https://{host}/")).ok();
+            assert_eq!(
+                target.as_ref().map(|target| target.host.as_str()),
+                ascii,
+                "{host}"
+            );
+        }
+    }
+}

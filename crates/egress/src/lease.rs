@@ -1,0 +1,290 @@
+//! One lease at the proxy: its connections, its limits and its end.
+//!
+//! Invariant: each task that holds a connection to a server stops when the lease ends.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use palyra_state::allowlist::{Denial, Host, Target};
+use rustls::ServerConfig;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
+
+use crate::body::Body;
+use crate::network::Network;
+use crate::request::{self, Via};
+use crate::stream::{Side, Stream, Watched};
+use crate::upstream::Pool;
+use crate::{Cluster, Refusal, Terms, answer, authority};
+
+/// The time that a last answer has to reach the tool.
+pub(crate) const GRACE: Duration = Duration::from_secs(2);
+/// The size of a message's head. Kerberos tickets and cookies fit.
+pub(crate) const HEAD_MAX: u32 = 128 * 1024;
+/// So many connections beyond the limit are told why they are refused; further ones are closed at once.
+const EXCESS_MAX: u32 = 64;
+
+/// A handle of a lease. Dropping the last clone ends the lease.
+#[derive(Clone)]
+pub struct Lease {
+    shared: Arc<Shared>,
+    _end: Arc<DropGuard>,
+}
+
+impl Lease {
+    pub(crate) fn new(id: &str, network: Arc<Network>, cluster: Arc<dyn Cluster>) -> Lease {
+        let shared = Shared {
+            id: id.to_owned(),
+            network,
+            cluster,
+            ended: CancellationToken::new(),
+            reports: TaskTracker::new(),
+            connections: Gauge::default(),
+            requests: Gauge::default(),
+            excess: Gauge::default(),
+            sent: Budget::new(answer::SENT, "max_sent_bytes"),
+            received: Budget::new(answer::RECEIVED, "max_received_bytes"),
+            pool: Pool::default(),
+            leaves: Mutex::default(),
+        };
+        // A closed tracker still takes tasks, and its `wait` returns whenever none is left.
+        shared.reports.close();
+        Lease {
+            _end: Arc::new(shared.ended.clone().drop_guard()),
+            shared: Arc::new(shared),
+        }
+    }
+
+    /// Serves one connection of the tool, and returns when it and its tunnel are closed.
+    pub async fn serve(&self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        self.serve_erased(Stream::new(stream)).await;
+    }
+
+    /// The boxed future keeps the proxy's code from being compiled again in the caller's crate.
+    fn serve_erased(&self, stream: Stream) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let lease = &self.shared;
+            let limits = lease.terms().allowlist.limits();
+            match lease.connections.take(limits.connections) {
+                Ok(_slot) => {
+                    let (_open, closed) = oneshot::channel();
+                    // The server's side times out first, so that the tool is told.
+                    let idle = Duration::from_millis(limits.idle_ms) + GRACE;
+                    let stream = Stream::new(Watched::new(stream, idle, Side::Tool { _open }));
+                    serve_http(lease, stream, Via::Proxy).await;
+                    let _ = closed.await;
+                }
+                Err(denial) => {
+                    if let Ok(_slot) = lease.excess.take(EXCESS_MAX) {
+                        let _ = timeout(GRACE, serve_http(lease, stream, Via::Excess(denial))).await;
+                    }
+                }
+            }
+        })
+    }
+
+    /// Cuts all connections and tunnels. A refusal that is under way still reaches the tool.
+    pub fn end(&self) {
+        self.shared.ended.cancel();
+    }
+
+    /// The certificate that the tool must trust, constrained to the hosts of the lease's present secrets.
+    ///
+    /// # Errors
+    /// When the terms have secrets but no seed.
+    pub fn authority_pem(&self) -> Result<Option<String>, String> {
+        authority::pem(&self.shared)
+    }
+}
+
+/// Speaks HTTP/1.1 or HTTP/2 with the tool until the stream closes or becomes a tunnel.
+pub(crate) fn serve_http(lease: &Arc<Shared>, stream: Stream, via: Via) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        let keep_alive = !matches!(via, Via::Excess(_));
+        builder
+            .http1()
+            .title_case_headers(true)
+            .max_buf_size(HEAD_MAX as usize)
+            .keep_alive(keep_alive);
+        builder.http2().max_header_list_size(HEAD_MAX);
+        let handler = Handler {
+            lease: Arc::clone(lease),
+            via,
+        };
+        let mut connection =
+            std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), handler));
+        if lease
+            .ended
+            .run_until_cancelled(async { drop(connection.as_mut().await) })
+            .await
+            .is_some()
+        {
+            return;
+        }
+        connection.as_mut().graceful_shutdown();
+        let last_answers = async {
+            lease.reports.wait().await;
+            sleep(GRACE).await;
+        };
+        tokio::select! {
+            () = async { drop(connection.await) } => {}
+            () = last_answers => {}
+        }
+    })
+}
+
+#[derive(Clone)]
+struct Handler {
+    lease: Arc<Shared>,
+    via: Via,
+}
+
+impl hyper::service::Service<Request<Incoming>> for Handler {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        let Handler { lease, via } = self.clone();
+        Box::pin(async move { Ok(request::handle(&lease, &via, request).await) })
+    }
+}
+
+/// The state that the tasks of a lease share.
+pub(crate) struct Shared {
+    pub(crate) id: String,
+    pub(crate) network: Arc<Network>,
+    pub(crate) cluster: Arc<dyn Cluster>,
+    pub(crate) ended: CancellationToken,
+    reports: TaskTracker,
+    /// The tool's connections, and its tunnels inside HTTP/2.
+    pub(crate) connections: Gauge,
+    pub(crate) requests: Gauge,
+    excess: Gauge,
+    pub(crate) sent: Budget,
+    pub(crate) received: Budget,
+    pub(crate) pool: Pool,
+    pub(crate) leaves: Mutex<BTreeMap<Host, Arc<ServerConfig>>>,
+}
+
+impl Shared {
+    /// The present terms. Their byte limits hold for open connections from here on.
+    pub(crate) fn terms(&self) -> Arc<Terms> {
+        let terms = self.cluster.terms();
+        let limits = terms.allowlist.limits();
+        self.sent.limit.store(limits.sent_bytes, Relaxed);
+        self.received.limit.store(limits.received_bytes, Relaxed);
+        terms
+    }
+
+    /// Runs a task until the lease ends.
+    pub(crate) fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
+        tokio::spawn(self.ended.clone().run_until_cancelled_owned(Box::pin(task)));
+    }
+
+    /// Tells the cluster in a task of its own, which a tool cannot cancel by hanging up. The slot bounds such tasks.
+    pub(crate) fn report(
+        &self,
+        target: Option<&Target>,
+        denial: &Denial,
+        slot: Option<Arc<Slot>>,
+    ) -> JoinHandle<()> {
+        let refusal = Refusal {
+            scheme: target.map(|target| target.scheme.clone()).unwrap_or_default(),
+            host: target.map_or("", |target| target.host.as_str()).to_owned(),
+            port: target.map_or(0, |target| target.port),
+            denial: denial.clone(),
+        };
+        let cluster = Arc::clone(&self.cluster);
+        self.reports.spawn(async move {
+            cluster.refused(refusal).await;
+            drop(slot);
+        })
+    }
+
+    /// Checks that no byte limit is passed, and that `upload` more bytes would pass none.
+    pub(crate) fn affords(&self, upload: u64) -> Result<(), Denial> {
+        self.sent.affords(upload)?;
+        self.received.affords(0)
+    }
+}
+
+/// A count of things that are open.
+#[derive(Default)]
+pub(crate) struct Gauge(Arc<AtomicU32>);
+
+/// One unit of a [`Gauge`], given back on drop.
+pub(crate) struct Slot(Arc<AtomicU32>);
+
+impl Gauge {
+    pub(crate) fn take(&self, limit: u32) -> Result<Slot, Denial> {
+        let slot = Slot(Arc::clone(&self.0));
+        if self.0.fetch_add(1, Relaxed) >= limit {
+            let message = format!("the lease is at its limit of {limit} open connections or requests");
+            return Err(Denial::new(answer::CONNECTIONS, "max_connections", message));
+        }
+        Ok(slot)
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// The bytes of one direction.
+pub(crate) struct Budget {
+    used: AtomicU64,
+    limit: AtomicU64,
+    code: &'static str,
+    rule: &'static str,
+}
+
+impl Budget {
+    fn new(code: &'static str, rule: &'static str) -> Budget {
+        Budget {
+            used: AtomicU64::new(0),
+            limit: AtomicU64::new(0),
+            code,
+            rule,
+        }
+    }
+
+    pub(crate) fn affords(&self, bytes: u64) -> Result<(), Denial> {
+        let limit = self.limit.load(Relaxed);
+        if self.used.load(Relaxed).saturating_add(bytes) > limit {
+            let message = format!("the lease would pass `{}`, which is {limit}", self.rule);
+            return Err(Denial::new(self.code, self.rule, message));
+        }
+        Ok(())
+    }
+
+    /// Counts bytes, also those that pass the limit: the budget then stays spent.
+    pub(crate) fn charge(&self, bytes: usize) -> Result<(), Denial> {
+        self.used.fetch_add(bytes as u64, Relaxed);
+        self.affords(0)
+    }
+
+    pub(crate) fn refund(&self, bytes: usize) {
+        self.used.fetch_sub(bytes as u64, Relaxed);
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,207 @@
+//! From a name to a socket: one lookup, the verdict on its answers, and a connection to one of them.
+//!
+//! Invariant: a [`Dialer`] gets addresses only, so nothing can resolve a name a second time.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use palyra_state::allowlist::{Denial, Target};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use crate::lease::Shared;
+use crate::stream::{Side, Stream, Watched};
+use crate::{Options, Terms, answer};
+
+/// The time for each of lookup, connection and TLS handshake. A resolver's second server is asked within it.
+const STEP_MAX: Duration = Duration::from_secs(15);
+/// The head start of one address over the next (RFC 8305).
+const STAGGER: Duration = Duration::from_millis(250);
+/// Addresses of one family that are tried. All answers are judged.
+const TRIED_MAX: usize = 4;
+
+/// Looks names up.
+#[async_trait]
+pub trait Resolver: Send + Sync {
+    /// All addresses of a name, the preferred one first.
+    async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>>;
+}
+
+/// Opens TCP connections.
+#[async_trait]
+pub trait Dialer: Send + Sync {
+    /// Connects to an address that the verdict has allowed.
+    async fn dial(&self, address: SocketAddr) -> io::Result<TcpStream>;
+}
+
+/// The resolver and the sockets of the operating system.
+#[derive(Clone, Copy, Debug)]
+pub struct System;
+
+#[async_trait]
+impl Resolver for System {
+    async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        Ok(tokio::net::lookup_host((name, 0))
+            .await?
+            .map(|address| address.ip())
+            .collect())
+    }
+}
+
+#[async_trait]
+impl Dialer for System {
+    async fn dial(&self, address: SocketAddr) -> io::Result<TcpStream> {
+        TcpStream::connect(address).await
+    }
+}
+
+pub(crate) struct Network {
+    resolver: Arc<dyn Resolver>,
+    dialer: Arc<dyn Dialer>,
+    pub(crate) tls_http1: TlsConnector,
+    pub(crate) tls_either: TlsConnector,
+}
+
+impl Network {
+    pub(crate) fn new(options: Options) -> Network {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        roots.add_parsable_certificates(options.extra_roots);
+        let mut http1 = ClientConfig::builder_with_provider(palyra_pki::tls::provider())
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports the default versions")
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let mut either = http1.clone();
+        http1.alpn_protocols = vec![b"http/1.1".to_vec()];
+        either.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Network {
+            resolver: options.resolver,
+            dialer: options.dialer,
+            tls_http1: Arc::new(http1).into(),
+            tls_either: Arc::new(either).into(),
+        }
+    }
+
+    async fn lookup(&self, target: &Target) -> Result<Vec<IpAddr>, Denial> {
+        let host = &target.host;
+        if let Some(address) = host.address() {
+            return Ok(vec![address]);
+        }
+        in_time(self.resolver.resolve(host.as_str()))
+            .await
+            .map_err(|error| {
+                Denial::unresolved(format!(
+                    "{host} cannot be resolved: {}",
+                    error.to_string().escape_default()
+                ))
+            })
+    }
+
+    /// Races the addresses, with the families in turn, so that a dead one costs a moment only.
+    async fn race(&self, addresses: &[IpAddr], port: u16) -> io::Result<TcpStream> {
+        let (preferred, others): (Vec<IpAddr>, Vec<IpAddr>) = addresses
+            .iter()
+            .partition(|address| address.is_ipv4() == addresses[0].is_ipv4());
+        let order: Vec<&IpAddr> = (0..TRIED_MAX)
+            .flat_map(|at| [preferred.get(at), others.get(at)])
+            .flatten()
+            .collect();
+        let (mut waiting, mut attempts) = (order.into_iter(), FuturesUnordered::new());
+        let mut failure = io::ErrorKind::AddrNotAvailable.into();
+        loop {
+            if let Some(address) = waiting.next() {
+                attempts.push(self.dialer.dial(SocketAddr::new(address.to_canonical(), port)));
+            }
+            tokio::select! {
+                attempt = attempts.next() => match attempt {
+                    Some(Ok(socket)) => return socket.set_nodelay(true).map(|()| socket),
+                    Some(Err(error)) => failure = error,
+                    None => return Err(failure),
+                },
+                () = sleep(STAGGER), if waiting.len() > 0 => {}
+            }
+        }
+    }
+}
+
+pub(crate) async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(STEP_MAX, step).await?
+}
+
+/// A target with the answers of its one lookup.
+#[derive(Clone)]
+pub(crate) struct Route {
+    pub(crate) target: Target,
+    addresses: Vec<IpAddr>,
+}
+
+impl Route {
+    /// Resolves a target whose name is allowed, and judges the answers.
+    pub(crate) async fn resolve(
+        lease: &Shared,
+        terms: &Terms,
+        target: &Target,
+    ) -> Result<Arc<Route>, Denial> {
+        let route = Route {
+            target: target.clone(),
+            addresses: lease.network.lookup(target).await?,
+        };
+        route.judge_addresses(terms)?;
+        Ok(Arc::new(route))
+    }
+
+    pub(crate) fn judge(&self, terms: &Terms) -> Result<(), Denial> {
+        terms.allowlist.judge_target(&self.target)?;
+        self.judge_addresses(terms)
+    }
+
+    pub(crate) fn judge_addresses(&self, terms: &Terms) -> Result<(), Denial> {
+        // Planted: a listed name is allowed wherever it points.
+        if palyra_fault::planted("verdict-on-name-alone") {
+            return Ok(());
+        }
+        let Target { host, port, .. } = &self.target;
+        terms.allowlist.judge_answers(host, &self.addresses)?;
+        let answered = |own: IpAddr| {
+            self.addresses
+                .iter()
+                .any(|address| address.to_canonical() == own.to_canonical())
+        };
+        if terms
+            .forbidden
+            .iter()
+            .any(|own| own.port() == *port && answered(own.ip()))
+        {
+            let message = format!("{host}:{port} is a listener of the cluster");
+            return Err(terms
+                .allowlist
+                .deny(host, answer::OWN_LISTENER, "address", message));
+        }
+        Ok(())
+    }
+
+    /// Connects. The stream counts against the lease's byte limits, and closes when it is idle.
+    pub(crate) async fn dial(self: &Arc<Self>, lease: &Arc<Shared>, terms: &Terms) -> Result<Stream, Denial> {
+        // Planted: the name is resolved again for the connection.
+        let addresses = if palyra_fault::planted("second-lookup") {
+            &lease.network.lookup(&self.target).await?
+        } else {
+            &self.addresses
+        };
+        let socket = in_time(lease.network.race(addresses, self.target.port)).await;
+        let socket = socket.map_err(|error| answer::upstream(&self.target, &error))?;
+        let idle = Duration::from_millis(terms.allowlist.limits().idle_ms);
+        let side = Side::Server {
+            lease: Arc::clone(lease),
+            route: Arc::clone(self),
+        };
+        Ok(Stream::new(Watched::new(socket, idle, side)))
+    }
+}

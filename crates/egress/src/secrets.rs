@@ -1,0 +1,196 @@
+//! The injection of secrets into a request, and their removal from the response's headers and trailers.
+//!
+//! Invariants: a value is kept for one request only; it goes to the secret's own hosts only, whatever the cluster
+//! returns; no message or `Debug` output holds it.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, HOST};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use palyra_state::allowlist::{Denial, Host, Target};
+use zeroize::Zeroizing;
+
+use crate::headers::HOP_BY_HOP;
+use crate::lease::Shared;
+use crate::{Terms, answer};
+
+const REDACTED: &str = "[redacted]";
+/// Web frameworks take the method from these headers.
+const METHOD_OVERRIDES: [&str; 3] = ["x-http-method", "x-http-method-override", "x-method-override"];
+/// A shorter value would match the names of ordinary headers by chance.
+const IN_NAME_MIN: usize = 8;
+
+/// One version of a secret, and the header that carries it.
+#[derive(Clone, Default)]
+pub struct Secret {
+    /// Its name in the vault.
+    pub name: String,
+    /// The version of the value.
+    pub version: u64,
+    /// Exact hosts without ports, as [`Host::as_str`] spells them.
+    pub hosts: Vec<String>,
+    /// The header's name.
+    pub header: String,
+    /// The text in front of the value, such as `Bearer `.
+    pub prefix: String,
+    /// The text behind the value.
+    pub suffix: String,
+    /// Empty in [`Terms`].
+    pub value: Zeroizing<Vec<u8>>,
+    /// Whether it may travel without TLS.
+    pub plain: bool,
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Secret({}, version {})", self.name, self.version)
+    }
+}
+
+impl Secret {
+    pub(crate) fn is_for(&self, host: &Host) -> bool {
+        self.hosts.iter().any(|own| own == host.as_str())
+    }
+
+    fn check_scheme(&self, target: &Target) -> Result<(), Denial> {
+        if self.plain || target.scheme == "https" {
+            return Ok(());
+        }
+        let message = format!("{} has a secret that is sent over TLS only", target.host);
+        Err(Denial::new(answer::PLAIN_SECRET, "secret", message))
+    }
+
+    fn to_header(&self) -> Option<(HeaderName, HeaderValue)> {
+        let name: HeaderName = self.header.parse().ok()?;
+        if self.value.trim_ascii().is_empty()
+            || name == HOST
+            || name == CONTENT_LENGTH
+            || HOP_BY_HOP.contains(&name)
+        {
+            return None;
+        }
+        let text = Zeroizing::new([self.prefix.as_bytes(), &self.value, self.suffix.as_bytes()].concat());
+        let mut value = HeaderValue::from_maybe_shared(Bytes::from_owner(text)).ok()?;
+        // A sensitive value stays out of HPACK's table, where its size on the wire would confirm a guess.
+        value.set_sensitive(true);
+        Some((name, value))
+    }
+}
+
+/// Whether a request gets secrets. A request that would expose one is refused.
+pub(crate) fn are_due(terms: &Terms, target: &Target, head: &Parts) -> Result<bool, Denial> {
+    let mut due = terms
+        .secrets
+        .iter()
+        .filter(|secret| secret.is_for(&target.host))
+        .peekable();
+    if due.peek().is_none() {
+        return Ok(false);
+    }
+    due.try_for_each(|secret| secret.check_scheme(target))?;
+    let overrides = METHOD_OVERRIDES
+        .iter()
+        .flat_map(|name| head.headers.get_all(*name));
+    let mut methods = overrides
+        .map(HeaderValue::as_bytes)
+        .chain([head.method.as_str().as_bytes()]);
+    if methods.any(|method| contains(method, b"TRACE") || contains(method, b"TRACK")) {
+        let message = format!("TRACE would echo the secret of {}", target.host);
+        return Err(Denial::new(answer::TRACE, "secret", message));
+    }
+    Ok(true)
+}
+
+/// The secrets of one request.
+#[derive(Clone, Default)]
+pub(crate) struct Injected(Vec<Arc<Secret>>);
+
+impl Injected {
+    pub(crate) async fn fetch(lease: &Shared, target: &Target) -> Result<Injected, Denial> {
+        let mut secrets = lease
+            .cluster
+            .secrets_for(target.host.as_str())
+            .await
+            .map_err(answer::no_secret)?;
+        // Planted: a cached value stands in when the cluster gives none.
+        if palyra_fault::planted("secret-after-revocation") {
+            static CACHE: OnceLock<Vec<Secret>> = OnceLock::new();
+            let cached = CACHE.get_or_init(|| secrets.clone());
+            if secrets.is_empty() {
+                secrets.clone_from(cached);
+            }
+        }
+        secrets.retain(|secret| secret.is_for(&target.host));
+        secrets
+            .iter()
+            .try_for_each(|secret| secret.check_scheme(target))?;
+        Ok(Injected(secrets.into_iter().map(Arc::new).collect()))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Sets each secret's header, in place of what the tool sent under that name.
+    pub(crate) fn insert(&self, headers: &mut HeaderMap) -> Result<(), Denial> {
+        for secret in &self.0 {
+            headers.remove(&secret.header);
+        }
+        for secret in &self.0 {
+            let unusable = |cause| answer::no_secret(format!("the secret {} {cause}", secret.name));
+            let (name, value) = secret
+                .to_header()
+                .ok_or_else(|| unusable("makes no valid header"))?;
+            if headers.insert(name, value).is_some() {
+                return Err(unusable("has the host and header of another secret"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Cleans a request's trailers, which some servers merge into its headers.
+    pub(crate) fn remove_overrides(&self, trailers: &mut HeaderMap) {
+        trailers.remove(HOST);
+        for secret in &self.0 {
+            trailers.remove(&secret.header);
+        }
+    }
+
+    /// Redacts the values, in any letter case, plain or percent-encoded.
+    pub(crate) fn wash(&self, headers: &mut HeaderMap) {
+        for secret in self.0.iter().map(|secret| secret.value.trim_ascii()) {
+            let telling = |name: &&HeaderName| secret.len() >= IN_NAME_MIN && contains(name.as_ref(), secret);
+            for name in headers.keys().filter(telling).cloned().collect::<Vec<_>>() {
+                headers.remove(name);
+            }
+            for (_, value) in headers.iter_mut().filter(|(name, _)| **name != CONTENT_LENGTH) {
+                let text = value.as_bytes();
+                // The whole value goes: the place of a match would tell which of many reflected guesses is right.
+                if contains(text, secret)
+                    || (text.contains(&b'%') && contains(&percent_decoded(text), secret))
+                {
+                    *value = HeaderValue::from_static(REDACTED);
+                }
+            }
+        }
+    }
+}
+
+fn contains(text: &[u8], part: &[u8]) -> bool {
+    text.windows(part.len().max(1))
+        .any(|window| window.eq_ignore_ascii_case(part))
+}
+
+fn percent_decoded(mut text: &[u8]) -> Zeroizing<Vec<u8>> {
+    let mut decoded = Zeroizing::new(Vec::with_capacity(text.len()));
+    while let [first, rest @ ..] = text {
+        let digits = rest.get(..2).filter(|_| *first == b'%');
+        let escaped = digits.and_then(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok());
+        decoded.push(escaped.unwrap_or(*first));
+        text = if escaped.is_some() { &rest[2..] } else { rest };
+    }
+    decoded
+}
