@@ -69,6 +69,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "palyra-node",
         &[
             "palyra-client",
+            "palyra-egress",
             "palyra-state",
             "palyra-pki",
             "palyra-proto",
@@ -88,7 +89,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "palyra-bench",
-        &["palyra-client", "palyra-egress", "palyra-state", "palyra-pki", "palyra-proto"],
+        &[
+            "palyra-client",
+            "palyra-egress",
+            "palyra-state",
+            "palyra-pki",
+            "palyra-proto",
+        ],
     ),
 ];
 

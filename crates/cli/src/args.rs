@@ -34,11 +34,7 @@ const DEFAULTS: &str = "Your defaults for them: ~/.config/palyra/config.toml, or
 const GROUPS: &[(&str, &[&str])] = &[
     ("Machines", &["node", "device", "pairing"]),
     ("Work", &["job", "run", "worker", "lease", "grant", "approval"]),
-    ("Secrets", &["secret", "vault"]),
-    (
-        "Work",
-        &["job", "run", "worker", "lease", "grant", "approval", "egress"],
-    ),
+    ("Egress and secrets", &["egress", "secret", "vault"]),
     (
         "Cluster",
         &[

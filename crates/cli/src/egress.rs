@@ -3,6 +3,9 @@
 //! What never lives here: the verdict, which is `palyra_state::allowlist`.
 
 mod file;
+mod log;
+mod policy;
+mod proxies;
 mod test;
 
 use clap::Subcommand;
@@ -19,11 +22,77 @@ pub(crate) enum Verb {
                             palyra egress test https://git.corp.example --policy egress.toml --answers 10.1.2.3"
     )]
     Test(test::Test),
+    /// Runs this machine as an egress proxy; it is paired like any node
+    #[command(after_help = "Example:\n  palyra egress run --ticket-file ticket --advertise proxy-1.example")]
+    Run(Box<proxies::Run>),
+    #[command(flatten)]
+    Cluster(ClusterVerb),
+}
+
+/// The verbs that ask the cluster.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterVerb {
+    /// The policy that all proxies enforce
+    #[command(subcommand)]
+    Policy(policy::Verb),
+    /// Adds a URL's scheme, host and port to the policy, after showing the change
+    #[command(after_help = "Example:\n  palyra egress allow https://api.example.com")]
+    Allow {
+        /// As `palyra egress log` drafts it
+        url: String,
+        #[command(flatten)]
+        change: policy::Change,
+    },
+    /// Lists refused requests, newest first, with drafts of the rules that would allow them
+    #[command(
+        visible_alias = "logs",
+        after_help = "Example:\n  palyra egress log --worker web-1"
+    )]
+    Log(log::Log),
+    /// Lists the proxies
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra egress ls")]
+    Ls,
+    /// Shows one proxy
+    #[command(
+        visible_alias = "describe",
+        after_help = "Example:\n  palyra egress get proxy-1"
+    )]
+    Get {
+        /// The proxy's name
+        name: String,
+    },
+    /// Trusts a device as a proxy, which gives it the secrets of running tools
+    #[command(after_help = "Example:\n  palyra egress trust proxy-1 --build SHA256")]
+    Trust(proxies::Trust),
+    /// Ends the trust in a proxy
+    #[command(visible_alias = "rm", after_help = "Example:\n  palyra egress remove proxy-1")]
+    Remove {
+        /// The proxy's name
+        name: String,
+        /// Do not ask
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 /// Runs one verb.
-pub(crate) fn run(global: &Global, verb: Verb) -> Result {
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    let verb = match verb {
+        Verb::Test(args) => return test::run(global, &args),
+        Verb::Run(args) => return proxies::run(global, *args).await,
+        Verb::Cluster(verb) => verb,
+    };
+    let session = global.open()?;
+    let client = &session.client;
     match verb {
-        Verb::Test(args) => test::run(global, &args),
+        ClusterVerb::Policy(verb) => policy::run(global, client, verb).await?,
+        ClusterVerb::Allow { url, change } => policy::allow(global, client, &url, change).await?,
+        ClusterVerb::Log(args) => log::run(global, client, args).await?,
+        ClusterVerb::Ls => proxies::list(global, client, None).await?,
+        ClusterVerb::Get { name } => proxies::list(global, client, Some(name)).await?,
+        ClusterVerb::Trust(args) => proxies::trust(global, client, args).await?,
+        ClusterVerb::Remove { name, yes } => proxies::remove(global, client, name, yes).await?,
     }
+    session.close().await;
+    Ok(())
 }

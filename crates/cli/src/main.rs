@@ -110,7 +110,7 @@ async fn run(cli: Cli) -> Result {
         Command::Lease(verb) => lease::run(&global, verb).await,
         Command::Approval(verb) => approval::run(&global, verb).await,
         Command::Grant(verb) => grant::run(&global, verb).await,
-        Command::Egress(verb) => egress::run(&global, verb),
+        Command::Egress(verb) => egress::run(&global, verb).await,
         Command::Journal(verb) => journal::run(&global, verb).await,
         Command::Operator(verb) => operator::run(&global, verb).await,
         Command::Policy(verb) => policy::run(&global, verb).await,

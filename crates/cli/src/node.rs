@@ -155,7 +155,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let out = global.out();
     match verb {
         Verb::Pair(pair) => return host::pair(global, pair).await,
-        Verb::Run(run) => return host::run(global, run, None).await,
+        Verb::Run(run) => return host::run(global, run, None, None).await,
         Verb::Start(start) => return host::start(global, start).await,
         Verb::Stop(folder) => return host::stop(global, folder).await,
         Verb::Restart(start) => return host::restart(global, start).await,

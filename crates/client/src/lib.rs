@@ -15,6 +15,7 @@ mod client;
 pub mod connect;
 pub mod context;
 mod dial;
+mod egress;
 pub mod error;
 mod events;
 mod follow;

@@ -86,6 +86,28 @@ macro_rules! calls {
     };
 }
 
+/// Hands the calls of proxies and workers about egress to a transport. Their callers are nodes.
+pub fn route_proxies(router: &mut impl Router) {
+    macro_rules! of_nodes {
+        ($($name:ident $method:ident;)*) => {$(
+            router.unary(concat!("/palyra.egress.v1.ProxyService/", stringify!($name)), |control, origin, request| {
+                Box::pin(async move {
+                    let caller = control.admit_node(&origin.peer)?;
+                    control.$method(&caller, request).await
+                })
+            });
+        )*};
+    }
+    of_nodes! {
+        FindProxies   find_proxies;
+        GetChallenge  proxy_challenge;
+        AttestProxy   attest_proxy;
+        GetTerms      lease_terms;
+        GetInjections lease_injections;
+        ReportRefusal report_refusal;
+    }
+}
+
 calls! {
     "palyra.access.v1.AccessService" {
         WhoAmI                Viewer   local  who_am_i;
@@ -195,6 +217,13 @@ calls! {
         ListPolicyVersions    Viewer   unary  list_policy_versions;
         GetPolicySchema       Viewer   unary  get_policy_schema;
         ExplainPolicy         Viewer   unary  explain_policy;
+    }
+    "palyra.egress.v1.EgressService" {
+        GetEgressPolicy       Viewer   unary  get_egress_policy;
+        SetEgressPolicy       Admin    unary  set_egress_policy;
+        ListProxies           Viewer   unary  list_proxies;
+        TrustProxy            Admin    unary  trust_proxy;
+        RemoveProxy           Admin    unary  remove_proxy;
     }
     "palyra.run.v1.RunService" {
         Start                 Operator unary  start_run;

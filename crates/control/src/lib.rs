@@ -33,6 +33,7 @@ mod control;
 mod devices;
 mod dispatch;
 mod drain;
+mod egress;
 mod endpoints;
 mod events;
 mod genesis;

@@ -149,10 +149,10 @@ impl Control {
         })
     }
 
-    fn version_of(&self, written: &Written) -> Result<u64, Error> {
+    pub(crate) fn version_of(&self, written: &Written) -> Result<u64, Error> {
         match &written.reply {
             Reply::PolicySet(set) => Ok(set.version),
-            _ => Err(self.odd_reply("a change of the access policy")),
+            _ => Err(self.odd_reply("a change of a policy")),
         }
     }
 

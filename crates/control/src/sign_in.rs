@@ -29,7 +29,7 @@ impl Control {
     #[must_use]
     pub fn seal_sign_in(&self, state: &str, browser: &str, life: Duration) -> Option<Vec<u8>> {
         let plain = ticket(self.replica().log_ms() + millis(life), state);
-        let kek = &self.keys().kek;
+        let kek = self.kek().ok()?;
         kek.seal(
             Purpose::SignInState,
             browser.as_bytes(),
@@ -42,10 +42,7 @@ impl Control {
     /// The state that was sealed for this browser, unless it has expired.
     #[must_use]
     pub fn open_sign_in(&self, sealed: &[u8], browser: &str) -> Option<String> {
-        let plain = self
-            .keys()
-            .kek
-            .open(Purpose::SignInState, browser.as_bytes(), sealed);
+        let plain = self.open_sealed(Purpose::SignInState, browser.as_bytes(), sealed);
         secret_of(&plain.ok()?, self.replica().log_ms())
     }
 

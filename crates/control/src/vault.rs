@@ -23,7 +23,6 @@ use crate::control::Control;
 const _: () = assert!(limits::SECRET_VALUE + palyra_pki::seal::OVERHEAD <= limits::SEALED_MAX);
 
 /// A secret's version in use, ready for a request.
-#[allow(dead_code, reason = "the egress domain reads it")]
 pub(crate) struct Opened {
     /// Exact names in lower-case ASCII without a final dot, or canonical IP addresses without brackets.
     pub(crate) hosts: Vec<String>,
@@ -40,14 +39,12 @@ pub(crate) struct Opened {
 
 impl Control {
     /// Opens a record of [`vault::secrets_of_run`], with the hosts that this record has.
-    #[allow(dead_code, reason = "the egress domain calls it")]
     pub(crate) fn open_secret(&self, view: &dyn Read, secret: &Secret) -> Result<Opened, Error> {
         open(self.keks(), view, secret)
     }
 
     /// Secret bytes for one lease, the same at every replica and across a rekey. There are none before the first
     /// secret.
-    #[allow(dead_code, reason = "the egress domain calls it")]
     pub(crate) fn lease_seed(&self, view: &dyn Read, lease: Id) -> Result<Zeroizing<[u8; 32]>, Error> {
         seed(self.keks(), view, lease)
     }

@@ -14,6 +14,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod capability;
+pub mod egress;
 pub mod home;
 pub mod mediation;
 pub mod pair;

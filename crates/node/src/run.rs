@@ -47,6 +47,8 @@ pub struct RunConfig {
     pub replicas: Vec<KnownReplica>,
     /// Be a worker: with what `[worker]` of `node.toml` says, or this file.
     pub worker: Option<WorkerConfig>,
+    /// Be an egress proxy.
+    pub proxy: Option<crate::egress::ProxyConfig>,
     /// Started by [`crate::service::start`]: become the leader of a session of its own, so that the
     /// terminal's end is not the agent's.
     pub detached: bool,
@@ -84,6 +86,10 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     let stop = stop_on_signals()?;
     let desk = Arc::new(Desk::default());
     let (agent, status) = assemble(&home, &config, Arc::clone(&desk), stop)?;
+    let _proxy = match &config.proxy {
+        Some(proxy) => Some(crate::egress::start(&home, proxy).await?),
+        None => None,
+    };
     if !config.detached {
         // Who starts it in the background has done so.
         options::remember(&home, &config.options)?;

@@ -34,6 +34,14 @@ pub fn sign_statement(key: &KeyPair, statement: &[u8]) -> Result<Vec<u8>, KeyErr
     key.sign_message(&[STATEMENT_LABEL, statement].concat())
 }
 
+/// Signs the attestation of an egress proxy.
+///
+/// # Errors
+/// The provider of cryptography gives no signature.
+pub fn sign_proxy_statement(key: &KeyPair, statement: &[u8]) -> Result<Vec<u8>, KeyError> {
+    key.sign_message(&[b"palyra egress attestation v1\0", statement].concat())
+}
+
 /// By an egress proxy, for one worker: `palyra.worker.v1.EgressBinding`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EgressBinding {

@@ -189,7 +189,7 @@ pub fn server_enrol(
     })
 }
 
-/// A client of a replica: the server's chain must end in the trust bundle and name a replica, and exactly
+/// A client of a replica: the server's chain must end in the trust bundle and name a replica, or exactly
 /// `expected` when that is given. DNS names are not looked at. `identity` is what the client presents.
 pub fn client_verified(
     trust: Arc<SharedTrust>,
@@ -502,7 +502,8 @@ impl Check {
                 expected,
                 seen,
             } => {
-                let peer = verify_chain(chain, &trust.current(), Usage::Server, &[Role::Replica], now_ms)?;
+                let role = expected.as_ref().map_or(Role::Replica, SpiffeId::role);
+                let peer = verify_chain(chain, &trust.current(), Usage::Server, &[role], now_ms)?;
                 match expected {
                     Some(wanted) if *wanted != peer.id => Err(ChainError::WrongIdentity {
                         found: peer.id.to_string(),

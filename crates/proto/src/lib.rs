@@ -23,6 +23,7 @@ package!(ca, "palyra.ca.v1");
 package!(cluster, "palyra.cluster.v1");
 package!(common, "palyra.common.v1");
 package!(dispatch, "palyra.dispatch.v1");
+package!(egress, "palyra.egress.v1");
 package!(journal, "palyra.journal.v1");
 package!(node, "palyra.node.v1");
 package!(pairing, "palyra.pairing.v1");
@@ -35,3 +36,9 @@ package!(worker, "palyra.worker.v1");
 
 /// The descriptors of all packages, with comments and options: an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// Converts between a wire message and a record with the same fields under the same tags. A pair that does not match
+/// gives the empty message.
+pub fn transcode<T: prost::Message + Default>(from: &impl prost::Message) -> T {
+    T::decode(from.encode_to_vec().as_slice()).unwrap_or_default()
+}

@@ -263,4 +263,12 @@ commands! {
         9 Reseal(_) "vault.reseal" 4 Always, Need::Replica;
         10 ExportKek(_) "vault.export_kek" 4 Always, Need::Issuer;
     }
+    22 Egress egress {
+        1 SetPolicy(_) "egress.set_policy" 4 Always, Need::Role(Role::Admin);
+        2 TrustProxy(_) "egress.trust_proxy" 4 Always, Need::Issuer;
+        3 RemoveProxy(_) "egress.remove_proxy" 4 Always, Need::Role(Role::Admin);
+        4 AttestProxy(command) "egress.attest_proxy" 4 Always, Need::Node(command.proxy_id);
+        5 Refuse(command) "egress.refuse" 4 Always, Need::Node(command.claim.proxy_id);
+        6 UseSecret(command) "egress.use_secret" 4 Never, Need::Node(command.claim.proxy_id);
+    }
 }

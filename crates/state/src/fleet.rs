@@ -21,8 +21,9 @@ pub(crate) use follow::{
     fail, forget, free_slot, note_clean, note_stopping, note_unclean, on_attach, on_cordon, on_detach,
     on_paired_again, on_revoked, reconciled, take_slot,
 };
-pub(crate) use rules::apply;
+pub(crate) use rules::{apply, hold_back};
 pub(crate) use store::{due_at, ready_place, slots_of};
+pub(crate) use verify::verifies;
 
 use bytes::Bytes;
 
@@ -464,4 +465,13 @@ pub struct Reap {
     /// In milliseconds; 0: `limits::REAP_AFTER`.
     #[prost(uint64, tag = "1")]
     pub older_than_ms: u64,
+}
+
+impl Worker {
+    /// Whether it is under a quarantine that has ended all its leases. A refused request ends only its own.
+    pub(crate) fn is_stopped_by_quarantine(&self) -> bool {
+        self.quarantine
+            .as_ref()
+            .is_some_and(|hold| hold.cause != crate::egress::QUARANTINE_CAUSE)
+    }
 }

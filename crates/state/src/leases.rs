@@ -22,7 +22,7 @@ mod store;
 mod worker;
 
 pub use artifacts::missing;
-pub(crate) use ends::{cancel_by_grant, end_all};
+pub(crate) use ends::{cancel_by_grant, end_all, fail};
 pub use queries::{
     Waits, artifact, artifact_chunk, due, ended_of, is_held, lease, leases, leases_between, leases_of_run,
     live, live_of, log_tail, next_due, offers, params, result, run, runs, runs_between, runs_in_state,
@@ -32,7 +32,7 @@ pub(crate) use rules::apply;
 pub use runs::{Artifact, Attempt, Cleanup, Limits, Manifest, ManifestEntry, Run, RunState, Scope};
 pub(crate) use select::{fill, next_for};
 pub use select::{queue_heads, suits};
-pub(crate) use store::{forget, queue_key};
+pub(crate) use store::{forget, put_lease, queue_key};
 pub(crate) use worker::vouch;
 
 use std::collections::BTreeMap;
@@ -203,6 +203,9 @@ pub struct Lease {
     /// The run's deadline, which no renewal passes.
     #[prost(uint64, tag = "22")]
     pub run_deadline_at: u64,
+    /// Secrets whose use by this lease is in the journal, as `name@version`.
+    #[prost(string, repeated, tag = "23")]
+    pub secrets_used: Vec<String>,
 }
 
 impl Lease {

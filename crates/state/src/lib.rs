@@ -19,6 +19,7 @@ mod command;
 mod commands;
 mod dedup;
 pub mod dispatch;
+pub mod egress;
 pub mod fleet;
 pub mod identity;
 mod ids;

@@ -4,16 +4,19 @@
 //! Keys are big endian, so that tables are ordered by number and by time. Nothing else in the crate makes
 //! keys.
 
+mod key;
+
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+pub use key::{Key, Text};
 
-use crate::ids::{Digest, Id};
+use crate::ids::Id;
 use crate::read::{Read, Visit};
 use crate::{
-    access, approvals, ca, cluster, dedup, dispatch, fleet, identity, journal, leases, meta, nodes, pairing,
-    policy, vault,
+    access, approvals, ca, cluster, dedup, dispatch, egress, fleet, identity, journal, leases, meta, nodes,
+    pairing, policy, vault,
 };
 
 /// Bookkeeping of the state machine: clock, position, hash, journal head.
@@ -226,6 +229,10 @@ pub const POLICY_HEAD: Table<policy::Head> = Table::new(0x78, "policy_head");
 pub const POLICY_VERSIONS: Table<policy::Revision> = Table::new(0x79, "policy_versions");
 /// Permits by the hash of version, principal, tool and worker.
 pub const POLICY_PERMITS: Table<Present> = Table::new(0x7A, "policy_permits");
+/// The egress policy in force.
+pub const EGRESS_POLICY: Table<egress::Policy> = Table::new(0x89, "egress_policy");
+/// Proxies by device id.
+pub const EGRESS_PROXIES: Table<egress::Proxy> = Table::new(0x8A, "egress_proxies");
 
 /// The key encryption keys.
 pub const KEKS: Table<vault::Keks> = Table::new(0x7F, "keks");
@@ -334,6 +341,8 @@ pub const ALL: &[(u8, &str)] = &[
     SECRETS.entry(),
     SECRET_VALUES.entry(),
     SECRETS_OF_TOOLS.entry(),
+    EGRESS_POLICY.entry(),
+    EGRESS_PROXIES.entry(),
 ];
 
 // Tags rise strictly: no two tables share one.
@@ -363,81 +372,6 @@ pub struct Table<V> {
     tag: u8,
     name: &'static str,
     value: PhantomData<fn() -> V>,
-}
-
-/// A key, or the beginning of one.
-pub trait Key {
-    /// Appends the key's bytes; their order is the order of the keys.
-    fn write(&self, out: &mut Vec<u8>);
-}
-
-/// A string that another part of the key follows; must not hold a zero byte.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Text<'a>(pub &'a str);
-
-impl Key for () {
-    fn write(&self, _out: &mut Vec<u8>) {}
-}
-
-impl Key for u32 {
-    fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.to_be_bytes());
-    }
-}
-
-impl Key for u64 {
-    fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.to_be_bytes());
-    }
-}
-
-impl Key for Id {
-    fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.to_bytes());
-    }
-}
-
-impl Key for Digest {
-    fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.to_bytes());
-    }
-}
-
-impl Key for &str {
-    fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.as_bytes());
-    }
-}
-
-impl Key for Text<'_> {
-    fn write(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.0.as_bytes());
-        out.push(0);
-    }
-}
-
-impl<A: Key, B: Key> Key for (A, B) {
-    fn write(&self, out: &mut Vec<u8>) {
-        self.0.write(out);
-        self.1.write(out);
-    }
-}
-
-impl<A: Key, B: Key, C: Key> Key for (A, B, C) {
-    fn write(&self, out: &mut Vec<u8>) {
-        self.0.write(out);
-        self.1.write(out);
-        self.2.write(out);
-    }
-}
-
-impl<A: Key, B: Key, C: Key, D: Key> Key for (A, B, C, D) {
-    fn write(&self, out: &mut Vec<u8>) {
-        self.0.write(out);
-        self.1.write(out);
-        self.2.write(out);
-        self.3.write(out);
-    }
 }
 
 /// The first key after all that begin with `prefix`.

@@ -238,7 +238,6 @@ pub fn secrets_of_run(r: &dyn Read, run: &leases::Run) -> Vec<Secret> {
 }
 
 /// Stamps a secret's last use.
-#[allow(dead_code, reason = "the egress domain calls it")]
 pub(crate) fn note_use(txn: &mut Txn<'_>, name: &str) {
     if let Some(mut found) = secret(txn, name) {
         found.last_used_at = txn.now;

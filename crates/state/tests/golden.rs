@@ -8,6 +8,8 @@
 mod approvals;
 #[path = "golden/authorities.rs"]
 mod authorities;
+#[path = "golden/egress.rs"]
+mod egress;
 #[path = "golden/fleet.rs"]
 mod fleet;
 #[path = "golden/later.rs"]
@@ -81,6 +83,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::records(&mut all);
     approvals::commands(&mut all);
     approvals::shapes(&mut all);
+    egress::samples(&mut all);
     fleet::records(&mut all);
     fleet::commands(&mut all);
     fleet::shapes(&mut all);

@@ -18,8 +18,9 @@ use proptest::test_runner::RngSeed;
 use prost::Message as _;
 
 /// Commands that are done again rather than remembered: doing them again does nothing.
-const SWEEPS: [&str; 14] = [
+const SWEEPS: [&str; 15] = [
     "approvals.expire",
+    "egress.use_secret",
     "fleet.lapse",
     "fleet.recheck",
     "fleet.reap",

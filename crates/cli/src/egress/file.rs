@@ -163,7 +163,6 @@ pub(super) fn to_ascii(host: &str) -> std::result::Result<String, &'static str> 
 }
 
 /// The policy as a file. A limit that is left at its default is shown as a comment.
-#[cfg_attr(not(test), expect(dead_code, reason = "no verb prints a policy"))]
 pub(super) fn render(list: &Allowlist) -> String {
     let array = |entries: &[String]| {
         let quoted: Vec<String> = entries

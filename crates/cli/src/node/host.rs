@@ -259,7 +259,12 @@ pub(crate) async fn pair(global: &Global, pair: Pair) -> Result {
 }
 
 /// Runs the agent until it is told to stop, after pairing when that is asked for and not done yet.
-pub(crate) async fn run(global: &Global, run: Run, worker: Option<WorkerConfig>) -> Result {
+pub(crate) async fn run(
+    global: &Global,
+    run: Run,
+    worker: Option<WorkerConfig>,
+    proxy: Option<palyra_node::egress::ProxyConfig>,
+) -> Result {
     log_to_stderr();
     let data_dir = run.folder.dir();
     let options = Options {
@@ -295,6 +300,7 @@ pub(crate) async fn run(global: &Global, run: Run, worker: Option<WorkerConfig>)
         options,
         replicas,
         worker,
+        proxy,
         detached: run.detached,
     };
     palyra_node::run(config).await?;

@@ -55,7 +55,7 @@ pub(crate) async fn run(global: &Global, run: Run) -> Result {
         return digests(global, &run);
     }
     let file = run.config.map(|path| std::path::absolute(&path).unwrap_or(path));
-    host::run(global, run.node, Some(WorkerConfig { file, warden: None })).await
+    host::run(global, run.node, Some(WorkerConfig { file, warden: None }), None).await
 }
 
 fn digests(global: &Global, run: &Run) -> Result {

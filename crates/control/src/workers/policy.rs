@@ -35,9 +35,10 @@ impl Control {
         request: wire::SetPolicyRequest,
     ) -> Result<wire::SetPolicyResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
-        let wanted = records::normal(&policy_of(request.policy.unwrap_or_default())?)?;
+        let wanted = policy_of(request.policy.unwrap_or_default())?;
         // Looked at before the change: afterwards the one before is gone.
         self.barrier().await?;
+        let wanted = records::normal(&self.replica().view(), &wanted)?;
         let (changes, affected, before) = {
             let view = self.replica().view();
             let before = records::policy(&view);

@@ -45,13 +45,14 @@ pub(crate) struct Parties {
 
 /// The bytes of a statement over a challenge.
 ///
-/// Errors: a binding that cannot be read, a provider that does not answer.
+/// Errors: a provider that does not answer.
 pub(crate) fn statement(
     config: &Config,
     measured: &Measured,
     provider: Option<&Provider>,
     parties: &Parties,
     challenge: &wire::Challenge,
+    egress: Option<wire::EgressBinding>,
 ) -> Result<Vec<u8>> {
     let digests = &measured.digests;
     let quote = provider
@@ -70,7 +71,7 @@ pub(crate) fn statement(
             .unwrap_or_default()
             .into(),
         evidence: config.evidence.number(),
-        egress: egress(config)?,
+        egress,
         capabilities: config
             .tools
             .iter()
@@ -101,17 +102,6 @@ fn quote(provider: &Provider, digests: &Digests, challenge: &wire::Challenge) ->
         digests: quote.digests.to_vec().into(),
         signature: quote.signature.into(),
     })
-}
-
-/// The binding, read anew each time: it is renewed while the worker runs.
-fn egress(config: &Config) -> Result<Option<wire::EgressBinding>> {
-    let Some(path) = &config.egress else {
-        return Ok(None);
-    };
-    let bytes = std::fs::read(path).map_err(|error| Error::io("read", path, &error))?;
-    let read = wire::EgressBinding::decode(bytes.as_slice());
-    read.map(Some)
-        .map_err(|error| super::config::bad(format!("egress: {} is no binding: {error}", path.display())))
 }
 
 /// The 16 bytes of a ULID's text.

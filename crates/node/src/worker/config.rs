@@ -11,6 +11,7 @@ use std::time::Duration;
 use palyra_client::context::read_text;
 use serde::Deserialize;
 
+use super::binding::Setting;
 use super::folder::relative;
 use super::machine::may_become;
 use super::spec::{Arg, Bounds, Spec, Term};
@@ -196,8 +197,9 @@ pub struct Config {
     pub digests: Option<Said>,
     /// For `hardware`.
     pub provider: Option<Provider>,
-    /// A file with the binding that an egress proxy made for this worker.
-    pub egress: Option<PathBuf>,
+    /// Whether tools go through egress proxies, and where the binding comes from.
+    #[serde(default)]
+    pub egress: Setting,
     /// Version of the SDK's protocol.
     #[serde(default = "one")]
     pub sdk_protocol: u32,
@@ -207,7 +209,7 @@ pub struct Config {
     /// What must hold a tool, or it is not begun: see [`PARTS`].
     #[serde(default = "required")]
     pub require: Vec<String>,
-    /// Whether a run may ask for the network.
+    /// Whether a run may ask for this machine's network; without effect beside `egress`.
     #[serde(default)]
     pub allow_network: bool,
     /// First of the users that leases run as, one for each slot, when the worker is root; 0: as the worker
@@ -273,7 +275,9 @@ impl Config {
         self.provider
             .iter_mut()
             .for_each(|provider| at(&mut provider.key));
-        self.egress.iter_mut().for_each(at);
+        if let Setting::File(path) = &mut self.egress {
+            at(path);
+        }
         for (name, path) in self
             .workspaces
             .iter_mut()
@@ -375,6 +379,7 @@ impl Config {
             cgroups: Vec::new(),
             uid: self.uid(slot),
             require: self.require.clone(),
+            egress: None,
             trial: false,
             without: Vec::new(),
         }
@@ -395,9 +400,9 @@ impl Config {
         let small = |name: &str, asked: u32, own: u32| {
             most(name, asked.into(), own.into()).map(|given| u32::try_from(given).unwrap_or(own))
         };
-        if asked.network && !self.allow_network {
+        if asked.network && !self.allow_network && !self.egress.is_on() {
             return Err(
-                "it asks for the network, which this worker does not give (allow_network)".to_owned(),
+                "it asks for the network, which this worker does not give (egress, allow_network)".to_owned(),
             );
         }
         Ok(Bounds {

@@ -100,6 +100,7 @@ impl Desk {
     ) -> crate::Result<Self> {
         let left = shared.store.all()?;
         let (write, lines) = mpsc::unbounded_channel();
+        let is_unbound = !shared.config.egress.is_on();
         let mut desk = Self {
             shared,
             said,
@@ -113,8 +114,8 @@ impl Desk {
             sequence: 0,
             sent: BTreeMap::new(),
             stopping: false,
-            // The start measured.
-            fresh: true,
+            // The start measured, but it fetched no binding.
+            fresh: is_unbound,
             measuring: false,
             challenge: None,
         };
@@ -431,6 +432,7 @@ impl Desk {
                     .retain(|_, call| call.lease_id != lease_id || call.answer.is_none());
                 while self.tasks.try_join_next().is_some() {}
             }
+            Said::Bound(binding) => self.proof.binding = *binding,
             Said::Drifted(why) => self.measure_again(&why),
             Said::Measured(measured) => match *measured {
                 Ok(measured) => {
@@ -492,8 +494,14 @@ impl Desk {
             return;
         }
         let shared = Arc::clone(&self.shared);
-        self.tasks.spawn_blocking(move || {
-            let measured = tools::measure(&shared.config).map_err(|error| error.to_string());
+        self.tasks.spawn(async move {
+            let _ = shared
+                .said
+                .send(Said::Bound(Box::new(super::binding::current(&shared).await)));
+            let config = shared.config.clone();
+            let measured =
+                super::lease::blocking(move || tools::measure(&config).map_err(|error| error.to_string()))
+                    .await;
             let _ = shared.said.send(Said::Measured(Box::new(measured)));
         });
     }

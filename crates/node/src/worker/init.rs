@@ -197,6 +197,7 @@ fn command(spec: &Spec, view: &View) -> std::result::Result<Command, String> {
     let mut command = Command::new(program);
     command.args(words).env_clear();
     command.envs(spec.env.iter().map(|(name, value)| (name, value)));
+    command.envs(super::bundle::environment(spec, &view.tool));
     command
         .env("PALYRA_WORK", &view.work)
         .env("PALYRA_WORKSPACE", &view.workspace)

@@ -70,6 +70,7 @@ pub(crate) struct Shared {
     pub(crate) base: PathBuf,
     pub(crate) device_id: String,
     pub(crate) runner: Box<dyn Runner>,
+    pub(crate) uplink: Arc<crate::egress::uplink::Uplink>,
     /// One trial at a time: all have the same folder.
     pub(crate) trying: std::sync::Mutex<()>,
     pub(crate) said: mpsc::UnboundedSender<Said>,
@@ -110,6 +111,8 @@ pub(crate) enum Said {
     Renew(String),
     /// A file is not what was attested: attest anew, with the truth.
     Drifted(String),
+    /// The binding for the next statement, which comes before its measurement.
+    Bound(Box<crate::Result<Option<wire::EgressBinding>>>),
     /// What there is was digested anew.
     Measured(Box<Result<Measured, String>>),
     /// Nothing of it is left, and the control plane knows.
@@ -262,6 +265,8 @@ impl Task {
         put.await.map_err(|why| Trouble::refused("disk", why))?;
         self.fetch(&place).await?;
         let mut spec = self.spec(&place, bounds).await?;
+        let outlet = super::outlet::Outlet::open(self, &place.dir, &mut spec).await;
+        let _outlet = outlet.map_err(|error| Trouble::refused("egress_unavailable", error.to_string()))?;
         // The inputs may have taken long.
         let renewed = self.renewed().await;
         self.ended_already()?;

@@ -13,6 +13,7 @@
 //! lease is live; what was attested is what runs, byte by byte; a process of a lease is dead before the lease
 //! can be another's, whatever happens to this process; nothing is reported clean that was not looked at.
 
+pub mod binding;
 pub mod config;
 pub mod execute;
 pub mod place;
@@ -22,6 +23,7 @@ pub mod tools;
 pub mod warden;
 
 mod attest;
+mod bundle;
 mod cgroup;
 pub(crate) mod desk;
 mod folder;
@@ -31,6 +33,7 @@ mod kernel;
 mod lease;
 mod machine;
 mod mounts;
+mod outlet;
 mod proof;
 mod sandbox;
 mod store;
@@ -124,6 +127,11 @@ fn open(
         slots = config.slots,
         "this node is a worker"
     );
+    if config.allow_network && config.egress.is_on() {
+        tracing::warn!(
+            "allow_network has no effect beside egress: tools reach the network only through the proxy"
+        );
+    }
     let (said, heard) = mpsc::unbounded_channel();
     let shared = lease::Shared {
         config,
@@ -132,6 +140,7 @@ fn open(
         base: home.join("worker/leases"),
         device_id: device_id.to_owned(),
         runner,
+        uplink: Arc::new(crate::egress::uplink::Uplink::new(home)),
         trying: Mutex::new(()),
         said,
     };

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statvfs::{FsFlags, statvfs};
 
-use super::folder;
 use super::sandbox::{DEVICES, ETC, ETC_NETWORK, SYSTEM, View, touch};
 use super::spec::Spec;
+use super::{bundle, folder};
 
 /// Where the tool finds its own files.
 const TOOL: &str = "/palyra/tool";
@@ -78,6 +78,7 @@ pub(crate) fn build(spec: &Spec, held: &mut Vec<String>) -> Result<View, Broken>
     // First: what is shown of the machine may lie below its `/tmp`.
     private(spec, root, held)?;
     system(spec, root)?;
+    authorities(spec, root)?;
     // What the scope names and is not there is no reason to do without a root.
     work(spec, root).map_err(|(_, why)| (true, why))?;
     pivot(root).map_err(|why| (true, why))?;
@@ -126,6 +127,16 @@ fn system(spec: &Spec, root: &Path) -> Result<(), Broken> {
         }
     }
     Ok(())
+}
+
+/// The lease's bundle lies over the system's, for programs that read no variable.
+fn authorities(spec: &Spec, root: &Path) -> Result<(), Broken> {
+    if !spec.egress.as_ref().is_some_and(|egress| egress.has_bundle) {
+        return Ok(());
+    }
+    let places = bundle::SYSTEM.iter().map(|path| root.join(path));
+    let mut files = places.filter(|place| place.symlink_metadata().is_ok_and(|meta| meta.is_file()));
+    files.try_for_each(|place| bind(&spec.tool_dir.join(bundle::PEM), &place, false))
 }
 
 /// A link that leads to what is not shown, as `/etc/resolv.conf` into `/run`, would lead nowhere: what it leads

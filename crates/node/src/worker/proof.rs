@@ -26,6 +26,8 @@ const SOON: Duration = Duration::from_millis(500);
 /// The state of a worker's proof.
 pub(crate) struct Proof {
     provider: Option<Arc<Provider>>,
+    /// The binding that the next statement shows.
+    pub(crate) binding: crate::Result<Option<wire::EgressBinding>>,
     /// Until when the control plane takes it; nothing when it does not.
     good_until: Option<Instant>,
     evidence: String,
@@ -40,6 +42,7 @@ impl Proof {
     pub(crate) fn new(provider: Option<Arc<Provider>>) -> Self {
         Self {
             provider,
+            binding: Ok(None),
             good_until: None,
             evidence: String::new(),
             refusal: String::new(),
@@ -99,7 +102,16 @@ impl Proof {
             worker_id: shared.device_id.clone(),
         };
         let provider = self.provider.as_deref();
-        let made = attest::statement(&shared.config, &shared.measured(), provider, &parties, challenge);
+        let made = self.binding.clone().and_then(|binding| {
+            attest::statement(
+                &shared.config,
+                &shared.measured(),
+                provider,
+                &parties,
+                challenge,
+                binding,
+            )
+        });
         let signed = made.and_then(|statement| {
             let (public_key, signature) = link.sign_statement(&statement)?;
             Ok((statement, public_key, signature))

@@ -22,7 +22,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Uid};
 
 use super::spec::Spec;
-use super::{folder, mounts};
+use super::{folder, mounts, outlet};
 
 /// The newest kernel interface whose rights are known here; an older kernel holds what it knows.
 const KNOWN: ABI = ABI::V6;
@@ -81,6 +81,13 @@ pub(crate) fn enter(spec: &Spec, held: &mut Vec<String>) -> Result<View, String>
         entered.map_err(|error| format!("{} cannot be entered: {error}", procs.display()))?;
     }
     namespaces(spec, held);
+    if let Some(egress) = &spec.egress {
+        // A tool on the machine's network could pass the proxy by, whatever `require` says.
+        if !held.iter().any(|part| part == "netns") {
+            return Err("egress needs a network namespace, which cannot be had".to_owned());
+        }
+        outlet::hand_over(&egress.folder).map_err(|error| format!("the way to the egress proxy: {error}"))?;
+    }
     let view = root(spec, held)?;
     limits(spec, held)?;
     identity(spec, &view, held)?;
@@ -130,7 +137,7 @@ fn namespaces(spec: &Spec, held: &mut Vec<String>) {
         ("ipcns", CloneFlags::CLONE_NEWIPC),
         ("utsns", CloneFlags::CLONE_NEWUTS),
     ];
-    if !spec.bounds.network {
+    if !spec.bounds.network || spec.egress.is_some() {
         wanted.push(("netns", CloneFlags::CLONE_NEWNET));
     }
     for (name, flag) in wanted {

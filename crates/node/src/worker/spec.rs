@@ -79,8 +79,17 @@ pub struct Bounds {
     pub cpu_percent: u32,
     /// Of each process.
     pub open_files: u32,
-    /// Whether it sees the machine's network.
+    /// Whether it has a network: the machine's, or with [`Spec::egress`] only the way to the proxy.
     pub network: bool,
+}
+
+/// The way of a lease to the egress proxy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Egress {
+    /// The folder in which the supervisor waits for the listener.
+    pub folder: PathBuf,
+    /// Whether a bundle with the lease's authority lies beside the tool's files.
+    pub has_bundle: bool,
 }
 
 /// Everything that a warden needs to run one lease.
@@ -122,6 +131,9 @@ pub struct Spec {
     pub uid: Option<u32>,
     /// What must hold it, or it is not begun.
     pub require: Vec<String>,
+    /// Its way to the egress proxy, if it has one.
+    #[serde(default)]
+    pub egress: Option<Egress>,
     /// Nothing is started: what is asked is whether it could be.
     #[serde(default)]
     pub trial: bool,

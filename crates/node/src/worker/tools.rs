@@ -107,7 +107,7 @@ fn unreadable(path: &Path, error: &io::Error) -> Error {
 }
 
 /// Of the program that is running, whatever its path names by now.
-fn own_digest() -> Result<[u8; 32]> {
+pub(crate) fn own_digest() -> Result<[u8; 32]> {
     let path = Path::new("/proc/self/exe");
     let digest = File::open(path).and_then(|mut file| folder::hash(&mut file));
     Ok(digest.map_err(|error| unreadable(path, &error))?.0)

@@ -93,6 +93,7 @@ impl Lease {
                 .map(str::to_owned)
                 .into(),
             trial: false,
+            egress: None,
             without: vec![],
         };
         place.describe(&mut spec);

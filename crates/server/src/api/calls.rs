@@ -133,6 +133,7 @@ mod tests {
     ];
     /// Services of nodes, strangers and replicas.
     const OF_MACHINES: &[&str] = &[
+        "palyra.egress.v1.ProxyService",
         "palyra.node.v1.NodeService",
         "palyra.pairing.v1.EnrolService",
         "palyra.cluster.v1.JoinService",

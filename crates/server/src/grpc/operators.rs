@@ -1,4 +1,4 @@
-//! The calls of operators over gRPC. They are the rows of [`palyra_control::calls`]: none is named here.
+//! The calls of operators and proxies over gRPC. They are the rows of [`palyra_control::calls`]: none is named here.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,6 +34,7 @@ struct Calls(Vec<(&'static str, Call)>);
 pub(super) fn routes(control: Control, largest: usize) -> Routes {
     let mut all = Calls::default();
     calls::route(&mut all);
+    calls::route_proxies(&mut all);
     let mut router = Routes::default().into_axum_router();
     for (path, call) in all.0 {
         let (call, control) = (Arc::new(call), control.clone());

@@ -34,6 +34,12 @@ enum For {
 }
 
 const NODES: &[&str] = &[
+    "palyra.egress.v1.ProxyService/FindProxies",
+    "palyra.egress.v1.ProxyService/GetChallenge",
+    "palyra.egress.v1.ProxyService/AttestProxy",
+    "palyra.egress.v1.ProxyService/GetTerms",
+    "palyra.egress.v1.ProxyService/GetInjections",
+    "palyra.egress.v1.ProxyService/ReportRefusal",
     "palyra.node.v1.NodeService/Register",
     "palyra.node.v1.NodeService/Session",
     "palyra.node.v1.NodeService/Poll",

@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::{Evidence, verify};
 use crate::ids::Digest;
+use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::{check, limits};
+use crate::{check, cluster, egress, limits};
 
 /// What workers are held to; there is one. Without one nobody is admitted.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -33,8 +34,8 @@ pub struct Policy {
     /// SHA-256 of supervisors whose digests are believed.
     #[prost(message, repeated, tag = "7")]
     pub supervisors: Vec<Digest>,
-    /// Name of the proxy that every worker must be bound to; empty: no binding is required, but one that is
-    /// shown is checked.
+    /// Names of proxies, with commas between; every worker must be bound to one. Empty: no binding is required, but
+    /// one that is shown is checked.
     #[prost(string, tag = "8")]
     pub required_egress: String,
     /// Proxies whose bindings are believed.
@@ -108,6 +109,12 @@ impl Policy {
     #[must_use]
     pub fn proxy(&self, name: &str) -> Option<&TrustedKey> {
         self.egress_proxies.iter().find(|known| known.name == name)
+    }
+
+    /// Whether `required_egress` lets a worker be bound to this proxy.
+    #[must_use]
+    pub fn admits_proxy(&self, name: &str) -> bool {
+        self.required_egress.is_empty() || self.required_egress.split(',').any(|required| required == name)
     }
 
     /// The provider with this name.
@@ -217,7 +224,7 @@ fn named(field: &str, name: &str, value: String) -> (String, String, String) {
 ///
 /// # Errors
 /// `BadPolicy` with the first thing that is wrong. The server asks this too, for what only checks.
-pub fn normal(asked: &Policy) -> Result<Policy, Reject> {
+pub fn normal(r: &dyn Read, asked: &Policy) -> Result<Policy, Reject> {
     let mut policy = asked.clone();
     let or = |value: u64, default: u64| if value == 0 { default } else { value };
     policy.max_attestation_life = or(policy.max_attestation_life, limits::ATTESTATION_LIFE);
@@ -243,6 +250,7 @@ pub fn normal(asked: &Policy) -> Result<Policy, Reject> {
     }
     check_lists(&policy)?;
     check_keys(&policy)?;
+    check_required(r, &policy)?;
     check_capabilities(&policy)?;
     check_ranges(&policy)?;
     Ok(policy)
@@ -308,8 +316,25 @@ fn check_keys(policy: &Policy) -> Result<(), Reject> {
             }
         }
     }
+    Ok(())
+}
+
+fn check_required(r: &dyn Read, policy: &Policy) -> Result<(), Reject> {
     let required = policy.required_egress.as_str();
-    if !required.is_empty() && policy.proxy(required).is_none() {
+    if required.is_empty() {
+        return Ok(());
+    }
+    if cluster::level(r) >= egress::LEVEL {
+        let known = egress::with_proxy_keys(r, policy.clone());
+        let names: Vec<&str> = required.split(',').collect();
+        once("required_egress", &names)?;
+        if let Some(name) = names.into_iter().find(|name| known.proxy(name).is_none()) {
+            let name = check::quoted(name);
+            return Err(bad(&format!(
+                "required_egress has {name}, which neither egress_proxies nor `palyra egress ls` names"
+            )));
+        }
+    } else if policy.proxy(required).is_none() {
         let name = check::quoted(required);
         return Err(bad(&format!(
             "required_egress is {name}, which egress_proxies does not name"

@@ -18,7 +18,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Attestation, Challenged, PolicySet, Reply};
 use crate::txn::Txn;
-use crate::{check, limits, nodes, tables};
+use crate::{check, egress, limits, nodes, tables};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -51,7 +51,7 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
             [&version, &command.expected_version],
         ));
     }
-    let mut after = policy::normal(&command.policy)?;
+    let mut after = policy::normal(txn, &command.policy)?;
     let changes = policy::diff(before.as_ref(), &after);
     if before.is_some() && changes.is_empty() {
         return Ok(Reply::PolicySet(PolicySet { version }));
@@ -126,6 +126,12 @@ fn open_challenge(txn: &mut Txn<'_>, command: &OpenChallenge) -> Result<Reply, R
     check_session(txn, id, command.epoch)?;
     if command.nonce.is_zero() {
         return Err(check::invalid("the nonce", &"it is empty"));
+    }
+    if egress::proxy(txn, id).is_some() {
+        return Err(check::invalid(
+            "the worker",
+            &"it is an egress proxy, which is given secrets",
+        ));
     }
     let known = ensure(txn, id)?;
     check_heard(&known)?;
@@ -253,7 +259,8 @@ fn close_challenge(worker: &mut Worker) {
 fn refuse(txn: &mut Txn<'_>, known: &Worker, fault: Reject) -> Reply {
     let (id, now) = (known.id, txn.now);
     let severity = verify::severity(fault.kind());
-    let drifted = verify::is_drift(fault.kind()) && known.attested.is_some() && known.quarantine.is_none();
+    let drifted =
+        verify::is_drift(fault.kind()) && known.attested.is_some() && !known.is_stopped_by_quarantine();
     txn.emit(
         "worker.attestation_refused",
         id,
@@ -290,8 +297,8 @@ fn refuse(txn: &mut Txn<'_>, known: &Worker, fault: Reject) -> Reply {
     })
 }
 
-/// Quarantines a worker and ends its leases. Says how many.
-pub(super) fn hold_back(txn: &mut Txn<'_>, id: Id, cause: &str, reason: &str, lease_id: Option<Id>) -> u32 {
+/// Quarantines a worker and ends its leases, unless the cause is one tool's refused request. Says how many.
+pub(crate) fn hold_back(txn: &mut Txn<'_>, id: Id, cause: &str, reason: &str, lease_id: Option<Id>) -> u32 {
     let hold = Hold {
         at: txn.now,
         by: txn.actor.to_string(),
@@ -306,7 +313,10 @@ pub(super) fn hold_back(txn: &mut Txn<'_>, id: Id, cause: &str, reason: &str, le
         worker.reverify_by.clear();
         worker.quarantine = Some(hold);
     });
-    let ended = leases::end_all(txn, id, EndReason::Quarantined);
+    let ended = match cause {
+        egress::QUARANTINE_CAUSE => 0,
+        _ => leases::end_all(txn, id, EndReason::Quarantined),
+    };
     txn.emit(
         "worker.quarantined",
         id,
@@ -324,7 +334,7 @@ fn quarantine(txn: &mut Txn<'_>, command: &Quarantine) -> Result<Reply, Reject> 
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let known = known(txn, command.worker_id)?;
     // The first cause stands; but a request to lift it is taken back.
-    let held = known.quarantine.is_some();
+    let held = known.is_stopped_by_quarantine();
     if held && known.reverify_at == 0 {
         return Ok(Reply::done());
     }

@@ -15,7 +15,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
-use crate::{check, limits};
+use crate::{check, egress, limits};
 
 pub(super) fn lapse(txn: &mut Txn<'_>, command: &Lapse) -> Result<Reply, Reject> {
     check::count("the list of workers", command.ids.len(), limits::LAPSE_BATCH)?;
@@ -93,7 +93,7 @@ fn index_of(worker: &Worker) -> u64 {
 
 pub(super) fn recheck(txn: &mut Txn<'_>, command: &Recheck) -> Result<Reply, Reject> {
     check::count("the list of workers", command.ids.len(), limits::RECHECK_BATCH)?;
-    let Some(policy) = present(txn) else {
+    let Some(policy) = present(txn).map(|policy| egress::with_proxy_keys(txn, policy)) else {
         return Ok(Reply::Counted(Counted { count: 0 }));
     };
     let (mut count, mut ended) = (0, 0);
@@ -146,6 +146,7 @@ fn keep(txn: &mut Txn<'_>, id: Id, version: u64, passed: verify::Passed) {
 /// up to two signatures of each.
 #[must_use]
 pub fn unmet(r: &dyn Read, now: u64, asked: &Policy) -> u64 {
+    let asked = &egress::with_proxy_keys(r, asked.clone());
     let fails = |found: &Worker| {
         let counts = |attested: &&Attested| attested.policy_version != 0;
         found.attested.as_ref().filter(counts).is_some_and(|attested| {

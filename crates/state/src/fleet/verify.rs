@@ -72,7 +72,7 @@ pub(super) fn is_drift(code: Code) -> bool {
 }
 
 /// Whether a signature over a label and a message holds, under a key in SubjectPublicKeyInfo form.
-pub(super) fn verifies(public_key: &[u8], label: &[u8], message: &[u8], signature: &[u8]) -> bool {
+pub(crate) fn verifies(public_key: &[u8], label: &[u8], message: &[u8], signature: &[u8]) -> bool {
     let Ok(key) = VerifyingKey::from_public_key_der(public_key) else {
         return false;
     };
@@ -104,6 +104,7 @@ pub(super) fn judge(
     let Some(policy) = policy(txn) else {
         return Err(Reject::new(Code::NoPolicy, [&id]));
     };
+    let policy = crate::egress::with_proxy_keys(txn, policy);
     let statement = read(id, command)?;
     names_us(txn, id, &statement)?;
     is_over_the_challenge(txn.now, worker, challenge, command.epoch, &statement)?;
@@ -377,7 +378,7 @@ fn egress(now: u64, id: Id, policy: &Policy, statement: &Statement) -> Result<u6
     let Some(proxy) = policy.proxy(&binding.proxy) else {
         return Err(Reject::new(Code::EgressUnknown, [&id, &name]));
     };
-    if !required.is_empty() && binding.proxy != required {
+    if !policy.admits_proxy(&binding.proxy) {
         return Err(Reject::new(Code::EgressOther, [&id, &name, &required]));
     }
     let message = binding.signed_bytes();

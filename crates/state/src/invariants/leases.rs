@@ -116,7 +116,7 @@ fn check_lease(r: &dyn Read, lease: &Lease, findings: &mut Findings) {
     let known = fleet::worker(r, lease.worker_id);
     let trusted = known
         .as_ref()
-        .is_some_and(|worker| worker.quarantine.is_none() && !worker.barred);
+        .is_some_and(|worker| !worker.is_stopped_by_quarantine() && !worker.barred);
     findings.expect(
         "who is not trusted has no live lease",
         trusted || !lease.is_live(),

@@ -247,6 +247,18 @@ pub(crate) fn end_all(txn: &mut Txn<'_>, worker_id: Id, reason: EndReason) -> u3
     count
 }
 
+/// Begins the end of a live lease for a violation, and fails its run without another attempt.
+pub(crate) fn fail(txn: &mut Txn<'_>, found: &Lease, run: &Run, error: Failure) {
+    let reason = EndReason::Quarantined;
+    begin(txn, found, reason);
+    let ended = Ended {
+        state: RunState::Failed,
+        why: reason.as_str().to_owned(),
+        error: Some(error),
+    };
+    end_run(txn, run, run.clone(), ended);
+}
+
 /// Takes a run back that has not ended.
 fn cancel_run(txn: &mut Txn<'_>, found: &Run, reason: &str) {
     let mut taken = found.clone();

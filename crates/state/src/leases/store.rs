@@ -135,7 +135,7 @@ fn unindex_run(txn: &mut Txn<'_>, before: &Run, after: Option<&Run>) {
 }
 
 /// Writes a lease over what it was; `None`: it is new.
-pub(super) fn put_lease(txn: &mut Txn<'_>, before: Option<&Lease>, after: &Lease) {
+pub(crate) fn put_lease(txn: &mut Txn<'_>, before: Option<&Lease>, after: &Lease) {
     txn.put(&tables::LEASES, after.id, after);
     let is_over = after.state() == LeaseState::Ended;
     let was_live = before.is_some_and(|before| before.state() != LeaseState::Ended);

@@ -441,6 +441,16 @@ pub enum Code {
     KekNotStored = 1212,
     /// The key encryption key is …, not ….
     KekChanged = 1213,
+    /// Device … is not trusted as an egress proxy with the build ….
+    ProxyUntrusted = 1340,
+    /// Device … has no attestation as an egress proxy that counts.
+    ProxyUnattested = 1341,
+    /// There is no egress proxy ….
+    NoSuchProxy = 1342,
+    /// Lease … has no egress: ….
+    NoEgress = 1343,
+    /// The egress policy is at version …, not ….
+    EgressPolicyChanged = 1344,
 }
 
 impl Code {

@@ -234,6 +234,7 @@ fn lease() -> Lease {
         tool: text("build"),
         accepted_at: 21,
         run_deadline_at: 22,
+        secrets_used: Vec::new(),
     }
 }
 

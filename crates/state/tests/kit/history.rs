@@ -9,6 +9,8 @@ mod authorities;
 mod lives;
 #[path = "policies.rs"]
 mod policies;
+#[path = "proxies.rs"]
+mod proxies;
 #[path = "vaults.rs"]
 pub(crate) mod vaults;
 
@@ -102,6 +104,9 @@ fn patient(mut register: nodes::Register, attempts: u32) -> nodes::Register {
 
 /// What a step asks for, and who usually does.
 pub(crate) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
+    if let Some(about_egress) = proxies::command(world, step) {
+        return about_egress;
+    }
     if let Some(about_policy) = policies::command(world, step) {
         return about_policy;
     }

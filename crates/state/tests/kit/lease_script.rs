@@ -36,6 +36,7 @@ pub(crate) fn given(world: &mut World, made: &str) {
             let genesis = commands::genesis(world);
             world.accept(Actor::System, genesis);
         }
+        "node" => drop(world.node(name)),
         "lax" => fleet::lax(world),
         "policy" => fleet::policy(world, name.parse().expect(made)),
         "worker" => {
@@ -100,7 +101,7 @@ fn epoch(args: &Args<'_>, worker_id: Id) -> u64 {
 }
 
 /// `lease=run/1`, and `fence=` when it is another one.
-fn lease(args: &mut Args<'_>) -> (Id, u64) {
+pub(super) fn lease(args: &mut Args<'_>) -> (Id, u64) {
     let name = args.text("lease");
     let (id, fence) = named_lease(args, &name);
     let said = args.has("fence").map(|_| args.number("fence"));
@@ -118,6 +119,10 @@ fn start(args: &mut Args<'_>) -> leases::StartRun {
         effect: Effect::parse(&args.has("effect").unwrap_or_else(|| "once".to_owned())).expect(args.line)
             as i32,
         max_attempts: args.number("attempts") as u32,
+        limits: args.has("network").map(|_| leases::Limits {
+            network: true,
+            ..Default::default()
+        }),
         ttl_ms: args.number("ttl"),
         timeout_ms: args.number("timeout"),
         min_evidence: Evidence::parse(&args.text("evidence")).expect(args.line) as i32,

@@ -14,6 +14,7 @@ use palyra_state::{
 
 pub mod attack;
 pub mod commands;
+pub mod egress;
 pub mod fleet;
 pub mod large;
 pub mod policy;

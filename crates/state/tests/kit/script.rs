@@ -11,6 +11,8 @@ mod approvals_script;
 mod ca_script;
 #[path = "dispatch_script.rs"]
 mod dispatch_script;
+#[path = "egress_script.rs"]
+mod egress_script;
 #[path = "fleet_script.rs"]
 mod fleet_script;
 #[path = "lease_script.rs"]
@@ -153,6 +155,7 @@ fn command_of(args: &mut Args<'_>, name: &str) -> Command {
         "leases" => lease_script::command(args, name),
         "policy" => policy_script::command(args, name),
         "vault" => vault_script::command(args, name),
+        "egress" => egress_script::command(args, name),
         "fleet" => fleet_script::command(args, name),
         _ => panic!("no such domain: {name}"),
     }

@@ -33,7 +33,7 @@ max_attestation_life = \"1d\"
 max_workers = 100
 leases_per_worker = 4
 
-# The proxy that every worker must be bound to; empty: none is required.
+# The proxy that every worker must be bound to, or a list of them; empty: none is required.
 required_egress = \"\"
 
 # A tool, who may vouch for it, and the least evidence of a worker that is given it:
@@ -62,7 +62,7 @@ pub(super) struct File {
     builds: Vec<String>,
     artifacts: Vec<String>,
     supervisors: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "names")]
     required_egress: String,
     sdk_protocol_min: u32,
     sdk_protocol_max: u32,
@@ -272,6 +272,21 @@ pub(super) fn read(path: &Path) -> Result<FleetPolicy> {
     let file: File = toml::from_str(&text)
         .map_err(|error| wrong(text::explain(&error.to_string(), &text, error.span())))?;
     file.policy().map_err(wrong)
+}
+
+/// Reads one name, names with commas, or a list, as the names with commas that the wire has.
+fn names<'de, D: serde::Deserializer<'de>>(from: D) -> std::result::Result<String, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a name, or a list of names")]
+    enum Names {
+        One(String),
+        Many(Vec<String>),
+    }
+    let text = match Names::deserialize(from)? {
+        Names::One(text) => text,
+        Names::Many(list) => list.join(","),
+    };
+    Ok(text.split(',').map(str::trim).collect::<Vec<_>>().join(","))
 }
 
 #[cfg(test)]

@@ -1,0 +1,298 @@
+//! `palyra egress run`: a node that attests as a proxy, and listens for workers.
+//!
+//! Invariants: nobody is served without an attestation; this process leaves no core dump, because it holds secrets.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use palyra_client::connect::wall_clock;
+use palyra_pki::attestation::{self, EgressBinding};
+use palyra_pki::tls::{self, SharedIdentity, SharedTrust};
+use palyra_pki::{Credential, KeyPair, PeerIdentity, Role};
+use palyra_proto::egress::v1 as wire;
+use palyra_state::egress::{ATTESTATION_LIFE, statement};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use super::served::Leases;
+use super::uplink::Uplink;
+use super::{ALPN, receive, send};
+use crate::{Error, Home, Kind, Result};
+
+/// The port on which a proxy listens for workers.
+pub const PORT: u16 = 7446;
+/// The pause between two questions whether this proxy is trusted.
+const POLL: Duration = Duration::from_secs(2);
+/// A binding's end ends the worker's statement, so a shorter life would cost more attestations.
+const BINDING_LIFE_MS: u64 = 2 * 24 * 3_600_000;
+/// Connections that have not said whose they are, and the time that each has for it.
+const STRANGERS: usize = 1_024;
+const HANDSHAKE: Duration = Duration::from_secs(5);
+
+/// How a node serves as an egress proxy.
+#[derive(Debug, Clone)]
+pub struct ProxyConfig {
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// `host:port` that workers connect to.
+    pub advertise: String,
+    /// Authorities of servers beside those of the system, PEM.
+    pub roots: String,
+}
+
+/// An attestation that the cluster has accepted, and the cluster's newest word.
+#[derive(Clone)]
+struct Attested {
+    tls: TlsAcceptor,
+    trust_generation: u64,
+    name: String,
+    log_ms: u64,
+    forbidden: Vec<SocketAddr>,
+}
+
+struct Proxy {
+    uplink: Arc<Uplink>,
+    key: KeyPair,
+    build: [u8; 32],
+    address: String,
+    attested: watch::Sender<Option<Attested>>,
+    leases: Arc<Leases>,
+}
+
+/// Starts the proxy, which ends when the tasks are dropped.
+pub(crate) async fn start(home: &Home, config: &ProxyConfig) -> Result<JoinSet<()>> {
+    harden().map_err(internal)?;
+    let listener = TcpListener::bind(&config.listen).await.map_err(|error| {
+        let message = format!("the proxy cannot listen on {}: {error}", config.listen);
+        Error::new(
+            Kind::Temporary,
+            "N1007",
+            message,
+            "free the port, or name another with --listen",
+        )
+    })?;
+    let uplink = Arc::new(Uplink::new(home.dir()));
+    let options = palyra_egress::Options {
+        extra_roots: CertificateDer::pem_slice_iter(config.roots.as_bytes())
+            .flatten()
+            .collect(),
+        ..Default::default()
+    };
+    let proxy = Arc::new(Proxy {
+        leases: Leases::new(Arc::clone(&uplink), palyra_egress::Proxy::new(options)),
+        uplink,
+        key: own_key(home)?,
+        build: crate::worker::tools::own_digest()?,
+        address: config.advertise.clone(),
+        attested: watch::Sender::new(None),
+    });
+    let mut tasks = JoinSet::new();
+    tasks.spawn(Arc::clone(&proxy).stay_attested());
+    tasks.spawn(proxy.listen(listener));
+    Ok(tasks)
+}
+
+fn internal(error: impl std::fmt::Display) -> Error {
+    Error::new(
+        Kind::Internal,
+        "N0001",
+        format!("the proxy cannot start: {error}"),
+        "",
+    )
+}
+
+fn harden() -> nix::Result<()> {
+    // Each tunnel takes two descriptors, and the usual soft limit is 1,024.
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
+    nix::sys::prctl::set_dumpable(false)
+}
+
+/// The key outlives the process, because workers hold bindings that it signed.
+fn own_key(home: &Home) -> Result<KeyPair> {
+    let path = home.dir().join("egress.key");
+    match palyra_client::context::read_text(&path) {
+        Ok(text) => {
+            KeyPair::from_pem(&text).map_err(|error| Error::io("read", &path, &io::Error::other(error)))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let key = KeyPair::generate(&mut palyra_client::fill_random).map_err(internal)?;
+            crate::home::write_atomic(&path, key.to_pem().as_bytes(), 0o600)?;
+            Ok(key)
+        }
+        Err(error) => Err(Error::io("read", &path, &error)),
+    }
+}
+
+impl Proxy {
+    async fn stay_attested(self: Arc<Self>) {
+        let mut told = String::new();
+        loop {
+            match self.refresh().await {
+                Ok(attested) => {
+                    self.attested.send_replace(Some(attested));
+                    told.clear();
+                }
+                Err(error) => {
+                    if error.kind() == io::ErrorKind::PermissionDenied {
+                        self.attested.send_replace(None);
+                    }
+                    if told != error.to_string() {
+                        told = error.to_string();
+                        tracing::warn!("the proxy waits: {told}");
+                    }
+                }
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    async fn refresh(&self) -> io::Result<Attested> {
+        let (credential, _) = self.uplink.reload().await?;
+        let request = wire::GetChallengeRequest {
+            build: self.build.to_vec().into(),
+        };
+        let challenge = self
+            .uplink
+            .call(request, |mut service, request| async move {
+                service.get_challenge(request).await
+            })
+            .await?;
+        let held = self.attested.borrow().clone();
+        let names = challenge.listeners.iter().chain([&self.address]);
+        let lookups =
+            futures::future::join_all(names.map(|name| timeout(POLL, lookup_host(name.clone())))).await;
+        let mut forbidden: Vec<SocketAddr> = lookups.into_iter().flatten().flatten().flatten().collect();
+        // A lookup that fails must not open an address that was known.
+        forbidden.extend(held.iter().flat_map(|held| &held.forbidden));
+        forbidden.sort();
+        forbidden.dedup();
+        let (trust_generation, is_young) = (
+            credential.trust_generation,
+            challenge.attested_for_ms > ATTESTATION_LIFE / 2,
+        );
+        let tls = match held.filter(|held| is_young && held.trust_generation == trust_generation) {
+            Some(held) => held.tls,
+            None => self.attest(&credential, &challenge).await?,
+        };
+        Ok(Attested {
+            tls,
+            trust_generation,
+            name: challenge.name,
+            log_ms: challenge.now_ms,
+            forbidden,
+        })
+    }
+
+    async fn attest(
+        &self,
+        credential: &Credential,
+        challenge: &wire::GetChallengeResponse,
+    ) -> io::Result<TlsAcceptor> {
+        let signature = attestation::sign_proxy_statement(
+            &self.key,
+            &statement(&challenge.nonce, &self.build, &self.address),
+        );
+        let request = wire::AttestProxyRequest {
+            request_id: palyra_client::new_ulid(),
+            build: self.build.to_vec().into(),
+            address: self.address.clone(),
+            public_key: attestation::public_key(&self.key).into(),
+            signature: signature.map_err(io::Error::other)?.into(),
+            csr: self.key.make_csr().map_err(io::Error::other)?.into(),
+        };
+        let answer = self
+            .uplink
+            .call(request, |mut service, request| async move {
+                service.attest_proxy(request).await
+            })
+            .await?;
+        let trust = SharedTrust::new(credential.trust().map_err(io::Error::other)?);
+        let config = SharedIdentity::new(answer.chain.into_iter().map(Vec::from).collect(), &self.key)
+            .and_then(|identity| tls::server_mutual(identity, trust, &[Role::Node], &wall_clock(), &[ALPN]));
+        tracing::info!(
+            name = challenge.name,
+            address = self.address,
+            "the proxy is attested"
+        );
+        config.map(TlsAcceptor::from).map_err(io::Error::other)
+    }
+
+    async fn listen(self: Arc<Self>, listener: TcpListener) {
+        let strangers = Arc::new(Semaphore::new(STRANGERS));
+        while let Ok(permit) = Arc::clone(&strangers).acquire_owned().await {
+            match listener.accept().await {
+                Ok((socket, source)) => {
+                    let proxy = Arc::clone(&self);
+                    tokio::spawn(async move {
+                        if let Err(error) = Box::pin(proxy.serve(socket, permit)).await {
+                            tracing::debug!(%source, %error, "a connection to the proxy failed");
+                        }
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "the proxy cannot accept a connection");
+                    sleep(Duration::from_millis(100)).await;
+                }
+            }
+        }
+    }
+
+    async fn serve(&self, socket: TcpStream, stranger: OwnedSemaphorePermit) -> io::Result<()> {
+        // Workers learn of an attestation a moment before its certificate is here.
+        let _ = timeout(POLL, self.attested.subscribe().wait_for(Option::is_some)).await;
+        let attested = self
+            .attested
+            .borrow()
+            .clone()
+            .ok_or_else(|| io::Error::other("the proxy is not attested"))?;
+        socket.set_nodelay(true)?;
+        let mut stream = timeout(HANDSHAKE, attested.tls.accept(socket)).await??;
+        let hello: wire::Hello = timeout(HANDSHAKE, receive(&mut stream)).await??;
+        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let certificate = leaf.ok_or_else(|| io::Error::other("no certificate"))?.to_vec();
+        let mut welcome = wire::Welcome::default();
+        let Some(claim) = hello.lease else {
+            welcome.binding = self.bind(&attested, &certificate)?.encode().into();
+            return send(&mut stream, &welcome).await;
+        };
+        let opened = self.leases.open(claim, certificate, attested.forbidden).await;
+        drop(stranger);
+        match opened.and_then(|lease| Ok((lease.authority_pem().map_err(io::Error::other)?, lease))) {
+            Ok((authority, lease)) => {
+                welcome.authority_pem = authority.unwrap_or_default();
+                send(&mut stream, &welcome).await?;
+                Box::pin(lease.serve(stream)).await;
+                Ok(())
+            }
+            Err(error) => {
+                welcome.refusal = error.to_string();
+                send(&mut stream, &welcome).await
+            }
+        }
+    }
+
+    fn bind(&self, attested: &Attested, certificate: &[u8]) -> io::Result<EgressBinding> {
+        let worker = PeerIdentity::from_der(certificate).map_err(io::Error::other)?;
+        let worker =
+            palyra_state::Id::parse(worker.id.id()).ok_or_else(|| io::Error::other("no device id"))?;
+        let now = attested.log_ms;
+        EgressBinding::sign(
+            &self.key,
+            &attested.name,
+            worker.to_bytes(),
+            now,
+            now + BINDING_LIFE_MS,
+        )
+        .map_err(io::Error::other)
+    }
+}

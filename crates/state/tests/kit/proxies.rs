@@ -1,0 +1,42 @@
+//! Egress in random histories.
+
+use palyra_state::egress::{Claim, RemoveProxy, proxy};
+use palyra_state::leases::LeaseState;
+use palyra_state::{Actor, Command, cluster, tables};
+
+use super::{Step, shown};
+use crate::kit::{World, egress, operator};
+
+/// A proxy's next step towards a report, while a lease is active. Steps of runs and workers, which are rare, stay.
+pub(super) fn command(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
+    if step.kind >= 164 || !step.actor.is_multiple_of(3) || cluster::cluster(&world.state)?.feature_level < 4
+    {
+        return None;
+    }
+    let leases = tables::LEASES.list(&world.state, (), usize::MAX);
+    let lease = leases
+        .into_iter()
+        .find(|lease| lease.state() == LeaseState::Active)?;
+    let (proxy_id, node, root) = (world.id("n1"), shown(world, "n1"), operator("root"));
+    let claim = Claim {
+        proxy_id,
+        lease_id: lease.id,
+        fence: lease.fence,
+    };
+    Some(match (proxy(&world.state, proxy_id), step.kind % 8) {
+        (None, _) => (root, egress::trust(proxy_id, "proxy", "build").into()),
+        (Some(known), _) if known.attested_until == 0 => {
+            (node, egress::attest(world, proxy_id, "build", None).into())
+        }
+        (_, 0) => (
+            root,
+            RemoveProxy {
+                name: "proxy".to_owned(),
+            }
+            .into(),
+        ),
+        (_, 1) => (root, egress::allow(&format!("h{}.example", step.one)).into()),
+        (_, 2..5) => (node, egress::use_secret(claim, step.one.into()).into()),
+        (_, kind) => (node, egress::refuse(claim, kind > 5).into()),
+    })
+}
