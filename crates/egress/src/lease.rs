@@ -17,7 +17,7 @@ use hyper_util::server::conn::auto;
 use palyra_state::allowlist::{Denial, Host, Target};
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -36,6 +36,8 @@ pub(crate) const GRACE: Duration = Duration::from_secs(2);
 pub(crate) const HEAD_MAX: u32 = 128 * 1024;
 /// So many connections beyond the limit are told why they are refused; further ones are closed at once.
 const EXCESS_MAX: u32 = 64;
+/// Lookups of one lease at a time. Each blocks a thread of a pool that all leases share.
+const LOOKUPS_MAX: usize = 16;
 
 /// A handle of a lease. Dropping the last clone ends the lease.
 #[derive(Clone)]
@@ -55,6 +57,7 @@ impl Lease {
             connections: Gauge::default(),
             requests: Gauge::default(),
             excess: Gauge::default(),
+            lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             sent: Budget::new(answer::SENT, "max_sent_bytes"),
             received: Budget::new(answer::RECEIVED, "max_received_bytes"),
             pool: Pool::default(),
@@ -175,6 +178,7 @@ pub(crate) struct Shared {
     pub(crate) connections: Gauge,
     pub(crate) requests: Gauge,
     excess: Gauge,
+    pub(crate) lookups: Arc<Semaphore>,
     pub(crate) sent: Budget,
     pub(crate) received: Budget,
     pub(crate) pool: Pool,

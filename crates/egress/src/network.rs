@@ -89,21 +89,6 @@ impl Network {
         }
     }
 
-    async fn lookup(&self, target: &Target) -> Result<Vec<IpAddr>, Denial> {
-        let host = &target.host;
-        if let Some(address) = host.address() {
-            return Ok(vec![address]);
-        }
-        in_time(self.resolver.resolve(host.as_str()))
-            .await
-            .map_err(|error| {
-                Denial::unresolved(format!(
-                    "{host} cannot be resolved: {}",
-                    error.to_string().escape_default()
-                ))
-            })
-    }
-
     /// Races the addresses, with the families in turn, so that a dead one costs a moment only.
     async fn race(&self, addresses: &[IpAddr], port: u16) -> io::Result<TcpStream> {
         let (preferred, others): (Vec<IpAddr>, Vec<IpAddr>) = addresses
@@ -131,6 +116,32 @@ impl Network {
     }
 }
 
+async fn lookup(lease: &Shared, target: &Target) -> Result<Vec<IpAddr>, Denial> {
+    let host = &target.host;
+    if let Some(address) = host.address() {
+        return Ok(vec![address]);
+    }
+    let (resolver, name) = (Arc::clone(&lease.network.resolver), host.clone());
+    let answers = in_time(async {
+        let permit = Arc::clone(&lease.lookups)
+            .acquire_owned()
+            .await
+            .map_err(io::Error::other)?;
+        // The system's lookup keeps its thread when the tool hangs up, so the task keeps the permit as long.
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            resolver.resolve(name.as_str()).await
+        });
+        task.await?
+    });
+    answers.await.map_err(|error| {
+        Denial::unresolved(format!(
+            "{host} cannot be resolved: {}",
+            error.to_string().escape_default()
+        ))
+    })
+}
+
 pub(crate) async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(STEP_MAX, step).await?
 }
@@ -151,7 +162,7 @@ impl Route {
     ) -> Result<Arc<Route>, Denial> {
         let route = Route {
             target: target.clone(),
-            addresses: lease.network.lookup(target).await?,
+            addresses: lookup(lease, target).await?,
         };
         route.judge_addresses(terms)?;
         Ok(Arc::new(route))
@@ -191,7 +202,7 @@ impl Route {
     pub(crate) async fn dial(self: &Arc<Self>, lease: &Arc<Shared>, terms: &Terms) -> Result<Stream, Denial> {
         // Planted: the name is resolved again for the connection.
         let addresses = if palyra_fault::planted("second-lookup") {
-            &lease.network.lookup(&self.target).await?
+            &lookup(lease, &self.target).await?
         } else {
             &self.addresses
         };

@@ -63,9 +63,12 @@ impl Cluster for World {
 
 #[async_trait]
 impl Resolver for World {
-    async fn resolve(&self, _name: &str) -> io::Result<Vec<IpAddr>> {
+    async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        self.state.lock().unwrap().lookups += 1;
+        if name == "silent.example" {
+            return std::future::pending().await;
+        }
         let mut state = self.state.lock().unwrap();
-        state.lookups += 1;
         let answer = if state.answers.is_empty() {
             "10.1.0.1"
         } else {

@@ -96,3 +96,14 @@ async fn silence_closes_a_connection() {
     skip(601).await;
     assert_eq!([near.rest().await, far.rest().await, tool.rest().await], [""; 3]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_lookups_do_not_pile_up() {
+    let rig = Rig::new().await;
+    let mut tool = rig.tool();
+    for _ in 0..20 {
+        tool.send("GET http://silent.example/ HTTP/1.1\n\n").await;
+        tool.response(502).await;
+    }
+    assert_eq!(rig.state().lookups, 16);
+}
