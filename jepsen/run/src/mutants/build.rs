@@ -20,16 +20,19 @@ pub(super) struct Planted {
     pub(super) sim: Option<PathBuf>,
     /// The folder of `palyrad` and `palyra`.
     pub(super) real: Option<PathBuf>,
+    /// The test program of the egress proxy.
+    pub(super) proxy: Option<PathBuf>,
 }
 
 /// Finds them in a folder, or builds them.
-pub(super) fn programs(folder: Option<&Path>, sim: bool, real: bool) -> Result<Planted> {
-    let planted = match folder {
+pub(super) fn programs(folder: Option<&Path>, sim: bool, real: bool, proxy: bool) -> Result<Planted> {
+    let mut planted = match folder {
         Some(folder) => found(folder, sim, real)?,
         None => {
             let mut planted = Planted {
                 sim: None,
                 real: None,
+                proxy: None,
             };
             if sim {
                 let folder = build(&["--bin", "jepsen-sim", "--features", "palyra-jepsen-sim/planted"])?;
@@ -42,6 +45,14 @@ pub(super) fn programs(folder: Option<&Path>, sim: bool, real: bool) -> Result<P
             planted
         }
     };
+    if proxy {
+        // A folder of the product's programs need not hold this test program.
+        let folder = match folder.filter(|folder| folder.join("proxy").is_file()) {
+            Some(folder) => folder.to_owned(),
+            None => build(&["--test", "proxy", "--features", "palyra-egress/planted"])?,
+        };
+        planted.proxy = Some(folder.join("proxy"));
+    }
     if let Some(sim) = &planted.sim {
         has_bugs(sim)?;
     }
@@ -63,6 +74,7 @@ fn found(folder: &Path, sim: bool, real: bool) -> Result<Planted> {
         Planted {
             sim: None,
             real: None,
+            proxy: None,
         },
         folder.to_path_buf(),
     );
@@ -121,18 +133,26 @@ fn build(words: &[&str]) -> Result<PathBuf> {
     let messages = text
         .lines()
         .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-    let built: Vec<PathBuf> = messages
-        .filter_map(|message| message.get("executable")?.as_str().map(PathBuf::from))
+    let built: Vec<(String, PathBuf)> = messages
+        .filter_map(|message| {
+            Some((
+                message["target"]["name"].as_str()?.into(),
+                message["executable"].as_str()?.into(),
+            ))
+        })
         .collect();
-    let Some(folder) = built.first().and_then(|path| path.parent()) else {
+    // Cargo leaves a test program in `deps`, with a hash in its name.
+    let Some(folder) = built
+        .first()
+        .and_then(|(_, path)| path.ancestors().skip(1).find(|up| !up.ends_with("deps")))
+    else {
         bail!("cargo build --workspace {} made no program", words.join(" "));
     };
     let planted = folder.join("planted");
     std::fs::create_dir_all(&planted).with_context(|| format!("cannot make {}", planted.display()))?;
-    for path in &built {
-        let Some(name) = path.file_name() else { continue };
+    for (name, path) in &built {
         // A program that runs is replaced, not written over.
-        let fresh = planted.join(format!("{}.new", name.to_string_lossy()));
+        let fresh = planted.join(format!("{name}.new"));
         std::fs::copy(path, &fresh).with_context(|| format!("cannot copy {}", path.display()))?;
         std::fs::rename(&fresh, planted.join(name)).context("cannot put a planted program in its place")?;
         std::fs::remove_file(path).with_context(|| format!("cannot remove {}", path.display()))?;

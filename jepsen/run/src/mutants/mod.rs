@@ -16,6 +16,7 @@
 
 mod build;
 mod judge;
+mod proxy;
 mod real;
 mod report;
 mod sim;
@@ -39,7 +40,7 @@ pub struct MutantsArgs {
     /// Only these, by id or name: M6,flush-before-sync
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Only those of one level; both when absent
+    /// Only those of one level; all when absent
     #[arg(long, value_enum)]
     pub level: Option<Level>,
     /// Seeds that a simulated one may live for
@@ -69,7 +70,12 @@ pub struct MutantsArgs {
 pub fn main(args: &MutantsArgs) -> Result<u8> {
     let chosen = chosen(args)?;
     let wants = |level: Level| chosen.iter().any(|mutant| mutant.level == level);
-    let programs = build::programs(args.binary.as_deref(), wants(Level::Sim), wants(Level::Real))?;
+    let programs = build::programs(
+        args.binary.as_deref(),
+        wants(Level::Sim),
+        wants(Level::Real),
+        wants(Level::Proxy),
+    )?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -79,6 +85,7 @@ pub fn main(args: &MutantsArgs) -> Result<u8> {
         let one = match mutant.level {
             Level::Sim => runtime.block_on(sim::run(mutant, &programs, args))?,
             Level::Real => runtime.block_on(real::run(mutant, &programs, args))?,
+            Level::Proxy => proxy::run(mutant, &programs)?,
         };
         report::one(args.output, &one);
         judged.push(one);
@@ -107,14 +114,14 @@ fn chosen(args: &MutantsArgs) -> Result<Vec<Mutant>> {
 
 impl ValueEnum for Level {
     fn value_variants<'a>() -> &'a [Self] {
-        &[Level::Sim, Level::Real]
+        &[Level::Sim, Level::Real, Level::Proxy]
     }
 
     fn to_possible_value(&self) -> Option<clap::builder::PossibleValue> {
         let value = clap::builder::PossibleValue::new(self.as_str());
         // What `jepsen scenario --level` calls it.
         Some(match self {
-            Level::Sim => value,
+            Level::Sim | Level::Proxy => value,
             Level::Real => value.alias("run"),
         })
     }

@@ -44,7 +44,7 @@ fn effort(judged: &Judged) -> String {
     match (judged.mutant.level, judged.tries) {
         (Level::Sim, 1) => "1 seed".to_owned(),
         (Level::Sim, seeds) => format!("{seeds} seeds"),
-        (Level::Real, _) => format!("{:.0} s", judged.took.as_secs_f64()),
+        (Level::Real | Level::Proxy, _) => format!("{:.0} s", judged.took.as_secs_f64()),
     }
 }
 

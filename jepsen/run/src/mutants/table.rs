@@ -1,7 +1,7 @@
 //! The mutants: which bug, against which workload and nemesis, and which check must see it.
 //!
 //! `M1` to `M24` are those of the design; `P` are more of our own; `R` are some of both in real processes; `B` are runs
-//! in which nothing strikes. Each bug
+//! in which nothing strikes; `E` are the egress proxy's. Each bug
 //! stands in the product under its name, `palyra_fault::planted("name")`, and a test compares the two. In the
 //! simulation workload and nemesis say what the bug needs; a seed draws them among all others.
 
@@ -12,6 +12,8 @@ pub enum Level {
     Sim,
     /// On real processes, for so many runs.
     Real,
+    /// In the egress proxy, between a scripted tool and a scripted server.
+    Proxy,
 }
 
 impl Level {
@@ -21,6 +23,7 @@ impl Level {
         match self {
             Level::Sim => "sim",
             Level::Real => "real",
+            Level::Proxy => "proxy",
         }
     }
 }
@@ -91,9 +94,21 @@ const fn real(
     }
 }
 
+const fn proxy(
+    named: (&'static str, &'static str),
+    breaks: &'static str,
+    nemesis: &'static str,
+    checks: &'static [&'static str],
+) -> Mutant {
+    Mutant {
+        level: Level::Proxy,
+        ..sim(named, breaks, ("egress", nemesis), checks)
+    }
+}
+
 /// All of them.
 pub fn mutants() -> impl Iterator<Item = Mutant> {
-    let all = DESIGNED.iter().chain(OWN).chain(REAL).chain(BLIND);
+    let all = DESIGNED.iter().chain(OWN).chain(REAL).chain(PROXY).chain(BLIND);
     all.copied()
 }
 
@@ -399,6 +414,27 @@ const REAL: &[Mutant] = &[
         "What a node was given is given again when it comes back",
         ("dispatch", "reset"),
         &["dispatch.delivered-once"],
+    ),
+];
+
+const PROXY: &[Mutant] = &[
+    proxy(
+        ("E1", "verdict-on-name-alone"),
+        "A listed name is allowed wherever it points",
+        "private-answer",
+        &["verdict.all_answers_count"],
+    ),
+    proxy(
+        ("E2", "second-lookup"),
+        "The name is resolved again for the connection",
+        "rebinding",
+        &["verdict.resolved_once"],
+    ),
+    proxy(
+        ("E3", "secret-after-revocation"),
+        "A revoked secret is still injected",
+        "revocation",
+        &["secrets.always_current"],
     ),
 ];
 

@@ -1,0 +1,42 @@
+//! Mutants of the egress proxy. Their check `module.name` is the test `module::name` of `crates/egress`.
+//!
+//! Invariant: a test that fails without the bug too gives no verdict.
+
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use super::build::Planted;
+use super::judge::{Judged, Watch};
+use super::table::Mutant;
+
+/// Runs each check without the bug, and then with it.
+pub(super) fn run(mutant: &Mutant, programs: &Planted) -> Result<Judged> {
+    let program = programs
+        .proxy
+        .as_ref()
+        .context("the proxy's tests were not looked for")?;
+    let mut watch = Watch::new(*mutant);
+    watch.tried(1);
+    for check in mutant.checks {
+        let test = check.replace('.', "::");
+        let with = |bug: &str| -> Result<String> {
+            let output = Command::new(program)
+                .args(["--exact", &test])
+                .env("PALYRA_PLANTED", bug)
+                .output();
+            let output = output.with_context(|| format!("{} does not start", program.display()))?;
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        };
+        let sound = with("none")?;
+        ensure!(
+            sound.contains(" 1 passed;"),
+            "{test} does not pass without any bug: {sound}"
+        );
+        if with(mutant.name)?.contains(" 1 failed;") {
+            let replay = format!("PALYRA_PLANTED={} {} {test}", mutant.name, program.display());
+            watch.failed(0, &[check], &replay);
+        }
+    }
+    Ok(watch.end())
+}
