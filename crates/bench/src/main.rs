@@ -8,6 +8,7 @@
 
 mod cluster;
 mod dispatch;
+mod egress;
 mod failover;
 mod feed;
 mod fleet;
@@ -115,6 +116,8 @@ enum Command {
     Targets(targets::Args),
     /// Competing leases through kills and pauses of replicas and of workers: who held what, and under which fence
     Lease(lease::Args),
+    /// Requests and tunnels through the egress proxy, beside tinyproxy
+    Egress(egress::Args),
 }
 
 fn main() -> ExitCode {
@@ -175,6 +178,7 @@ async fn run(cli: Cli) -> Result<Report> {
         Command::Snapshot(args) => Box::pin(snapshot::run(args, keep)).await,
         Command::Soak(args) => Box::pin(soak::run(args, keep)).await,
         Command::Targets(args) => Box::pin(targets::run(args, keep)).await,
+        Command::Egress(args) => Box::pin(egress::run(args)).await,
         Command::Lease(args) => Box::pin(lease::run(args, keep)).await,
     }
 }
