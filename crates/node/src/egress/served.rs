@@ -160,6 +160,7 @@ impl Served {
         };
         loop {
             match timeout_at(deadline, fetch_terms(&self.uplink, request.clone())).await {
+                Ok(Ok((answer, _))) if answer.digest == request.known => {}
                 Ok(Ok((answer, until))) => {
                     (request.known, deadline) = (answer.digest.clone(), until);
                     self.terms

@@ -48,7 +48,9 @@ pub(super) fn write(spec: &Spec, authority: &str) -> io::Result<()> {
         SYSTEM.iter().find_map(read).unwrap_or_default()
     );
     folder::create(&spec.tool_dir.join(KEYSTORE), 0o444)?.write_all(&keystore(&pem))?;
-    folder::create(&spec.tool_dir.join(PEM), 0o444)?.write_all(pem.as_bytes())
+    folder::create(&spec.tool_dir.join(PEM), 0o444)?.write_all(pem.as_bytes())?;
+    // `create` has closed the folder to the tool's user.
+    folder::make(&spec.tool_dir, 0o755)
 }
 
 /// The certificates in Java's JKS format. Java reads the closing digest only with a password, so there is none.
