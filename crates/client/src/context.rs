@@ -265,7 +265,7 @@ impl Context {
     /// When it can't be read, when others than its owner may read it, or when it is no credential.
     pub fn credential(&self, home: &Path) -> Result<Credential, Error> {
         if self.is_for_tokens() {
-            let next = "run `palyra login`, set PALYRA_TOKEN, or give it one: palyra context add NAME --credential FILE";
+            let next = "run `palyra login`, set PALYRA_TOKEN, or: palyra context add NAME --credential FILE";
             return Err(Error::local(
                 Class::Denied,
                 "this context has no credential",

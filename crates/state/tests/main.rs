@@ -11,6 +11,7 @@ mod kit;
 mod allowlist;
 mod attacks;
 mod bans;
+mod company;
 mod counted;
 mod errors;
 mod exclusion;

@@ -285,6 +285,13 @@ impl AccessService for Service {
         Err(Status::unimplemented("not in this test"))
     }
 
+    async fn restore_operator(
+        &self,
+        _: Request<access::RestoreOperatorRequest>,
+    ) -> Result<Response<access::RestoreOperatorResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     async fn remove_operator(
         &self,
         request: Request<RemoveOperatorRequest>,

@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::{CommandFactory, Parser};
 
 use super::{Command, man};
-use crate::config::Config;
+use crate::config::{Config, OidcSection};
 
 const REPLICA: &str = "[replica]\nid = 1\nname = \"r1\"\ncluster_id = \"01JD7Z8QK3M5N7P9R1S3T5V7X9\"\n\
                        trust_domain = \"palyra.01jd7z8q.internal\"\n";
@@ -62,7 +62,7 @@ fn the_unit_starts_what_this_program_understands() {
 
 #[test]
 fn the_example_configuration_has_every_key_with_its_default() {
-    let example = packaged("palyrad.toml");
+    let example = packaged("palyrad.toml").replace("# [oidc]", "[oidc]");
     let mut keys = BTreeSet::new();
     let mut section = "";
     let mut switched_on = String::new();
@@ -107,6 +107,10 @@ fn the_example_configuration_has_every_key_with_its_default() {
         "certificates.short_lives",
     ] {
         keys.insert(key.to_owned());
+    }
+    let oidc = format!("{:#?}", OidcSection::default());
+    for (key, _) in oidc.lines().filter_map(|line| line.trim().split_once(": ")) {
+        assert!(keys.remove(&format!("oidc.{key}")), "{key}");
     }
     assert_eq!(keys, fields(&default));
 }

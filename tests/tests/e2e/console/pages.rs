@@ -192,6 +192,8 @@ pub(crate) fn axe_finds_nothing_in_either_theme() {
     desk.send(&[]);
     desk.browser.sees("#secret", "");
     look("ticket");
+    desk.open(1, "do/login");
+    look("login");
     desk.open(1, "sign-in");
     look("sign-in");
 }
