@@ -24,6 +24,8 @@ use crate::{fleet, limits, tables};
 pub const ATTESTATION_LABEL: &[u8] = b"palyra egress attestation v1\0";
 /// The life of an attestation and of its certificate, in milliseconds.
 pub const ATTESTATION_LIFE: u64 = 6 * 60 * limits::MINUTE;
+/// The journal takes this many refusals of one lease that quarantine nobody, so that no tool can flood it.
+pub const REFUSALS: u32 = 32;
 /// The cause of a quarantine under which the worker's other leases finish.
 pub(crate) const QUARANTINE_CAUSE: &str = "egress_violation";
 /// The feature level that brought proxies.

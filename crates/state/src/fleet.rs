@@ -223,7 +223,7 @@ pub struct Hold {
     /// Actor.
     #[prost(string, tag = "2")]
     pub by: String,
-    /// `operator`, `digest_drift`, `scope_violation`, `cleanup`.
+    /// `operator`, `digest_drift`, `scope_violation`, `egress_violation`, `cleanup`.
     #[prost(string, tag = "3")]
     pub cause: String,
     /// In words.

@@ -43,6 +43,9 @@ fn play(steps: &[Step]) -> World {
     if steps.len().is_multiple_of(2) {
         world.raise_level(limits::FEATURE_LEVEL);
     }
+    if steps.len() % 4 == 2 {
+        history::proxies::begin_leases(&mut world);
+    }
     world.effective.clear(); // what the fleet took says nothing about histories
     let mut sent: Vec<Sent> = Vec::new();
     for step in steps {
@@ -252,8 +255,8 @@ fn histories_reach_every_command_and_every_end() {
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-    for _ in 0..64 {
-        let steps = prop::collection::vec(step(), 240)
+    for length in [240; 64].into_iter().chain([42; 8]) {
+        let steps = prop::collection::vec(step(), length)
             .new_tree(&mut runner)
             .unwrap()
             .current();

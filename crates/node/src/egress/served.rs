@@ -17,8 +17,6 @@ use zeroize::Zeroizing;
 
 use super::uplink::Uplink;
 
-/// Refusals without a quarantine are journaled once for each host and rule, and only so many of one lease.
-const REPORTS: usize = 32;
 const RETRY: Duration = Duration::from_millis(200);
 
 /// The leases in service, by id and fence.
@@ -39,6 +37,7 @@ struct Served {
     uplink: Arc<Uplink>,
     claim: wire::LeaseClaim,
     terms: watch::Sender<Arc<Terms>>,
+    /// A refusal without a quarantine is reported once for each host and rule.
     reported: Mutex<BTreeSet<(String, &'static str)>>,
 }
 
@@ -206,7 +205,9 @@ impl Cluster for Served {
         } = refusal;
         if !denial.counts {
             let mut reported = self.reported.lock().await;
-            if reported.len() >= REPORTS || !reported.insert((host.clone(), denial.rule)) {
+            if reported.len() >= palyra_state::egress::REFUSALS as usize
+                || !reported.insert((host.clone(), denial.rule))
+            {
                 return;
             }
         }

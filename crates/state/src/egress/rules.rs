@@ -1,8 +1,8 @@
 //! What each command about egress does.
 
 use super::{
-    ATTESTATION_LABEL, ATTESTATION_LIFE, Action, AttestProxy, Policy, Proxy, QUARANTINE_CAUSE, Refuse,
-    SetPolicy, TrustProxy, UseSecret, policy, proxies, proxy, statement, trusted,
+    ATTESTATION_LABEL, ATTESTATION_LIFE, Action, AttestProxy, Policy, Proxy, QUARANTINE_CAUSE, REFUSALS,
+    Refuse, SetPolicy, TrustProxy, UseSecret, policy, proxies, proxy, statement, trusted,
 };
 use crate::dispatch::Failure;
 use crate::ids::Id;
@@ -198,6 +198,14 @@ fn printable(text: &str) -> String {
 
 fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
     let (lease, run) = command.claim.check(txn, txn.now)?;
+    if !command.counts {
+        if lease.refusals >= REFUSALS {
+            return Ok(());
+        }
+        let mut counted = lease.clone();
+        counted.refusals += 1;
+        leases::put_lease(txn, Some(&lease), &counted);
+    }
     let [scheme, host, code, rule] =
         [&command.scheme, &command.host, &command.code, &command.rule].map(|text| printable(text));
     let message = format!(

@@ -77,6 +77,7 @@ pub fn of(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &'stati
     let hold = |hold: &Hold| match hold.cause.as_str() {
         "digest_drift" => "digest_drift",
         "scope_violation" => "scope_violation",
+        "egress_violation" => "egress_violation",
         "cleanup" => "cleanup",
         _ => "operator",
     };

@@ -39,6 +39,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
     };
     let lease = leases::Lease {
         secrets_used: vec![text("api@2")],
+        refusals: 3,
         ..Default::default()
     };
     add(all, "egress_policy", &policy);

@@ -235,6 +235,7 @@ fn lease() -> Lease {
         accepted_at: 21,
         run_deadline_at: 22,
         secrets_used: Vec::new(),
+        refusals: 0,
     }
 }
 

@@ -10,7 +10,7 @@ mod lives;
 #[path = "policies.rs"]
 mod policies;
 #[path = "proxies.rs"]
-mod proxies;
+pub(crate) mod proxies;
 #[path = "vaults.rs"]
 pub(crate) mod vaults;
 

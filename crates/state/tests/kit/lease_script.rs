@@ -36,7 +36,7 @@ pub(crate) fn given(world: &mut World, made: &str) {
             let genesis = commands::genesis(world);
             world.accept(Actor::System, genesis);
         }
-        "node" => drop(world.node(name)),
+        "node" => drop(world.pair(name)),
         "lax" => fleet::lax(world),
         "policy" => fleet::policy(world, name.parse().expect(made)),
         "worker" => {

@@ -2,15 +2,46 @@
 
 use palyra_state::egress::{Claim, RemoveProxy, proxy};
 use palyra_state::leases::LeaseState;
-use palyra_state::{Actor, Command, cluster, tables};
+use palyra_state::{Actor, Command, cluster, leases, tables};
 
 use super::{Step, shown};
-use crate::kit::{World, egress, operator};
+use crate::kit::{World, egress, fleet, operator};
+
+/// Gives a worker two active leases with a network, which chance alone seldom does.
+pub(crate) fn begin_leases(world: &mut World) {
+    fleet::policy(world, 2);
+    fleet::lax(world);
+    let worker = fleet::ready(world, "busy", &["slots 2"]);
+    for name in ["first", "second"] {
+        fleet::grant(world, name, "lint");
+        let start = leases::StartRun {
+            run_id: world.id(name),
+            tool: "lint".to_owned(),
+            params: "{}".into(),
+            limits: Some(leases::Limits {
+                network: true,
+                ..Default::default()
+            }),
+            ttl_ms: 60_000,
+            ..Default::default()
+        };
+        world.accept(operator("root"), start);
+    }
+    for lease in tables::LEASES.list(&world.state, (), usize::MAX) {
+        world.accept(
+            worker.clone(),
+            leases::Accept {
+                lease_id: lease.id,
+                fence: lease.fence,
+                epoch: lease.epoch,
+            },
+        );
+    }
+}
 
 /// A proxy's next step towards a report, while a lease is active. Steps of runs and workers, which are rare, stay.
 pub(super) fn command(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
-    if step.kind >= 164 || !step.actor.is_multiple_of(3) || cluster::cluster(&world.state)?.feature_level < 4
-    {
+    if step.kind >= 164 || step.actor.is_multiple_of(3) || cluster::cluster(&world.state)?.feature_level < 4 {
         return None;
     }
     let leases = tables::LEASES.list(&world.state, (), usize::MAX);
