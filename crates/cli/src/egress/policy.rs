@@ -21,7 +21,8 @@ use crate::session::Global;
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// Prints the policy in force, as a file that `set` reads back
-    #[command(visible_aliases = ["get", "describe"], after_help = "Example:\n  palyra egress policy show > egress.toml")]
+    #[command(visible_aliases = ["get", "describe"])]
+    #[command(after_help = "Example:\n  palyra egress policy show > egress.toml")]
     Show,
     /// Replaces the policy, also for tools that are running
     #[command(after_help = "Example:\n  palyra egress policy set -f egress.toml --dry-run")]
@@ -75,7 +76,12 @@ async fn show(global: &Global, client: &Client) -> Result {
         return out.write(&format!("# version {}\n{text}", answer.version));
     }
     let policy = text.parse::<toml::Table>().ok();
-    let view = json!({"version": answer.version, "set_at": Moment(answer.set_at_ms), "set_by": answer.set_by, "policy": policy});
+    let view = json!({
+        "version": answer.version,
+        "set_at": Moment(answer.set_at_ms),
+        "set_by": answer.set_by,
+        "policy": policy,
+    });
     out.one(
         &view,
         answer.read.into(),

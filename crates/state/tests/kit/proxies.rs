@@ -4,11 +4,15 @@ use palyra_state::egress::{Claim, RemoveProxy, proxy};
 use palyra_state::leases::LeaseState;
 use palyra_state::{Actor, Command, cluster, leases, tables};
 
-use super::{Step, shown};
+use super::Step;
 use crate::kit::{World, egress, fleet, operator};
+
+/// The life of the leases with a network, which outlast most pauses between steps.
+const TTL_MS: u64 = 60_000;
 
 /// Gives a worker two active leases with a network, which chance alone seldom does.
 pub(crate) fn begin_leases(world: &mut World) {
+    world.pair("proxy");
     fleet::policy(world, 2);
     fleet::lax(world);
     let worker = fleet::ready(world, "busy", &["slots 2"]);
@@ -22,7 +26,7 @@ pub(crate) fn begin_leases(world: &mut World) {
                 network: true,
                 ..Default::default()
             }),
-            ttl_ms: 60_000,
+            ttl_ms: TTL_MS,
             ..Default::default()
         };
         world.accept(operator("root"), start);
@@ -47,8 +51,8 @@ pub(super) fn command(world: &mut World, step: &Step) -> Option<(Actor, Command)
     let leases = tables::LEASES.list(&world.state, (), usize::MAX);
     let lease = leases
         .into_iter()
-        .find(|lease| lease.state() == LeaseState::Active)?;
-    let (proxy_id, node, root) = (world.id("n1"), shown(world, "n1"), operator("root"));
+        .find(|lease| lease.state() == LeaseState::Active && lease.ttl == TTL_MS)?;
+    let (proxy_id, node, root) = (world.id("proxy"), world.node("proxy"), operator("root"));
     let claim = Claim {
         proxy_id,
         lease_id: lease.id,

@@ -231,10 +231,6 @@ fn begin(world: &mut World, step: &Step) -> (Actor, Command) {
             params: Bytes::from_static(b"{}"),
             inputs: step.two.is_multiple_of(2).then(manifest),
             effect: [Effect::Once, Effect::Idempotent][usize::from(step.kind % 2)] as i32,
-            limits: Some(leases::Limits {
-                network: true,
-                ..Default::default()
-            }),
             ttl_ms: 2_000,
             timeout_ms: [3_000, 60_000, 600_000][usize::from(step.actor) % 3],
             ..leases::StartRun::default()
