@@ -12,7 +12,32 @@ use std::{env, error, fs, process};
 
 /// Sources in one unit. With more, a machine of many cores waits for the last unit; with fewer, headers are read more
 /// often.
-const FILES_PER_UNIT: usize = 20;
+const FILES_PER_UNIT: usize = 36;
+
+/// Sources that only unused functions of the C API refer to, and the linker drops those. A feature that needs one of
+/// them fails to link until its line is taken out here.
+const UNUSED: [&str; 20] = [
+    "test_util/transaction_test_util",
+    "tools/",
+    "utilities/agg_merge/",
+    "utilities/backup/",
+    "utilities/blob_db/",
+    "utilities/cache_dump_load",
+    "utilities/cassandra/",
+    "utilities/env_mirror",
+    "utilities/fault_injection_",
+    "utilities/option_change_migration/",
+    "utilities/persistent_cache/",
+    "utilities/secondary_index/",
+    "utilities/simulator_cache/",
+    "utilities/sorted_run_builder/",
+    "utilities/transactions/lock/",
+    "utilities/transactions/optimistic_",
+    "utilities/transactions/pessimistic_",
+    "utilities/transactions/transaction_",
+    "utilities/transactions/write_prepared_",
+    "utilities/transactions/write_unprepared_",
+];
 
 fn main() -> Result<(), Box<dyn error::Error>> {
     println!("cargo:rerun-if-changed=build.rs");
@@ -105,7 +130,8 @@ fn told_by_cargo() -> Result<PathBuf, Box<dyn error::Error>> {
 fn made_from(sources: &Path) -> Result<String, env::VarError> {
     let version = sources.file_name().unwrap_or_default().to_string_lossy();
     let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
-    Ok(format!("{version} {} {features}\n", env::var("TARGET")?))
+    let (target, without) = (env::var("TARGET")?, UNUSED.join(" "));
+    Ok(format!("{version} {target} {features} without {without}\n"))
 }
 
 fn compile(sources: &Path, level: u32) -> Result<PathBuf, Box<dyn error::Error>> {
@@ -115,6 +141,7 @@ fn compile(sources: &Path, level: u32) -> Result<PathBuf, Box<dyn error::Error>>
     let mut files: Vec<PathBuf> = list
         .split_whitespace()
         .filter(|file| *file != "util/build_version.cc")
+        .filter(|file| !UNUSED.iter().any(|unused| file.starts_with(unused)))
         .map(|file| sources.join("rocksdb").join(file))
         .collect();
     files.push(sources.join("build_version.cc"));
