@@ -13,6 +13,7 @@ pub(crate) mod uplink;
 
 use std::io;
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -22,6 +23,12 @@ pub use proxy::{PORT, ProxyConfig};
 const ALPN: &[u8] = b"palyra-egress/1";
 /// The largest greeting holds a certificate that names the hosts of all secrets of a run.
 const GREETING_MAX: u32 = 256 * 1024;
+
+/// Each relayed connection takes two descriptors, and the usual soft limit is 1,024.
+pub(crate) fn raise_file_limit() -> nix::Result<()> {
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, most, most)
+}
 
 async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> io::Result<()> {
     let length = u32::try_from(message.encoded_len()).map_err(io::Error::other)?;

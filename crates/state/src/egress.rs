@@ -1,7 +1,7 @@
 //! Egress: the policy in force, the devices that are trusted as proxies, and what proxies report.
 //!
 //! What never lives here: the verdict on a request (`allowlist`). Invariants: without a policy nothing is allowed; a
-//! proxy acts only while its attestation counts, and only on a live lease that asked for the network.
+//! proxy acts only while its attestation counts, and only on a lease that asked for the network.
 
 mod rules;
 
@@ -24,7 +24,7 @@ use crate::{fleet, limits, tables};
 pub const ATTESTATION_LABEL: &[u8] = b"palyra egress attestation v1\0";
 /// The life of an attestation and of its certificate, in milliseconds.
 pub const ATTESTATION_LIFE: u64 = 6 * 60 * limits::MINUTE;
-/// The journal takes this many refusals of one lease that quarantine nobody, so that no tool can flood it.
+/// The journal takes this many refusals of one lease beside the one that ends it, so that no tool can flood it.
 pub const REFUSALS: u32 = 32;
 /// The cause of a quarantine under which the worker's other leases finish.
 pub(crate) const QUARANTINE_CAUSE: &str = "egress_violation";
@@ -177,6 +177,9 @@ pub struct Refuse {
     /// Whether the run fails and its worker is quarantined.
     #[prost(bool, tag = "7")]
     pub counts: bool,
+    /// The cause, with the address or second name that was refused.
+    #[prost(string, tag = "8")]
+    pub cause: String,
 }
 
 /// Journals the first use of a secret's version by a lease. Actor: the proxy's node. Reply: `Done`.
@@ -203,7 +206,19 @@ impl Proxy {
         identity::device(r, self.device_id).is_none_or(|device| device.status() != DeviceStatus::Trusted)
     }
 
-    /// Whether it may serve workers.
+    /// Whether `required_egress` lets workers use it. A key that signs by hand carries no traffic, so its workers use
+    /// any proxy.
+    #[must_use]
+    pub fn is_admitted(&self, r: &dyn Read) -> bool {
+        let policy = fleet::policy(r).unwrap_or_default();
+        policy.admits_proxy(&self.name)
+            || policy
+                .egress_proxies
+                .iter()
+                .any(|key| policy.admits_proxy(&key.name))
+    }
+
+    /// Whether its attestation counts.
     #[must_use]
     pub fn is_attested(&self, r: &dyn Read, now: u64) -> bool {
         now < self.attested_until && self.builds.contains(&self.build) && !self.is_revoked(r)
@@ -216,13 +231,27 @@ impl Claim {
     /// # Errors
     /// [`Code::ProxyUnattested`], [`Code::NoEgress`].
     pub fn check(&self, r: &dyn Read, now: u64) -> Result<(Lease, Run), Reject> {
-        if !proxy(r, self.proxy_id).is_some_and(|proxy| proxy.is_attested(r, now)) {
-            return Err(Reject::new(Code::ProxyUnattested, [&self.proxy_id]));
+        let (lease, run) = self.check_report(r, now)?;
+        if lease.state() != leases::LeaseState::Active {
+            return Err(Reject::new(Code::NoEgress, [&lease.id, &"it has ended"]));
         }
+        Ok((lease, run))
+    }
+
+    /// The lease and its run, if the proxy may report on them. That lasts until the lease's deadline, so that a tool
+    /// cannot outrun its refusal by exiting.
+    ///
+    /// # Errors
+    /// As [`Claim::check`].
+    pub fn check_report(&self, r: &dyn Read, now: u64) -> Result<(Lease, Run), Reject> {
+        let proxy = proxy(r, self.proxy_id).filter(|proxy| proxy.is_attested(r, now));
+        let proxy = proxy.ok_or_else(|| Reject::new(Code::ProxyUnattested, [&self.proxy_id]))?;
         let refused = |cause: &str| Reject::new(Code::NoEgress, [&self.lease_id, &cause]);
+        if !proxy.is_admitted(r) {
+            return Err(refused("required_egress does not name this proxy"));
+        }
         let lease = leases::lease(r, self.lease_id)
-            .filter(|lease| lease.fence == self.fence && now < lease.deadline_at)
-            .filter(|lease| lease.state() == leases::LeaseState::Active)
+            .filter(|lease| lease.fence == self.fence && lease.accepted_at != 0 && now < lease.deadline_at)
             .ok_or_else(|| refused("it is not active under this fence"))?;
         let run = leases::run(r, lease.run_id)
             .filter(|run| run.limits.as_ref().is_some_and(|limits| limits.network))

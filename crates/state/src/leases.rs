@@ -206,7 +206,7 @@ pub struct Lease {
     /// Secrets whose use by this lease is in the journal, as `name@version`.
     #[prost(string, repeated, tag = "23")]
     pub secrets_used: Vec<String>,
-    /// Its refused requests that are in the journal and ended nothing.
+    /// Its refused requests that are in the journal.
     #[prost(uint32, tag = "24")]
     pub refusals: u32,
 }

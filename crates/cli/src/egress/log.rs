@@ -37,6 +37,7 @@ struct RefusalView {
     port: u16,
     rule: String,
     code: String,
+    cause: String,
     quarantined: bool,
     draft: Option<String>,
 }
@@ -73,7 +74,7 @@ pub(super) async fn run(global: &Global, client: &Client, args: Log) -> Result {
     let drafts: BTreeSet<_> = refusals
         .iter()
         .filter(|one| one.quarantined)
-        .flat_map(|one| &one.draft)
+        .map(|one| one.draft.clone().unwrap_or_else(|| format!("# {}", one.cause)))
         .collect();
     if global.out().format.is_table() && !drafts.is_empty() {
         note("\nIf a request was right, an admin reviews the rule for it:");
@@ -109,6 +110,7 @@ impl RefusalView {
             tool: detail("tool"),
             run_id: detail("run"),
             code: detail("code"),
+            cause: detail("cause"),
             quarantined: detail("quarantined") == "true",
             worker_id: row.subject,
             host,

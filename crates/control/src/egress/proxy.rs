@@ -12,7 +12,7 @@ use palyra_proto::egress::v1 as wire;
 use palyra_proto::transcode;
 use palyra_state::egress::{self, Claim};
 use palyra_state::leases::{Lease, Run};
-use palyra_state::{Digest, Id, Read, ca, cluster, fleet, vault};
+use palyra_state::{Digest, Id, Read, ca, cluster, vault};
 
 use super::{new_nonce, proxy_info};
 use crate::base::caller::Caller;
@@ -32,10 +32,10 @@ impl Control {
         _request: wire::FindProxiesRequest,
     ) -> Result<wire::ListProxiesResponse, Error> {
         let (view, read) = self.read(None).await?;
-        let (now, policy) = (self.now_ms(&view), fleet::policy(&view).unwrap_or_default());
+        let now = self.now_ms(&view);
         let proxies = egress::proxies(&view)
             .into_iter()
-            .filter(|proxy| proxy.is_attested(&view, now) && policy.admits_proxy(&proxy.name))
+            .filter(|proxy| proxy.is_attested(&view, now) && proxy.is_admitted(&view))
             .map(|proxy| proxy_info(&view, proxy, now));
         Ok(wire::ListProxiesResponse {
             proxies: proxies.collect(),
@@ -66,6 +66,7 @@ impl Control {
             name: proxy.name,
             now_ms,
             listeners: listeners.collect(),
+            roots_step: ca::ca(&view).step,
         })
     }
 
@@ -215,7 +216,7 @@ impl Control {
         let claim = claim_of(caller, request.lease)?;
         // A node that is no proxy must not cost the log an entry.
         let (view, _) = self.read(None).await?;
-        claim.check(&view, self.now_ms(&view))?;
+        claim.check_report(&view, self.now_ms(&view))?;
         let command = egress::Refuse {
             claim,
             scheme: request.scheme,
@@ -224,6 +225,7 @@ impl Control {
             code: request.code,
             rule: request.rule,
             counts: request.counts,
+            cause: request.cause,
         };
         self.propose(request_id, caller.actor(), command).await?;
         Ok(wire::ReportRefusalResponse {})

@@ -24,6 +24,9 @@ const HANDSHAKE: Duration = Duration::from_secs(3);
 /// A proxy may have to wait for an election before it can answer.
 const GREETING: Duration = Duration::from_secs(12);
 
+/// Each search costs the cluster a read, so a lease without a proxy searches at most this often.
+const PAUSE: Duration = Duration::from_millis(100);
+
 type Greeted = (TlsStream<TcpStream>, wire::Welcome);
 
 /// The way to a proxy, for one lease or for a binding.
@@ -57,6 +60,13 @@ impl Dialer {
                 Err(error) => tracing::warn!(proxy = target.proxy.name, %error, "the egress proxy failed"),
             }
         }
+        // The lock keeps the connections of one lease from each choosing a proxy of their own.
+        let mut place = self.chosen.lock().await;
+        let is_new = |now: &Arc<Target>| chosen.as_ref().is_none_or(|failed| !Arc::ptr_eq(failed, now));
+        if let Some(target) = place.clone().filter(is_new) {
+            drop(place);
+            return target.greet(&self.hello).await;
+        }
         let (credential, _) = self.uplink.reload().await?;
         let found = self
             .uplink
@@ -79,7 +89,7 @@ impl Dialer {
             let target = Arc::new(Target::new(&credential, proxy)?);
             match target.greet(&self.hello).await {
                 Ok(greeted) => {
-                    *self.chosen.lock().await = Some(target);
+                    *place = Some(target);
                     return Ok(greeted);
                 }
                 Err(error) => causes.push(format!(
@@ -88,8 +98,9 @@ impl Dialer {
                 )),
             }
         }
+        tokio::time::sleep(PAUSE).await;
         let cause = if causes.is_empty() {
-            "none is attested".to_owned()
+            "none is attested and in required_egress".to_owned()
         } else {
             causes.join("; ")
         };

@@ -2,12 +2,13 @@
 //!
 //! Invariants: nobody is served without an attestation; this process leaves no core dump, because it holds secrets.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::resource::{Resource, setrlimit};
 use palyra_client::connect::wall_clock;
 use palyra_pki::attestation::{self, EgressBinding};
 use palyra_pki::tls::{self, SharedIdentity, SharedTrust};
@@ -48,14 +49,18 @@ pub struct ProxyConfig {
     pub roots: String,
 }
 
+/// The addresses of replicas and proxies, by their `host:port`.
+type Listeners = BTreeMap<String, Vec<SocketAddr>>;
+
 /// An attestation that the cluster has accepted, and the cluster's newest word.
 #[derive(Clone)]
 struct Attested {
     tls: TlsAcceptor,
-    trust_generation: u64,
+    /// The generation of the trusted roots, and the step of their rotation.
+    roots: (u64, u64),
     name: String,
     log_ms: u64,
-    forbidden: Vec<SocketAddr>,
+    forbidden: Listeners,
 }
 
 struct Proxy {
@@ -110,9 +115,7 @@ fn internal(error: impl std::fmt::Display) -> Error {
 }
 
 fn harden() -> nix::Result<()> {
-    // Each tunnel takes two descriptors, and the usual soft limit is 1,024.
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    super::raise_file_limit()?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
     nix::sys::prctl::set_dumpable(false)
 }
@@ -131,6 +134,21 @@ fn own_key(home: &Home) -> Result<KeyPair> {
         }
         Err(error) => Err(Error::io("read", &path, &error)),
     }
+}
+
+/// A lookup that fails keeps the addresses that were known, so that it opens none of them to tools.
+async fn resolve(names: &[String], known: Option<&Listeners>) -> Listeners {
+    let lookups = names.iter().cloned().map(|name| async move {
+        let addresses = match timeout(POLL, lookup_host(name.clone())).await {
+            Ok(Ok(found)) => found.collect(),
+            _ => known
+                .and_then(|known| known.get(&name))
+                .cloned()
+                .unwrap_or_default(),
+        };
+        (name, addresses)
+    });
+    futures::future::join_all(lookups).await.into_iter().collect()
 }
 
 impl Proxy {
@@ -168,25 +186,16 @@ impl Proxy {
             })
             .await?;
         let held = self.attested.borrow().clone();
-        let names = challenge.listeners.iter().chain([&self.address]);
-        let lookups =
-            futures::future::join_all(names.map(|name| timeout(POLL, lookup_host(name.clone())))).await;
-        let mut forbidden: Vec<SocketAddr> = lookups.into_iter().flatten().flatten().flatten().collect();
-        // A lookup that fails must not open an address that was known.
-        forbidden.extend(held.iter().flat_map(|held| &held.forbidden));
-        forbidden.sort();
-        forbidden.dedup();
-        let (trust_generation, is_young) = (
-            credential.trust_generation,
-            challenge.attested_for_ms > ATTESTATION_LIFE / 2,
-        );
-        let tls = match held.filter(|held| is_young && held.trust_generation == trust_generation) {
+        let forbidden = resolve(&challenge.listeners, held.as_ref().map(|held| &held.forbidden)).await;
+        let roots = (credential.trust_generation, challenge.roots_step);
+        let is_young = challenge.attested_for_ms > ATTESTATION_LIFE / 2;
+        let tls = match held.filter(|held| is_young && held.roots == roots) {
             Some(held) => held.tls,
             None => self.attest(&credential, &challenge).await?,
         };
         Ok(Attested {
             tls,
-            trust_generation,
+            roots,
             name: challenge.name,
             log_ms: challenge.now_ms,
             forbidden,
@@ -265,7 +274,14 @@ impl Proxy {
             welcome.binding = self.bind(&attested, &certificate)?.encode().into();
             return send(&mut stream, &welcome).await;
         };
-        let opened = self.leases.open(claim, certificate, attested.forbidden).await;
+        let opened = self
+            .leases
+            .open(
+                claim,
+                certificate,
+                attested.forbidden.into_values().flatten().collect(),
+            )
+            .await;
         drop(stranger);
         match opened.and_then(|lease| Ok((lease.authority_pem().map_err(io::Error::other)?, lease))) {
             Ok((authority, lease)) => {

@@ -17,6 +17,8 @@ use zeroize::Zeroizing;
 
 use super::uplink::Uplink;
 
+/// A try takes seconds while there is no quorum, so these outlast a lease of the usual length.
+const REPORT_TRIES: usize = 20;
 const RETRY: Duration = Duration::from_millis(200);
 
 /// The leases in service, by id and fence.
@@ -220,15 +222,21 @@ impl Cluster for Served {
             code: denial.code.to_owned(),
             rule: denial.rule.to_owned(),
             counts: denial.counts,
+            cause: denial.message,
         };
         let uplink = Arc::clone(&self.uplink);
         // The report is a task of its own, so that a tool cannot withdraw it by hanging up.
         let report = tokio::spawn(async move {
-            let sent = uplink.call(request.clone(), |mut service, request| async move {
-                service.report_refusal(request).await
-            });
-            if let Err(error) = sent.await {
+            for _ in 0..REPORT_TRIES {
+                let sent = uplink.call(request.clone(), |mut service, request| async move {
+                    service.report_refusal(request).await
+                });
+                let Err(error) = sent.await else { break };
                 tracing::warn!(?request, %error, "a refusal is not in the journal");
+                if error.kind() == io::ErrorKind::PermissionDenied {
+                    break;
+                }
+                sleep(RETRY).await;
             }
         });
         let _ = report.await;

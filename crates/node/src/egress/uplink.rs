@@ -7,6 +7,7 @@ use std::time::Duration;
 use palyra_client::{Class, Client, ConnectOptions, Endpoints, Limits, Repeat};
 use palyra_pki::Credential;
 use palyra_proto::egress::v1::proxy_service_client::ProxyServiceClient;
+use palyra_state::Code;
 use tokio::sync::Mutex;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -18,8 +19,9 @@ const LIMITS: Limits = Limits {
     total: Duration::from_secs(10),
     attempt: Duration::from_millis(2_500),
 };
-/// The time between the cluster's first sight of a renewed certificate and its place in the folder.
-const PROMOTION: Duration = Duration::from_millis(500);
+/// The cluster sees a renewed certificate a moment before the agent has promoted it in the folder.
+const PROMOTION: Duration = Duration::from_millis(200);
+const PROMOTION_LOOKS: usize = 25;
 
 /// The way to the cluster.
 pub(crate) struct Uplink {
@@ -80,16 +82,20 @@ impl Uplink {
         };
         let send = |channel| send(ProxyServiceClient::new(channel), request.clone());
         let mut answer = Box::pin(client.pool().call(Repeat::Read, LIMITS, &send)).await;
-        if answer
-            .as_ref()
-            .is_err_and(|error| error.code == palyra_state::Code::CertificateSuperseded.to_string())
-        {
+        let is_superseded =
+            |error: &palyra_client::Error| error.code == Code::CertificateSuperseded.to_string();
+        for _ in 0..PROMOTION_LOOKS {
+            if !answer.as_ref().is_err_and(is_superseded) {
+                break;
+            }
             tokio::time::sleep(PROMOTION).await;
             answer = Box::pin(self.reload().await?.1.pool().call(Repeat::Read, LIMITS, &send)).await;
         }
         answer.map_err(|error| {
             let kind = match error.class {
-                Class::Denied | Class::Precondition => io::ErrorKind::PermissionDenied,
+                Class::Denied | Class::Precondition if !is_superseded(&error) => {
+                    io::ErrorKind::PermissionDenied
+                }
                 _ => io::ErrorKind::Other,
             };
             io::Error::new(kind, format!("{}: {}; {}", error.code, error.message, error.next))

@@ -266,6 +266,7 @@ impl Task {
         self.fetch(&place).await?;
         let mut spec = self.spec(&place, bounds).await?;
         let outlet = super::outlet::Outlet::open(self, &place.dir, &mut spec).await;
+        self.ended_already()?;
         let _outlet = outlet.map_err(|error| Trouble::refused("egress_unavailable", error.to_string()))?;
         // The inputs may have taken long.
         let renewed = self.renewed().await;

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_proto::egress::v1::LeaseClaim;
+use palyra_proto::egress::v1::{LeaseClaim, Welcome};
 use rustix::net::{
     self, AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, SocketType,
@@ -19,6 +19,7 @@ use rustix::net::{
 use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream, UnixDatagram};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::bundle;
 use super::lease::Task;
@@ -31,6 +32,8 @@ pub(super) const HOST: &str = "127.0.0.1";
 pub(super) const PORT: u16 = 3128;
 /// Further connections of a lease wait in the listener's queue, so that no tool uses up the supervisor's descriptors.
 const CONNECTIONS: usize = 256;
+/// A run waits this long for a proxy, so that the restart of the only one uses up no grant.
+const PATIENCE: Duration = Duration::from_secs(30);
 /// A TLS record holds this much.
 const BUFFER: usize = 16 * 1024;
 
@@ -50,7 +53,8 @@ impl Outlet {
             fence: task.offer.fence,
         };
         let dialer = Arc::new(Dialer::new(Arc::clone(&task.shared.uplink), Some(claim)));
-        let authority = Box::pin(dialer.connect()).await?.1.authority_pem;
+        crate::egress::raise_file_limit()?;
+        let authority = first_welcome(task, &dialer).await?.authority_pem;
         spec.egress = Some(Egress {
             folder: folder.to_owned(),
             has_bundle: !authority.is_empty(),
@@ -67,6 +71,17 @@ impl Outlet {
             }
         });
         Ok(Some(Outlet { _relay: relay }))
+    }
+}
+
+async fn first_welcome(task: &Task, dialer: &Dialer) -> io::Result<Welcome> {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        match Box::pin(dialer.connect()).await {
+            Err(_) if Instant::now() < until && task.ears.stop.borrow().is_none() => {}
+            greeted => return greeted.map(|(_, welcome)| welcome),
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 

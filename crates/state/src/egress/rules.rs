@@ -197,21 +197,21 @@ fn printable(text: &str) -> String {
 }
 
 fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
-    let (lease, run) = command.claim.check(txn, txn.now)?;
-    if !command.counts {
-        if lease.refusals >= REFUSALS {
-            return Ok(());
-        }
-        let mut counted = lease.clone();
-        counted.refusals += 1;
-        leases::put_lease(txn, Some(&lease), &counted);
+    let (before, run) = command.claim.check_report(txn, txn.now)?;
+    let is_free = fleet::worker(txn, before.worker_id).is_some_and(|worker| worker.quarantine.is_none());
+    // A lease that was ended by a quarantine must not bring it back after an operator has lifted it.
+    let is_late = is_free && before.end_reason() != leases::EndReason::Quarantined;
+    let quarantines = command.counts && (before.is_live() || is_late);
+    if !quarantines && before.refusals >= REFUSALS {
+        return Ok(());
     }
+    let mut lease = before.clone();
+    lease.refusals += 1;
+    leases::put_lease(txn, Some(&before), &lease);
     let [scheme, host, code, rule] =
         [&command.scheme, &command.host, &command.code, &command.rule].map(|text| printable(text));
-    let message = format!(
-        "{code}: {host} port {} is refused by the egress rule {rule}",
-        command.port
-    );
+    let cause = printable(&command.cause);
+    let message = format!("{code}: {cause}");
     txn.emit(
         "egress.refused",
         lease.worker_id,
@@ -224,16 +224,19 @@ fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
             ("port", command.port.to_string()),
             ("code", code),
             ("rule", rule),
+            ("cause", cause),
             ("quarantined", command.counts.to_string()),
         ],
     );
-    if command.counts {
+    if quarantines && lease.is_live() {
         let failure = Failure {
             code: "egress_refused".to_owned(),
             message: format!("{message}; see `palyra egress log`"),
         };
         // Another attempt would quarantine the next worker too.
         leases::fail(txn, &lease, &run, failure);
+    }
+    if quarantines {
         fleet::hold_back(txn, lease.worker_id, QUARANTINE_CAUSE, &message, Some(lease.id));
     }
     Ok(())

@@ -123,10 +123,29 @@ pub(super) fn recheck(txn: &mut Txn<'_>, command: &Recheck) -> Result<Reply, Rej
             .and_then(|statement| verify::hold(txn.now, *id, &policy, &statement));
         match outcome {
             Ok(passed) => keep(txn, *id, policy.version, passed),
+            Err(fault) if needs_another_proxy(txn, &fault) => unbind(txn, *id, &fault),
             Err(fault) => ended += hold_back(txn, *id, "digest_drift", &fault.noted(), None),
         }
     }
     Ok(Reply::Counted(Counted { count }))
+}
+
+/// A worker does not choose its proxy, so one that was replaced is no fault of the worker's.
+fn needs_another_proxy(r: &dyn Read, fault: &Reject) -> bool {
+    matches!(
+        fault.kind(),
+        Code::EgressUnknown | Code::EgressOther | Code::EgressForged
+    ) && !egress::proxies(r).is_empty()
+}
+
+/// Voids a statement, so that the worker is asked for one with another binding.
+fn unbind(txn: &mut Txn<'_>, id: Id, fault: &Reject) {
+    txn.emit("worker.rechecked", id, [("code", fault.code())]);
+    change(txn, id, |worker| {
+        if let Some(attested) = worker.attested.as_mut() {
+            attested.policy_version = 0;
+        }
+    });
 }
 
 /// A statement holds under a new policy too.

@@ -57,6 +57,7 @@ pub fn refuse(claim: Claim, counts: bool) -> egress::Refuse {
         code,
         rule,
         counts,
+        cause: "it is not listed".to_owned(),
     }
 }
 
