@@ -74,7 +74,9 @@ fn enter() -> Result<()> {
         return Ok(());
     }
     // The server needs a private address, because the proxy never dials loopback.
-    let script = format!("ip link set lo up && ip addr add {HOST}/32 dev lo && exec \"$@\"");
+    let network = format!("ip link set lo up && ip addr add {HOST}/32 dev lo");
+    // Closed connections would use up the ports, and each side would measure the kernel's search for a free one.
+    let script = format!("{network} && echo 0 >/proc/sys/net/ipv4/tcp_max_tw_buckets && exec \"$@\"");
     let error = std::process::Command::new("unshare")
         .args(["--map-root-user", "--net", "sh", "-c", &script, "sh"])
         .arg(std::env::current_exe()?)
