@@ -100,8 +100,8 @@ has_voters() { [ "$(voters)" = "$1" ]; }
 build() {
     if [ -z "${PALYRA_BIN:-}" ]; then
         . "$here/../.ci/toolchain.sh"
-        local from=$SECONDS usual="about thirteen minutes on two cores, the first time on this machine"
-        [ -x "$CARGO_TARGET_DIR/debug/palyrad" ] && usual="seconds, or up to two minutes after a git pull"
+        local from=$SECONDS usual="about twelve minutes on two cores, the first time on this machine"
+        [ -x "$CARGO_TARGET_DIR/debug/palyrad" ] && usual="seconds, or up to three minutes after a git pull"
         say "[1/2] Building palyrad and palyra: $usual."
         (cd "$here/.." && cargo build --locked --workspace --bin palyrad --bin palyra) || die "the build failed"
         say "[1/2] Built in $(minutes $((SECONDS - from)))."
