@@ -308,6 +308,10 @@ fn a_replica_that_was_removed_while_it_was_off_hears_it_at_its_start() {
         let mut world = World::born(3).await;
         let removed = world.leader().await % 3 + 1;
         world.kill(removed);
+        world.replicas[&world.leader().await]
+            .remove(removed)
+            .await
+            .unwrap();
         for replica in world.replicas.values() {
             replica.set_peer_handler(Arc::new(Without(removed)));
         }
@@ -315,5 +319,20 @@ fn a_replica_that_was_removed_while_it_was_off_hears_it_at_its_start() {
         assert_eq!(unfit(&world.replicas[&removed]).await, Unfit::Removed);
         let leader = &world.replicas[&world.leader().await];
         until(leader, |status| status.role == Role::Leader).await;
+    });
+}
+
+#[test]
+fn a_voter_whose_record_has_ended_stays_to_commit_its_removal() {
+    run(50, || async {
+        let world = World::born(2).await;
+        let leader = &world.replicas[&world.leader().await];
+        let removed = 3 - leader.id();
+        leader.set_peer_handler(Arc::new(Without(removed)));
+        // Simulated time: the replica asks the leader several times meanwhile.
+        platform::sleep(Duration::from_secs(5)).await;
+        assert_eq!(*world.replicas[&removed].unfit().borrow(), None);
+        leader.remove(removed).await.unwrap();
+        assert_eq!(unfit(&world.replicas[&removed]).await, Unfit::Removed);
     });
 }
