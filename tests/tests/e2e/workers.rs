@@ -82,7 +82,14 @@ async fn allow_next(cluster: &Cluster) {
             ..ListApprovalsRequest::default()
         };
         let listed = client.list_approvals(request).await.ok()?;
-        listed.approvals.into_iter().next().map(|approval| approval.id)
+        // Earlier tests on this cluster leave approvals of their own.
+        let ours = listed.approvals.into_iter().find(|approval| {
+            approval
+                .prompt
+                .as_ref()
+                .is_some_and(|prompt| prompt.summary == "sums")
+        });
+        ours.map(|approval| approval.id)
     })
     .await;
     let decide = DecideRequest {
