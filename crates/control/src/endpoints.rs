@@ -48,6 +48,15 @@ impl Control {
         }
     }
 
+    /// Drops the kept list. A node that attaches after a change of the replicas hears no row of that change.
+    pub(crate) fn forget_endpoints(&self) {
+        *self
+            .told_endpoints()
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     fn endpoints_now(&self) -> Vec<Endpoint> {
         let members = cluster::replicas(&self.replica().view())
             .into_iter()

@@ -42,6 +42,9 @@ impl Control {
 
     fn carry_out(&self, rows: &[Arc<Row>]) {
         let Some(last) = rows.last() else { return };
+        if rows.iter().any(|row| row.action.starts_with("cluster.replica_")) {
+            self.forget_endpoints();
+        }
         self.readers().publish(rows);
         self.marks().note(last.index);
         let view = self.replica().view();
