@@ -292,7 +292,7 @@ impl Drop for Relics {
 /// A wall clock that processes are shown in place of the machine's.
 struct Clock {
     page: PathBuf,
-    library: PathBuf,
+    shim: PathBuf,
     offset: i64,
 }
 
@@ -301,16 +301,16 @@ impl Clock {
     fn at(dir: &Path, now: u64) -> Result<Self, String> {
         let here = std::env::current_exe().unwrap();
         let mut folders = here.ancestors().skip(1).take(2);
-        let library = folders.find_map(|folder| {
-            let library = folder.join("libjepsen_skew.so");
-            library.is_file().then_some(library)
+        let shim = folders.find_map(|folder| {
+            let shim = folder.join("libjepsen_skew.so");
+            shim.is_file().then_some(shim)
         });
         let page = dir.join("clock");
         std::fs::write(&page, page::blank()).unwrap();
         let real = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let offset = i128::from(now) * 1_000_000_000 - i128::try_from(real.as_nanos()).unwrap();
         let mut clock = Self {
-            library: library.ok_or("libjepsen_skew.so is missing: cargo build --workspace --bins")?,
+            shim: shim.ok_or("libjepsen_skew.so is missing: cargo build --workspace --bins")?,
             page,
             offset: i64::try_from(offset).unwrap(),
         };
@@ -329,9 +329,6 @@ impl Clock {
     }
 
     fn environment(&self) -> Vec<(&'static str, PathBuf)> {
-        vec![
-            ("LD_PRELOAD", self.library.clone()),
-            (VARIABLE, self.page.clone()),
-        ]
+        vec![("LD_PRELOAD", self.shim.clone()), (VARIABLE, self.page.clone())]
     }
 }
