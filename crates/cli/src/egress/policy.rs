@@ -102,6 +102,14 @@ pub(super) async fn allow(global: &Global, client: &Client, url: &str, change: C
                 "write it as https://api.example.com",
             )
         })?;
+    if !matches!(target.scheme.as_str(), "http" | "https") {
+        let cause = format!("the proxy carries http and https, not {}", target.scheme);
+        return Err(Failure::local(
+            Class::Invalid,
+            cause,
+            "write it as https://api.example.com",
+        ));
+    }
     let add = |list: &mut Allowlist| {
         if list.judge_host(&target.host).is_err() {
             list.hosts.push(target.host.as_str().to_owned());
