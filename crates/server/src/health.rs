@@ -57,12 +57,14 @@ pub(crate) fn source(
 
 fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Meter, disk: &Disk) -> Sample {
     let status = replica.status();
-    let not_ready = match (status.leader, control.check_fresh()) {
+    let symptom = match (status.leader, control.check_fresh()) {
         (None, _) => Some("no leader is known".to_owned()),
         (Some(_), Err(error)) => Some(error.to_string()),
         (Some(_), Ok(())) if control.is_draining() => Some("it is about to stop".to_owned()),
-        (Some(_), Ok(())) => disk.trouble().map(str::to_owned),
+        (Some(_), Ok(())) => None,
     };
+    // The disk comes first, because a replica whose disk hangs soon loses its leader and its freshness as well.
+    let not_ready = disk.trouble().map(str::to_owned).or(symptom);
     let mut figures = raft_figures(&status);
     figures.extend(control_figures(control, replica));
     figures.extend(worker_figures(control, replica));
