@@ -9,6 +9,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
+mod backup;
 mod cli;
 mod config;
 mod convert;
@@ -29,6 +30,7 @@ mod metered;
 mod nodeplane;
 mod offline;
 mod open_files;
+mod outbound;
 mod own;
 mod ports;
 mod quic;
