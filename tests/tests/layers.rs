@@ -21,6 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
     ("palyra-console", &["palyra-proto", "palyra-state"]),
     ("palyra-egress", &["palyra-fault", "palyra-state", "palyra-pki"]),
+    ("palyra-backup", &["palyra-pki"]),
     ("palyra-quic", &["palyra-proto"]),
     (
         "palyra-replica",
@@ -48,6 +49,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-server",
         &[
+            "palyra-backup",
             "palyra-console",
             "palyra-fault",
             "palyra-control",
@@ -79,6 +81,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-cli",
         &[
+            "palyra-backup",
             "palyra-client",
             "palyra-node",
             "palyra-host",

@@ -38,7 +38,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Cluster",
         &[
-            "cluster", "console", "ca", "operator", "policy", "token", "session", "journal",
+            "cluster", "backup", "console", "ca", "operator", "policy", "token", "session", "journal",
         ],
     ),
     (
@@ -106,6 +106,9 @@ pub(crate) enum Command {
     /// What the tools on workers may reach
     #[command(subcommand)]
     Egress(crate::egress::Verb),
+    /// The whole state in one sealed file, and the way back
+    #[command(subcommand)]
+    Backup(crate::backup::Verb),
     /// Who did what: the record of every accepted action
     #[command(
         after_help = "Example:\n  palyra journal --since yesterday --actor anna\n  palyra journal --subject web-1"

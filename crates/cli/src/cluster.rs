@@ -1,6 +1,6 @@
 //! `palyra cluster`: birth, health and membership.
 
-mod init;
+pub(crate) mod init;
 mod status;
 
 use std::path::PathBuf;
@@ -27,6 +27,11 @@ pub(crate) enum Verb {
                             --advertise-host r1.example --context prod"
     )]
     Init(Init),
+    /// Makes a new cluster from the folders of one that has lost its majority
+    #[command(
+        after_help = "Example:\n  palyra cluster recover r1\n  palyra cluster recover r1 --data-dir r1-new"
+    )]
+    Recover(crate::backup::recover::Recover),
     /// Lists replicas
     #[command(visible_alias = "list", after_help = "Example:\n  palyra cluster ls -o wide")]
     Ls,
@@ -102,6 +107,9 @@ pub(crate) struct Init {
 
 /// Does what was asked about the cluster.
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    if let Verb::Recover(recover) = verb {
+        return crate::backup::recover::run(global, &recover);
+    }
     if let Verb::Init(init) = verb {
         return init::run(global, &init);
     }
@@ -109,7 +117,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
         Verb::Ls => status::list(global, &session).await?,
         Verb::Status { watch: true } => status::watch(global, &session).await?,
-        Verb::Init(_) | Verb::Status { .. } => status::once(global, &session).await?,
+        Verb::Init(_) | Verb::Recover(_) | Verb::Status { .. } => status::once(global, &session).await?,
         Verb::JoinToken { name, ttl } => join_token(global, &session, name, ttl).await?,
         Verb::TransferLeader { to } => transfer_leader(global, &session.client, to.as_deref()).await?,
         Verb::RemoveReplica { replica, force } => {

@@ -8,6 +8,7 @@
 
 mod approval;
 mod args;
+mod backup;
 mod bearer;
 mod browser;
 mod bulk;
@@ -100,6 +101,7 @@ async fn run(cli: Cli) -> Result {
     let global = cli.global;
     match cli.command {
         Command::Cluster(verb) => cluster::run(&global, verb).await,
+        Command::Backup(verb) => backup::run(&global, verb).await,
         Command::Ca(verb) => ca::run(&global, verb).await,
         Command::Pairing(verb) => pairing::run(&global, verb).await,
         Command::Node(verb) => node::run(&global, verb).await,

@@ -9,6 +9,7 @@
 
 mod approvals;
 mod authorities;
+mod backup;
 mod bearer;
 mod bulk;
 mod client;

@@ -145,6 +145,13 @@ calls! {
         Get                   Viewer   unary  get_grant;
         Revoke                Operator unary  revoke_grant;
     }
+    "palyra.backup.v1.BackupService" {
+        GetBackups            Viewer   unary  get_backups;
+        SaveBackup            Admin    stream save_backup;
+        RecordBackup          Admin    unary  record_backup;
+        SetBackupSchedule     Admin    unary  set_backup_schedule;
+        RemoveBackupSchedule  Admin    unary  remove_backup_schedule;
+    }
     "palyra.bulk.v1.BulkService" {
         CordonNodes           Operator unary  cordon_nodes;
         UncordonNodes         Operator unary  uncordon_nodes;

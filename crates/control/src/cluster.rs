@@ -51,7 +51,11 @@ impl Control {
         let present = voters.iter().filter(|replica| takes_part(replica)).count();
         let majority = voters.len() / 2 + 1;
         Ok(wire::StatusResponse {
-            cluster_id: self.cluster_id().to_string(),
+            cluster_id: self.present_id().to_string(),
+            founding_id: self
+                .restored_as()
+                .map_or_else(String::new, |_| self.cluster_id().to_string()),
+            backups: Some(crate::backup::status(&view, self.now_ms(&view))),
             trust_domain: self.trust_domain().to_string(),
             leader_id: status.leader.unwrap_or(0),
             term: status.term,
@@ -63,6 +67,7 @@ impl Control {
                 .staleness_warning(&view)
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
                 .into_iter()
+                .chain(crate::backup::warning(&view, self.now_ms(&view)))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .collect(),
             read: Some(self.read_info(view.index())),

@@ -2,6 +2,7 @@
 
 pub(crate) mod acks;
 pub(crate) mod admission;
+pub(crate) mod backups;
 pub(crate) mod connections;
 pub(crate) mod endpoints;
 pub(crate) mod ends;

@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use palyra_pki::{Authority, Kek, TrustBundle, TrustDomain};
@@ -20,6 +20,7 @@ use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::limits::{COMMITS, Limits, Timings};
 use crate::components::admission::Admission;
+use crate::components::backups::BackupWriter;
 use crate::components::connections::Connections;
 use crate::components::endpoints::Told;
 use crate::components::ends::Ends;
@@ -86,6 +87,7 @@ struct Inner {
     replica: Replica,
     first_authority: Authority,
     keks: HeldKeks,
+    backup_writer: OnceLock<BackupWriter>,
     registry: Registry,
     connections: Arc<Connections>,
     waiters: Waiters,
@@ -156,6 +158,7 @@ impl Control {
                 replica,
                 first_authority: keys.authority,
                 keks: HeldKeks::new(keys.kek, vault.keks()),
+                backup_writer: OnceLock::new(),
                 registry: Registry::new(&limits, timings.heartbeat_timeout.min(timings.stall_timeout)),
                 connections: Connections::new(limits.connections),
                 waiters: Waiters::new(limits.waiters),
@@ -260,6 +263,10 @@ impl Control {
 
     pub(crate) fn keks(&self) -> &HeldKeks {
         &self.inner.keks
+    }
+
+    pub(crate) fn backup_writer(&self) -> &OnceLock<BackupWriter> {
+        &self.inner.backup_writer
     }
 
     pub(crate) fn registry(&self) -> &Registry {

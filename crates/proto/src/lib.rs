@@ -18,6 +18,7 @@ macro_rules! package {
 
 package!(access, "palyra.access.v1");
 package!(approval, "palyra.approval.v1");
+package!(backup, "palyra.backup.v1");
 package!(bulk, "palyra.bulk.v1");
 package!(ca, "palyra.ca.v1");
 package!(cluster, "palyra.cluster.v1");

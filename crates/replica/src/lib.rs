@@ -25,6 +25,7 @@ mod machine;
 mod members;
 mod meta;
 mod network;
+pub mod offline;
 mod orphan;
 mod peer;
 mod propose;
@@ -197,6 +198,14 @@ impl Replica {
     #[must_use]
     pub fn view(&self) -> View {
         self.core.machine.view()
+    }
+
+    /// Writes a copy of the database to the new folder `dir`. It waits for the disk.
+    ///
+    /// # Errors
+    /// As [`Engine::checkpoint`].
+    pub fn checkpoint(&self, dir: &std::path::Path) -> palyra_storage::Result<()> {
+        self.core.machine.engine().checkpoint(dir)
     }
 
     /// Looks into the state as it is, without pinning it. Each key is read as it is at that moment, and `look` may be

@@ -306,7 +306,7 @@ impl Machine {
 }
 
 /// Applies one entry on top of what the overlay holds, and says what happened.
-fn apply_entry(
+pub(crate) fn apply_entry(
     overlay: &mut Overlay<'_>,
     applied: &mut Applied,
     rows: &mut Vec<Row>,

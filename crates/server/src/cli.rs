@@ -47,6 +47,9 @@ enum Verb {
         after_help = "Example:\n  palyrad admin-recover --data-dir /var/lib/palyra/r1 --out admin.json"
     )]
     AdminRecover(recover::Args),
+    /// Does what `palyra backup restore` and `palyra cluster recover` ask on standard input.
+    #[command(hide = true, after_help = "Example:\n  palyrad offline < request.json")]
+    Offline,
     /// Prints the version.
     #[command(after_help = "Example:\n  palyrad version")]
     Version,
@@ -156,6 +159,7 @@ pub fn main() -> ExitCode {
         Verb::CheckConfig(file) => startup::check(&file.config),
         Verb::JournalVerify(args) => offline::verify_journal(&args.data_dir, args.output == "json"),
         Verb::AdminRecover(args) => with_runtime(|| recover::ask(args)),
+        Verb::Offline => crate::backup::answer(),
         Verb::Version => {
             println!("palyrad {}", env!("CARGO_PKG_VERSION"));
             Ok(())

@@ -8,6 +8,8 @@ use std::fmt;
 use std::path::Path;
 use std::process::ExitCode;
 
+use palyra_backup::offline::Refusal;
+
 use crate::config::ConfigError;
 use crate::files::{self, FilesError};
 
@@ -57,6 +59,10 @@ pub(crate) enum Code {
     Absent,
     /// `kek.command` failed, as when its key service is down.
     KekCommand,
+    /// The folder's cluster was recovered as another one.
+    Fenced,
+    /// A file is no backup, or a damaged one.
+    BackupDamaged,
 }
 
 impl Code {
@@ -71,7 +77,8 @@ impl Code {
             Code::Precondition | Code::AddressDenied | Code::Foreign | Code::Damaged => 7,
             Code::Removed | Code::Outdated | Code::Overruled => 7,
             Code::Conflict => 11,
-            Code::Problems => 14,
+            Code::Fenced => 7,
+            Code::Problems | Code::BackupDamaged => 14,
             Code::Address | Code::InUse | Code::Disk | Code::Clock | Code::Absent | Code::KekCommand => {
                 MAY_PASS
             }
@@ -100,6 +107,8 @@ impl Code {
             Code::Clock => "E9114",
             Code::Absent => "E9115",
             Code::KekCommand => "E9122",
+            Code::Fenced => "E9123",
+            Code::BackupDamaged => "E9124",
         }
     }
 }
@@ -120,6 +129,15 @@ impl Failure {
         }
     }
 
+    /// For `palyra`, which has asked this process.
+    pub(crate) fn into_refusal(self) -> Refusal {
+        Refusal {
+            code: self.code.as_str().to_owned(),
+            message: self.message,
+            exit: self.code.exit(),
+        }
+    }
+
     /// For the process.
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.code.exit())
@@ -131,6 +149,8 @@ impl fmt::Display for Failure {
         write!(f, "{}: {}", self.code.as_str(), self.message)
     }
 }
+
+impl std::error::Error for Failure {}
 
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Failure {

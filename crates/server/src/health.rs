@@ -68,6 +68,7 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
     let mut figures = raft_figures(&status);
     figures.extend(control_figures(control, replica));
     figures.extend(worker_figures(control, replica));
+    figures.extend(crate::backup::gauges(replica).map(gauge));
     figures.extend(renewal_figures(control));
     figures.extend(disk_figures(meter, disk));
     figures.push(gauge((

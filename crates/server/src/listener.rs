@@ -17,6 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use palyra_control::Control;
 use palyra_control::network_of;
 use palyra_pki::PeerIdentity;
 use rustls::ServerConfig;
@@ -110,6 +111,7 @@ pub(crate) struct Listener {
     handshake: Handshake,
     admit: Admit,
     limits: Limits,
+    readmits: Option<Control>,
     slots: Arc<Slots>,
     stop: Stop,
 }
@@ -147,7 +149,16 @@ impl Listener {
             admit,
             limits,
             slots,
+            readmits: None,
             stop,
+        }
+    }
+
+    /// Has `control` record, before their admission, certificates that a restore has lost.
+    pub(crate) fn readmitting(self, control: Control) -> Listener {
+        Listener {
+            readmits: Some(control),
+            ..self
         }
     }
 
@@ -201,6 +212,7 @@ impl Listener {
                 limit: self.limits.handshake,
                 tls: (self.handshake)(),
                 admit: Arc::clone(&self.admit),
+                readmits: self.readmits.clone(),
                 cancel: self.stop.now.child_token(),
             };
             let deliver = deliver.clone();
@@ -224,6 +236,7 @@ struct Pending {
     slot: Slot,
     limit: Duration,
     tls: (Arc<ServerConfig>, Option<[u8; 32]>),
+    readmits: Option<Control>,
     admit: Admit,
     cancel: CancellationToken,
 }
@@ -237,6 +250,7 @@ impl Pending {
             mut slot,
             limit,
             tls: (config, end_point),
+            readmits,
             admit,
             cancel,
         } = self;
@@ -257,6 +271,9 @@ impl Pending {
                 return None;
             }
         };
+        if let (Some(control), Some(identity), Some(leaf)) = (readmits, &identity, shown) {
+            Box::pin(control.readmit(identity, leaf)).await.ok()?;
+        }
         let peer = Arc::new(Peer {
             identity,
             source,

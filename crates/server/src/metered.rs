@@ -80,6 +80,10 @@ impl<E: Engine> Engine for Metered<E> {
         self.engine.snapshot()
     }
 
+    fn checkpoint(&self, dir: &std::path::Path) -> Result<()> {
+        self.engine.checkpoint(dir)
+    }
+
     fn reclaim(&self, family: Family, from: &[u8], to: &[u8]) -> Result<()> {
         self.engine.reclaim(family, from, to)
     }

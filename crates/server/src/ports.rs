@@ -164,7 +164,8 @@ pub(crate) fn serve_node(
     let server = Arc::clone(&tls.node);
     let handshake = Arc::new(move || (Arc::clone(&server), None));
     let admit = admit_caller(control.clone());
-    let listener = Listener::new("node", socket, limits(config), handshake, admit, stop.clone());
+    let listener = Listener::new("node", socket, limits(config), handshake, admit, stop.clone())
+        .readmitting(control.clone());
     let http2 = Http2 {
         gated: true,
         ..http2(config, streams(config), WINDOW)

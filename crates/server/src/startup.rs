@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api;
+use crate::backup;
 use crate::config::Config;
 use crate::exit::{Code, Failure};
 use crate::files::{self, FolderLock, ReplicaFiles};
@@ -145,6 +146,7 @@ struct Running {
 async fn start(config: &Config, database: &Database) -> Result<Running, Failure> {
     let dir = &config.replica.data_dir;
     let lock = FolderLock::claim(dir)?;
+    backup::refuse_fenced(dir)?;
     let mut files = ReplicaFiles::load(config)?;
     lapsed::sign_anew(config, &mut files)?;
     let tls = Arc::new(tls_of(config, &files)?);
@@ -226,8 +228,8 @@ fn serve_metrics(
     async move { Ok(served.await?) }
 }
 
-/// What goes on beside the listeners until the replica stops: telling what changes, certificates, and the way back in
-/// for admins.
+/// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups, and the
+/// way back in for admins.
 fn chores(
     dir: &Path,
     replica: Replica,
@@ -236,9 +238,10 @@ fn chores(
     stop: CancellationToken,
 ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
+    let backing_up = Box::pin(backup::serve(dir, &control, &replica));
     let telling = own::tell_changes(replica);
     let announcing = own::announce_certificate(control, Arc::clone(&tls));
-    let all = async move { tokio::join!(telling, announcing, recovering, tls.keep_fresh()) };
+    let all = async move { tokio::join!(telling, announcing, recovering, backing_up, tls.keep_fresh()) };
     async move {
         Box::pin(stop.run_until_cancelled(all)).await;
         Ok(())
@@ -503,7 +506,9 @@ fn cluster_id(config: &Config) -> Result<Id, Failure> {
 }
 
 fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
-    let mut replica = ReplicaConfig::new(config.replica.id, cluster_id(config)?);
+    let group = Id::parse(config.replica.present_id())
+        .ok_or_else(|| Failure::new(Code::Usage, "replica.restored_as is no ULID"))?;
+    let mut replica = ReplicaConfig::new(config.replica.id, group);
     replica.restored = config.restored;
     replica.timing.heartbeat = config.raft.heartbeat.get();
     replica.timing.election_min = config.raft.election_min.get();

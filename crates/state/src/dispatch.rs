@@ -12,7 +12,7 @@ mod slots;
 mod store;
 mod story;
 
-pub(crate) use moves::{cancel_all, on_attach, on_gone};
+pub(crate) use moves::{cancel_all, on_attach, on_gone, on_restore};
 pub(crate) use rules::apply;
 pub(crate) use slots::fill;
 pub use slots::{capability_queue, capability_slots, device_queue, device_slots, load, next_runnable};

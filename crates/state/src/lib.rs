@@ -12,6 +12,7 @@ mod admit;
 pub mod allowlist;
 mod apply;
 pub mod approvals;
+pub mod backup;
 pub mod ca;
 mod check;
 pub mod cluster;

@@ -61,6 +61,10 @@ pub const SEALED_MAX: usize = 8 * 1024;
 pub const REPLICAS: usize = 32;
 /// Replicas that ever were.
 pub const REPLICAS_EVER: u64 = 1_024;
+/// Time between two scheduled backups.
+pub const BACKUP_EVERY: std::ops::RangeInclusive<u64> = MINUTE..=366 * DAY;
+/// Bytes of a backup's location, and of the cause of its failure.
+pub const BACKUP_TEXT_MAX: usize = 1_024;
 /// Join tokens kept, used and expired ones included.
 pub const JOIN_TOKENS: usize = 32;
 /// Life of a join token when none is asked for.

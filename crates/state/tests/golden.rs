@@ -8,6 +8,8 @@
 mod approvals;
 #[path = "golden/authorities.rs"]
 mod authorities;
+#[path = "golden/backup.rs"]
+mod backup;
 #[path = "golden/egress.rs"]
 mod egress;
 #[path = "golden/fleet.rs"]
@@ -83,6 +85,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::records(&mut all);
     approvals::commands(&mut all);
     approvals::shapes(&mut all);
+    backup::samples(&mut all);
     egress::samples(&mut all);
     fleet::records(&mut all);
     fleet::commands(&mut all);

@@ -10,6 +10,7 @@ mod kit;
 
 mod allowlist;
 mod attacks;
+mod backup;
 mod bans;
 mod company;
 mod counted;

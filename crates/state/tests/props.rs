@@ -260,7 +260,9 @@ fn histories_reach_every_command_and_every_end() {
             .new_tree(&mut runner)
             .unwrap()
             .current();
-        let world = play(&steps);
+        let mut world = play(&steps);
+        // Any state can be restored, and keeps its invariants.
+        crate::kit::backup::restore_and_go_on(&mut world);
         for (name, count) in world.effective {
             *seen.entry(name.to_owned()).or_default() += count;
         }

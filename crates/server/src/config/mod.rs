@@ -84,11 +84,20 @@ pub(crate) struct ReplicaSection {
     pub(crate) name: String,
     /// The cluster that it belongs to.
     pub(crate) cluster_id: String,
+    /// The id that a restore gave that cluster.
+    pub(crate) restored_as: Option<String>,
     /// The cluster's trust domain.
     pub(crate) trust_domain: String,
     /// Where its files are, relative to the configuration file; that file's folder when absent.
     #[serde(default = "here")]
     pub(crate) data_dir: PathBuf,
+}
+
+impl ReplicaSection {
+    /// The id of the Raft group.
+    pub(crate) fn present_id(&self) -> &str {
+        self.restored_as.as_ref().unwrap_or(&self.cluster_id)
+    }
 }
 
 /// The source of the key encryption key.

@@ -73,6 +73,12 @@ pub const AUDIENCES: &[Audience] = &[
     operators("approval.opened", &[]),
     operators("approval.policy_changed", &[]),
     operators("approval.withdrawn", &[]),
+    operators("backup.exported", &[]),
+    operators("backup.failed", &[]),
+    operators("backup.saved", &[]),
+    operators("backup.schedule_removed", &[]),
+    operators("backup.schedule_set", &[]),
+    operators("backup.verified", &[]),
     operators("ca.acknowledged", &[]),
     operators("ca.authority_certified", &[]),
     operators("ca.authority_retired", &[]),
@@ -100,6 +106,7 @@ pub const AUDIENCES: &[Audience] = &[
     of("cluster.replica_removed", Nodes::All, &["name"]),
     operators("cluster.replica_staleness", &[]),
     of("cluster.replica_status", Nodes::All, &["name", "from", "to"]),
+    operators("cluster.restored", &[]),
     of(
         "dispatch.assigned",
         Nodes::Device,
@@ -151,6 +158,7 @@ pub const AUDIENCES: &[Audience] = &[
     operators("grant.revoked", &[]),
     operators("grant.used", &[]),
     of("identity.certificate_in_use", Nodes::Subject, &["fingerprint"]),
+    operators("identity.certificate_readmitted", &[]),
     of(
         "identity.certificate_renewed",
         Nodes::Subject,

@@ -13,6 +13,7 @@ use palyra_state::{
 };
 
 pub mod attack;
+pub mod backup;
 pub mod commands;
 pub mod egress;
 pub mod fleet;
