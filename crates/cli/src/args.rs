@@ -41,6 +41,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "cluster", "backup", "console", "ca", "operator", "policy", "token", "session", "journal",
         ],
     ),
+    ("Diagnosis", &["doctor", "top", "debug"]),
     (
         "This program",
         &[
@@ -135,6 +136,15 @@ pub(crate) enum Command {
     /// Browser sessions of operators
     #[command(subcommand, alias = "sessions")]
     Session(crate::browser::Verb),
+    /// Checks the cluster, and says how to mend what it finds
+    #[command(after_help = "Example:\n  palyra doctor\n  palyra doctor --fail-on critical -o json")]
+    Doctor(crate::doctor::Doctor),
+    /// The load of each replica and the busiest calls, live
+    #[command(after_help = "Example:\n  palyra top\n  palyra top -n 1 -o json")]
+    Top(crate::top::Top),
+    /// Log levels, and a bundle for a bug report
+    #[command(subcommand)]
+    Debug(crate::debug::Verb),
     /// What this user wants everywhere: format, colour, time zone
     #[command(subcommand)]
     Config(crate::settings::Verb),

@@ -17,7 +17,9 @@ mod cluster;
 mod complete;
 mod console;
 mod context;
+mod debug;
 mod device;
+mod doctor;
 mod egress;
 mod failure;
 mod grant;
@@ -41,6 +43,7 @@ mod session;
 mod settings;
 mod short;
 mod token;
+mod top;
 mod vault;
 mod version;
 mod watch;
@@ -121,6 +124,9 @@ async fn run(cli: Cli) -> Result {
         Command::Token(verb) => token::run(&global, verb).await,
         Command::Console(options) => console::run(&global, options).await,
         Command::Session(verb) => browser::run(&global, verb).await,
+        Command::Doctor(options) => doctor::run(&global, options).await,
+        Command::Top(options) => top::run(&global, options).await,
+        Command::Debug(verb) => debug::run(&global, verb).await,
         Command::Config(verb) => settings::run(&global, verb),
         Command::Options => args::options(&global),
         Command::Context(verb) => context::run(&global, verb),

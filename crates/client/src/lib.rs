@@ -15,6 +15,7 @@ mod bulk;
 mod client;
 pub mod connect;
 pub mod context;
+mod debug;
 mod dial;
 mod egress;
 pub mod error;

@@ -177,6 +177,11 @@ calls! {
         RemoveReplica         Admin    unary  remove_replica;
         TriggerSnapshot       Admin    unary  trigger_snapshot;
     }
+    "palyra.debug.v1.DebugService" {
+        InspectReplicas       Viewer   local  inspect_replicas;
+        SetLogLevel           Admin    unary  set_log_level;
+        CollectLogs           Admin    unary  collect_logs;
+    }
     "palyra.dispatch.v1.DispatchService" {
         Invoke                Operator unary  invoke;
         Cancel                Operator unary  cancel_dispatch;

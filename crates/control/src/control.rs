@@ -33,6 +33,7 @@ use crate::components::liveness::Liveness;
 use crate::components::marks::Marks;
 use crate::components::outputs::Outputs;
 use crate::components::polled::Polled;
+use crate::components::process;
 use crate::components::readers::Readers;
 use crate::components::registry::Registry;
 use crate::components::token_uses::TokenUses;
@@ -100,6 +101,7 @@ struct Inner {
     policies: Policies,
     exchanges: Exchanges,
     polled: Polled,
+    process: process::Slot,
     authorities: Authorities,
     minting: Semaphore,
     admission: Admission,
@@ -171,6 +173,7 @@ impl Control {
                 policies: Policies::new(),
                 exchanges: Exchanges::new(limits.exchanges, limits.exchanges_per_source),
                 polled: Polled::default(),
+                process: process::Slot::new(),
                 authorities: Authorities::new(vault),
                 minting: Semaphore::new(limits.minting),
                 admission: Admission::new(&limits, timings.attach_wait),
@@ -320,6 +323,10 @@ impl Control {
 
     pub(crate) fn polled(&self) -> &Polled {
         &self.inner.polled
+    }
+
+    pub(crate) fn process(&self) -> &process::Slot {
+        &self.inner.process
     }
 
     pub(crate) fn admission(&self) -> &Admission {

@@ -23,6 +23,7 @@ package!(bulk, "palyra.bulk.v1");
 package!(ca, "palyra.ca.v1");
 package!(cluster, "palyra.cluster.v1");
 package!(common, "palyra.common.v1");
+package!(debug, "palyra.debug.v1");
 package!(dispatch, "palyra.dispatch.v1");
 package!(egress, "palyra.egress.v1");
 package!(journal, "palyra.journal.v1");

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use palyra_platform as platform;
+use palyra_platform::trace::{Kind, Span};
 use palyra_proto::peer::v1 as wire;
 use tokio::sync::{Semaphore, watch};
 
@@ -204,7 +205,10 @@ impl Core {
         body: Bytes,
         limit: Duration,
     ) -> Result<Bytes, PeerError> {
+        let mut span = Span::child("peer.call", Kind::Client);
+        span.number("palyra.peer_id", to);
         let request = wire::ApplicationRequest {
+            traceparent: span.traceparent(),
             topic: topic.to_owned(),
             body,
         };

@@ -56,6 +56,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use palyra_platform as platform;
+use palyra_platform::trace::{Kind, Span};
 use palyra_state::{Cursor, Envelope, Read};
 use palyra_storage::Engine;
 use tokio::sync::watch;
@@ -168,7 +169,22 @@ impl Replica {
         envelope: Envelope,
         limit: Duration,
     ) -> BoxFuture<'_, Result<Committed, ProposeError>> {
-        async move { self.core.propose(&envelope, limit).await }.boxed()
+        let mut span = Span::child("raft.propose", Kind::Internal);
+        let (request_id, command) = (envelope.request_id, envelope.command.name());
+        let proposing = async move { self.core.propose(&envelope, limit).await }.boxed();
+        if !span.is_recorded() {
+            return proposing;
+        }
+        Box::pin(async move {
+            span.text("palyra.request_id", request_id);
+            span.text("palyra.command", command);
+            let outcome = span.scope(proposing).await;
+            match &outcome {
+                Ok(committed) => span.number("palyra.log_index", committed.index),
+                Err(error) => span.fail(error),
+            }
+            outcome
+        })
     }
 
     /// Waits until this replica has applied everything that was committed anywhere when this was called; a

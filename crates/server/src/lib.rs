@@ -28,6 +28,7 @@ mod listener;
 mod logging;
 mod metered;
 mod nodeplane;
+mod observe;
 mod offline;
 mod open_files;
 mod outbound;

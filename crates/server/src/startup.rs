@@ -16,7 +16,6 @@ use palyra_replica::transport::AddressBook;
 use palyra_replica::{OpenError, PeerTransport, Replica, ReplicaConfig};
 use palyra_state::Id;
 use palyra_storage::{Engine, EngineError, Options, RocksEngine};
-use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -31,6 +30,7 @@ use crate::health::{self, Disk};
 use crate::lapsed;
 use crate::listener::Stop;
 use crate::metered::{Meter, Metered};
+use crate::observe::Observer;
 use crate::open_files;
 use crate::own;
 use crate::ports::{self, Sockets};
@@ -193,7 +193,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
         ports::serve_enrol(config, &tls, sockets.enrol, &control, &stop),
     );
     let source = health::source(control.clone(), replica.clone(), meter, quic_meter, disk);
-    let told = serve_metrics(sockets.metrics, source, control.clone(), &stop_peers);
+    let told = Observer::new(config, &tls, &control, &replica, source).serve(sockets.metrics, &stop_peers);
     serving.run("the metrics listener", &stop_peers, told);
     serving.look_after(
         "the care for addresses",
@@ -230,6 +230,8 @@ fn serve_metrics(
 
 /// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups, and the
 /// way back in for admins.
+/// What goes on beside the listeners until the replica stops: telling what changes, certificates, and the way back in
+/// for admins.
 fn chores(
     dir: &Path,
     replica: Replica,

@@ -341,6 +341,7 @@ impl Refusal {
 fn verb(kind: &str) -> &str {
     match kind {
         "dispatch" => "job",
+        "replica" => "cluster",
         "pairing request" | "pairing code" => "pairing",
         other => other,
     }
