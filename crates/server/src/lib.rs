@@ -39,6 +39,7 @@ mod recover;
 mod serve;
 mod startup;
 mod status;
+mod systemd;
 mod tls;
 mod vault;
 

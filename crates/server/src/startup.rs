@@ -19,7 +19,7 @@ use palyra_storage::{Engine, EngineError, Options, RocksEngine};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::api;
 use crate::backup;
@@ -36,6 +36,7 @@ use crate::own;
 use crate::ports::{self, Sockets};
 use crate::quic;
 use crate::recover;
+use crate::systemd;
 use crate::tls::Tls;
 use crate::vault::FileVault;
 
@@ -47,38 +48,6 @@ const LET_GO: Duration = Duration::from_secs(2);
 const LET_GO_LOOK: Duration = Duration::from_millis(2);
 /// How long connections may take to end once everything that used them is over.
 const LAST_WORDS: Duration = Duration::from_millis(500);
-
-/// `palyrad check-config`.
-pub(crate) fn check(path: &Path) -> Result<(), Failure> {
-    let config = Config::load(path)?;
-    let mut files = ReplicaFiles::load(&config)?;
-    lapsed::sign_anew(&config, &mut files)?;
-    tls_of(&config, &files)?;
-    replica_config(&config)?;
-    let (listens, told) = (config.listen_addresses(), config.advertised_addresses());
-    println!(
-        "{}: replica {} ({}) of cluster {}",
-        path.display(),
-        config.replica.id,
-        config.replica.name,
-        config.replica.cluster_id
-    );
-    for (name, listen, advertised) in [
-        ("node", &listens.node, &told.node),
-        ("enrol", &listens.enrol, &told.enrol),
-        ("peers", &listens.peers, &told.peers),
-        ("metrics", &listens.metrics, &told.metrics),
-        ("quic", &listens.quic, &told.quic),
-        ("http", &listens.http, &told.http),
-    ] {
-        if listen.is_empty() {
-            println!("  {name:<8} is off");
-            continue;
-        }
-        println!("  {name:<8} listens on {listen}, others are told {advertised}");
-    }
-    Ok(())
-}
 
 /// The database, held until nobody else uses it. Who lets go last closes it; when another thread does so while the
 /// process exits, RocksDB finds its own statics gone and ends the process with an abort.
@@ -103,9 +72,11 @@ impl Database {
 }
 
 /// `palyrad run`: serves until it is told to stop.
-pub(crate) async fn run(config: Config, database: &Database) -> Result<(), Failure> {
+pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Result<(), Failure> {
     open_files::provide(&config.limits);
     let mut signals = Signals::new()?;
+    // A SIGHUP during the start waits until the replica serves.
+    let hangup = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
     let mut running = tokio::select! {
         started = start(&config, database) => started?,
         name = signals.next() => {
@@ -115,7 +86,14 @@ pub(crate) async fn run(config: Config, database: &Database) -> Result<(), Failu
     };
     // Whoever started this process may not listen any more; that is no reason to end.
     let _ = writeln!(std::io::stdout(), "{}", running.ready_line(&config));
+    let beside = [
+        tokio::spawn(config.clone().follow(path.to_owned(), hangup)),
+        tokio::spawn(systemd::report(running.replica.clone())),
+    ]
+    .map(AbortOnDropHandle::new);
     let ended = running.wait(&mut signals).await;
+    drop(beside);
+    systemd::notify("STOPPING=1\nSTATUS=stopping");
     tokio::select! {
         () = running.stop() => {}
         () = tokio::time::sleep(config.timers.shutdown.get()) => {
@@ -436,7 +414,7 @@ impl Signals {
     }
 }
 
-fn tls_of(config: &Config, files: &ReplicaFiles) -> Result<Tls, Failure> {
+pub(crate) fn tls_of(config: &Config, files: &ReplicaFiles) -> Result<Tls, Failure> {
     files::refuse_early(&files.authority, palyra_platform::wall_ms())?;
     let authority = Arc::new(copy(&files.authority)?);
     let tls = Tls::with_certificates(
@@ -511,6 +489,8 @@ fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
     let group = Id::parse(config.replica.present_id())
         .ok_or_else(|| Failure::new(Code::Usage, "replica.restored_as is no ULID"))?;
     let mut replica = ReplicaConfig::new(config.replica.id, group);
+pub(crate) fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
+    let mut replica = ReplicaConfig::new(config.replica.id, cluster_id(config)?);
     replica.restored = config.restored;
     replica.timing.heartbeat = config.raft.heartbeat.get();
     replica.timing.election_min = config.raft.election_min.get();

@@ -38,7 +38,7 @@ use guesses::Guesses;
 use json::{Forms, Wrong};
 use problem::Problem;
 
-pub(crate) use serve::listen;
+pub(crate) use serve::{check, listen};
 
 /// What all calls share.
 struct Api {
