@@ -161,6 +161,8 @@ impl Listener {
             readmits: Some(control),
             ..self
         }
+    }
+
     /// Takes new bounds from each reload of the configuration. Open connections stay.
     pub(crate) fn follow(&self, config: &Config, limits: fn(&Config) -> Limits) {
         let slots = Arc::clone(&self.slots);

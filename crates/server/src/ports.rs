@@ -175,7 +175,6 @@ pub(crate) fn serve_node(
     let admit = admit_caller(control.clone());
     let listener = Listener::new("node", socket, limits(config), handshake, admit, stop.clone())
         .readmitting(control.clone());
-    let listener = Listener::new("node", socket, limits(config), handshake, admit, stop.clone());
     listener.follow(config, limits);
     let http2 = Http2 {
         gated: true,

@@ -194,22 +194,8 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     })
 }
 
-/// Health, metrics and the lists of revoked certificates.
-fn serve_metrics(
-    socket: TcpListener,
-    source: crate::http::Source,
-    control: Control,
-    stop: &Stop,
-) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
-    let lists: crate::crl::Lists = Arc::new(move || control.crls());
-    let served = crate::http::serve(socket, source, lists, stop.gently.clone());
-    async move { Ok(served.await?) }
-}
-
 /// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups, and the
 /// way back in for admins.
-/// What goes on beside the listeners until the replica stops: telling what changes, certificates, and the way back in
-/// for admins.
 fn chores(
     dir: &Path,
     replica: Replica,
@@ -485,12 +471,10 @@ fn cluster_id(config: &Config) -> Result<Id, Failure> {
         .ok_or_else(|| Failure::new(Code::Usage, format!("replica.cluster_id: {text:?} is no ULID")))
 }
 
-fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
+pub(crate) fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
     let group = Id::parse(config.replica.present_id())
         .ok_or_else(|| Failure::new(Code::Usage, "replica.restored_as is no ULID"))?;
     let mut replica = ReplicaConfig::new(config.replica.id, group);
-pub(crate) fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
-    let mut replica = ReplicaConfig::new(config.replica.id, cluster_id(config)?);
     replica.restored = config.restored;
     replica.timing.heartbeat = config.raft.heartbeat.get();
     replica.timing.election_min = config.raft.election_min.get();
