@@ -17,11 +17,12 @@ use palyra_state::{Actor, Code, Command, Envelope, Id, Read, Reject, Reply, ca, 
 use tokio::sync::{Semaphore, watch};
 
 use crate::base::convert::millis;
-use crate::base::error::Error;
+use crate::base::error::{Error, Refusal};
 use crate::base::limits::{COMMITS, Limits, Timings};
 use crate::components::admission::Admission;
 use crate::components::backups::BackupWriter;
 use crate::components::connections::Connections;
+use crate::components::disk::DiskReport;
 use crate::components::endpoints::Told;
 use crate::components::ends::Ends;
 use crate::components::evaluator::Policies;
@@ -112,8 +113,7 @@ struct Inner {
     leaving: Leaving,
     endpoints: Told,
     draining: AtomicBool,
-    /// Free bytes and all bytes of the disk, as the server saw them last.
-    disk: watch::Sender<(u64, u64)>,
+    disk: watch::Sender<DiskReport>,
     /// The cluster's feature level is at least this.
     level: AtomicU32,
     stopping: watch::Sender<bool>,
@@ -379,12 +379,12 @@ impl Control {
         &self.inner.endpoints
     }
 
-    /// Notes how many bytes of the disk are free, and how many it has, for the cluster's status.
-    pub fn note_disk(&self, free_and_all: (u64, u64)) {
-        self.inner.disk.send_replace(free_and_all);
+    /// Notes how the disk is, for the cluster's status and for the refusal of new work.
+    pub fn note_disk(&self, disk: DiskReport) {
+        self.inner.disk.send_replace(disk);
     }
 
-    pub(crate) fn disk(&self) -> (u64, u64) {
+    pub(crate) fn disk(&self) -> DiskReport {
         *self.inner.disk.borrow()
     }
 
@@ -448,6 +448,9 @@ impl Control {
     ) -> Result<Written, Error> {
         let envelope = Envelope::new(request_id, actor, command);
         self.check_level(&envelope.command)?;
+        if self.disk().refuses(&envelope.command) {
+            return Err(Refusal::DiskFull.into());
+        }
         let committed = self
             .replica()
             .propose(envelope)

@@ -69,6 +69,7 @@ pub use base::{convert, limits};
 pub use certificates::{CertificateTimes, RecoverRequest, Renewal, Renewed};
 pub use components::backups::BackupWriter;
 pub use components::connections::{ConnectionGuard, Unwelcome};
+pub use components::disk::DiskReport;
 pub use components::endpoints::Endpoint;
 pub use components::outbox::{Assignment, End, Failed, Outbound, RegisterAnswer, ResultAnswer, TrustUpdate};
 pub use components::outputs::Output;

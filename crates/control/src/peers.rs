@@ -67,6 +67,12 @@ impl Control {
             message: "this version does not know the question".to_owned(),
         };
         let frame = CallFrame::decode(body).map_err(|_| unsupported())?;
+        if self.replica().diverged_at().is_some() && !matches!(frame.call, Some(Call::Status(_))) {
+            return Err(PeerError::Refused {
+                refusal: PeerRefusal::Stopped,
+                message: "this replica's state has diverged".to_owned(),
+            });
+        }
         let answer = match frame.call.ok_or_else(unsupported)? {
             Call::Enforce(ask) => {
                 let wait = Duration::from_millis(ask.wait_ms).min(self.timings().call_timeout);

@@ -12,6 +12,7 @@ mod codec;
 mod config;
 mod core;
 mod courier;
+mod divergence;
 mod feed;
 mod forwarded;
 mod freshness;
@@ -64,7 +65,7 @@ use tokio::sync::watch;
 pub use config::{Compaction, ReplicaConfig, Timing};
 pub use feed::{Feed, FeedItem};
 pub use members::MemberError;
-pub use meta::{Identity, OpenError, identity};
+pub use meta::{Identity, OpenError, diverged_at, identity};
 pub use peer::{Bodies, Lane, Method, PeerError, PeerHandler, PeerTransport, Refusal};
 pub use propose::{Committed, ProposeError};
 pub use read::ReadError;
@@ -367,6 +368,16 @@ impl Replica {
             }
         }
         .boxed()
+    }
+
+    /// Marks the data folder with the cluster's feature level, so that a release that lacks the level refuses the
+    /// folder before it applies an entry by its older rules.
+    pub async fn require_level(&self, level: u32) {
+        if level > palyra_state::limits::FIRST_FEATURE_LEVEL {
+            let batch = meta::identity_batch(self.core.config.identity(), level);
+            // A write that fails ends the process, and the next one marks the folder.
+            let _ = self.core.log.write_durably(batch).await;
+        }
     }
 
     /// Calls the layer above on another replica: see [`PeerHandler`].

@@ -51,6 +51,8 @@ pub(crate) enum Code {
     Outdated,
     /// The others have lost what this replica has.
     Overruled,
+    /// The state differs from a majority's. The process stays, so this is told and never ends it.
+    Diverged,
     /// The disk is full, fails, or doesn't answer.
     Disk,
     /// The clock stands before the cluster's beginning.
@@ -75,7 +77,7 @@ impl Code {
             Code::Unreachable => 4,
             Code::Unsupported => 5,
             Code::Precondition | Code::AddressDenied | Code::Foreign | Code::Damaged => 7,
-            Code::Removed | Code::Outdated | Code::Overruled => 7,
+            Code::Removed | Code::Outdated | Code::Overruled | Code::Diverged => 7,
             Code::Conflict => 11,
             Code::Fenced => 7,
             Code::Problems | Code::BackupDamaged => 14,
@@ -103,6 +105,7 @@ impl Code {
             Code::Removed => "E9112",
             Code::Outdated => "E9116",
             Code::Overruled => "E9117",
+            Code::Diverged => "E1510",
             Code::Disk => "E9113",
             Code::Clock => "E9114",
             Code::Absent => "E9115",

@@ -42,5 +42,6 @@ mod status;
 mod systemd;
 mod tls;
 mod vault;
+mod watermark;
 
 pub use cli::main;

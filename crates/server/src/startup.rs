@@ -95,7 +95,7 @@ pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Res
     drop(beside);
     systemd::notify("STOPPING=1\nSTATUS=stopping");
     tokio::select! {
-        () = running.stop() => {}
+        () = running.stop(&config.replica.data_dir) => {}
         () = tokio::time::sleep(config.timers.shutdown.get()) => {
             tracing::warn!("the stop took longer than timers.shutdown; what is left ends with the process");
         }
@@ -146,7 +146,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     replica.start();
     serving.look_after(
         "the look at what others remember",
-        own::stay_fit(replica.clone(), stop.gently.clone()),
+        own::stay_fit(replica.clone(), control.clone(), stop.clone()),
     );
     birth(dir, &replica).await?;
 
@@ -248,6 +248,7 @@ async fn open_replica(
     let replica = Replica::open(replica_config(config)?, engine, transport).await;
     let replica = replica.map_err(|error| open_failure(&error))?;
     files::mark_started(dir)?;
+    crate::watermark::check(dir, *replica.applied().borrow(), config.restored)?;
     Ok((replica, meter, disk, watch))
 }
 
@@ -349,7 +350,7 @@ impl Running {
     }
 
     /// Leaves in good order: others take over before anything is closed here.
-    async fn stop(self) {
+    async fn stop(self, dir: &Path) {
         if self.replica.leads() {
             match tokio::time::timeout(HAND_OVER, self.replica.transfer_leader(None)).await {
                 Ok(Ok(())) => tracing::info!("handed the leadership over"),
@@ -360,7 +361,9 @@ impl Running {
         self.control.shutdown().await;
         tracing::debug!("sessions have ended");
         self.stop.gently.cancel();
+        let applied = *self.replica.applied().borrow();
         self.replica.shutdown().await;
+        crate::watermark::raise(dir.to_owned(), applied).await;
         tracing::debug!("the replica has stopped");
         self.stop_peers.gently.cancel();
         self.stop.now.cancel();
@@ -436,6 +439,7 @@ async fn open_engine(dir: &Path, meter: &Arc<Meter>) -> Result<health::OpenDatab
     match opened.map_err(anyhow::Error::from)? {
         Ok(engine) => Ok(health::OpenDatabase {
             monitor: engine.monitor(),
+            meter: Arc::clone(meter),
             engine: Arc::new(Metered::new(engine, Arc::clone(meter))),
         }),
         Err(error) => Err(engine_failure(error)),

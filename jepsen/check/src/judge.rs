@@ -87,7 +87,11 @@ const MODULES: &[Module] = &[
 /// The workloads that can be judged.
 #[must_use]
 pub fn names() -> Vec<&'static str> {
-    MODULES.iter().map(|module| module.name).chain(["mix"]).collect()
+    MODULES
+        .iter()
+        .map(|module| module.name)
+        .chain(["replace", "upgrade", "mix"])
+        .collect()
 }
 
 /// Judges the history of a workload.

@@ -59,6 +59,11 @@ pub(crate) fn one_by_one(_: &Release, relics: &mut Relics) {
     let recovered = recover_admin(relics, 1);
     assert_eq!(recovered.code, 0, "{}", recovered.err);
 
+    new.until(&["cluster", "upgrade", "status"], |status| {
+        status["step"] == "done"
+    });
+    no_way_back(relics);
+
     // The node's turn.
     node.stop();
     let node = new.agent("node", "node", &["--capabilities", &capabilities]);
@@ -143,9 +148,15 @@ fn upgrade(relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<
     work();
     let mut old = BTreeSet::from([1, 2, 3]);
     while !old.is_empty() {
-        let status = operator.until(&["cluster", "status"], |status| status["leader_id"] != 0);
-        let leader = status["leader_id"].as_u64().unwrap();
-        let next = old.iter().copied().find(|id| *id != leader).unwrap_or(leader);
+        let named = |status: &Value| {
+            old.iter()
+                .copied()
+                .find(|id| status["replica"] == format!("r{id}"))
+        };
+        let status = operator.until(&["cluster", "upgrade", "status"], |status| {
+            status["step"] == "upgrade" && named(status).is_some()
+        });
+        let next = named(&status).unwrap();
         replace(relics, operator, next, Build::Today, &mut work);
         if old.len() == 3 {
             // The way back is open until all are of today.
@@ -156,6 +167,17 @@ fn upgrade(relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<
         old.remove(&next);
     }
     ended
+}
+
+/// The release refuses a folder at the raised level, and today's build goes on with it.
+fn no_way_back(relics: &mut Relics) {
+    relics.stop(1);
+    let mut palyrad = relics.hands(Build::Released);
+    palyrad.program = relics.program(Build::Released, "palyrad");
+    let refused = palyrad.say(&["run", "--config", &text(&relics.dir.join("r1/palyrad.toml"))]);
+    assert_eq!(refused.code, 5, "{}", refused.err);
+    assert!(refused.err.contains("E9104"), "{}", refused.err);
+    relics.start(1, Build::Today);
 }
 
 /// Asks the replica, which is of today, to let an admin in.

@@ -8,6 +8,7 @@ use palyra_client::wall_ms;
 use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use serde::Serialize;
 
+use super::quorum::advice;
 use crate::failure::Result;
 use crate::output::table::{Column, Style, column, draw, facts, text, wide};
 use crate::output::time::{Moment, span};
@@ -86,6 +87,12 @@ struct ReplicaView {
     max_staleness_ms: u64,
     draining: bool,
     attaches_waiting: u64,
+    feature_level: u32,
+    diverged_index: u64,
+    disk_free_bytes: u64,
+    disk_bytes: u64,
+    disk_sync_us: u64,
+    conditions: Vec<String>,
 }
 
 impl From<ReplicaStatus> for ReplicaView {
@@ -114,6 +121,12 @@ impl From<ReplicaStatus> for ReplicaView {
             max_staleness_ms: replica.max_staleness_ms,
             draining: replica.draining,
             attaches_waiting: replica.attaches_waiting,
+            feature_level: replica.feature_level,
+            diverged_index: replica.diverged_index,
+            disk_free_bytes: replica.disk_free_bytes,
+            disk_bytes: replica.disk_bytes,
+            disk_sync_us: replica.disk_sync_us,
+            conditions: replica.conditions,
         }
     }
 }
@@ -175,6 +188,7 @@ impl Record for ReplicaView {
         wide("CERTIFICATE"),
         wide("STALE AFTER"),
         wide("WAITING"),
+        wide("CONDITIONS"),
     ];
 
     fn key(&self) -> String {
@@ -213,6 +227,7 @@ impl Record for ReplicaView {
             self.certificate_not_after.told(now_ms),
             known(span(self.max_staleness_ms)),
             known(self.attaches_waiting.to_string()),
+            self.conditions.join(","),
         ]
     }
 }
@@ -220,7 +235,7 @@ impl Record for ReplicaView {
 impl StatusView {
     /// What a watch compares: not the numbers that move all the time.
     fn shape(&self) -> impl PartialEq + use<> {
-        let replicas: Vec<(u64, String, String, bool, u64)> = self
+        let replicas: Vec<_> = self
             .replicas
             .iter()
             .map(|replica| {
@@ -230,6 +245,7 @@ impl StatusView {
                     replica.role.clone(),
                     replica.reachable,
                     replica.sessions,
+                    replica.conditions.clone(),
                 )
             })
             .collect();
@@ -256,7 +272,13 @@ impl StatusView {
             ("cluster", format!("{} ({})", self.cluster_id, self.trust_domain)),
             ("leader", leader),
             ("voters", format!("{}; {tolerates}", self.voters)),
-            ("versions", self.versions()),
+            ("advice", advice(self.voters)),
+            (
+                "versions",
+                format!("{}; feature level {}", self.versions(), self.feature_level),
+            ),
+            ("state", self.state()),
+            ("disks", self.disks()),
             ("clocks", self.clocks()),
             (
                 "fleet",
@@ -290,6 +312,44 @@ impl StatusView {
         each.join(", ")
     }
 
+    /// The verdict on the state hashes. Replicas at different indexes compare theirs among themselves.
+    fn state(&self) -> String {
+        let diverged = self.shown().filter(|replica| replica.role == "diverged");
+        let names: Vec<&str> = diverged.map(|replica| replica.name.as_str()).collect();
+        if !names.is_empty() {
+            return format!("diverged on {}", names.join(", "));
+        }
+        let answering = || self.shown().filter(|replica| replica.reachable);
+        let Some(newest) = answering().max_by_key(|replica| replica.applied_index) else {
+            return String::new();
+        };
+        let index = newest.applied_index;
+        let level = || answering().filter(|replica| replica.applied_index == index);
+        match level().count() {
+            1 => format!("index {index}"),
+            count if level().all(|replica| replica.state_hash == newest.state_hash) => {
+                format!("index {index}; one hash on {count} replicas")
+            }
+            _ => format!("index {index}; hashes differ"),
+        }
+    }
+
+    /// The fullest and the slowest disk.
+    fn disks(&self) -> String {
+        let known = || self.shown().filter(|replica| replica.disk_bytes > 0);
+        let fullest = known().min_by_key(|replica| replica.disk_free_bytes);
+        let room = fullest.map(|replica| match replica.disk_free_bytes >> 20 {
+            mib @ 0..10_240 => format!("least room {mib} MiB ({})", replica.name),
+            mib => format!("least room {} GiB ({})", mib >> 10, replica.name),
+        });
+        let slowest = known().max_by_key(|replica| replica.disk_sync_us);
+        let speed = slowest.filter(|replica| replica.disk_sync_us > 0).map(|replica| {
+            let time = span(replica.disk_sync_us.div_ceil(1_000));
+            format!("; slowest syncs {time} ({})", replica.name)
+        });
+        room.into_iter().chain(speed).collect()
+    }
+
     /// How far the clocks are apart.
     fn clocks(&self) -> String {
         let skews = self
@@ -308,10 +368,10 @@ impl StatusView {
     /// What somebody should look at.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.warnings.clone();
-        for replica in self.shown() {
+        for replica in self.shown().filter(|replica| replica.diverged_index == 0) {
             if !replica.reachable {
                 warnings.push(format!(
-                    "replica {} ({}) cannot be reached",
+                    "replica {0} ({1}) cannot be reached; if it is lost: palyra cluster replace {1}",
                     replica.id, replica.name
                 ));
             } else if replica.contact_age_ms > replica.max_staleness_ms.max(ALONE_MS) {

@@ -205,6 +205,12 @@ pub(crate) struct OwnStatus {
     pub(crate) disk_free_bytes: u64,
     #[prost(uint64, tag = "52")]
     pub(crate) disk_bytes: u64,
+    #[prost(uint64, tag = "70")]
+    pub(crate) diverged_index: u64,
+    #[prost(uint64, tag = "71")]
+    pub(crate) disk_sync_us: u64,
+    #[prost(string, repeated, tag = "72")]
+    pub(crate) conditions: Vec<String>,
 }
 
 impl From<Result<(), Error>> for HandedOver {

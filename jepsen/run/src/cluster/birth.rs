@@ -58,6 +58,11 @@ impl Cluster {
     /// # Errors
     /// When a step fails. One that joined and does not start is a member all the same.
     pub async fn join(&self, id: u64) -> Result<()> {
+        self.join_by(id, None).await
+    }
+
+    /// [`Cluster::join`], with the given token in place of a new one.
+    pub(crate) async fn join_by(&self, id: u64, token: Option<&str>) -> Result<()> {
         let name = format!("r{id}");
         let members: Vec<u64> = self.replicas();
         self.enlist(id).await?;
@@ -67,7 +72,10 @@ impl Cluster {
             ..Default::default()
         };
         let joined = async {
-            let token = client.mint_join_token(request).await?.token;
+            let token = match token {
+                Some(token) => token.to_owned(),
+                None => client.mint_join_token(request).await?.token,
+            };
             self.join_with(id, &name, &token).await?;
             self.configure(id)?;
             let given = self.given_id(id)?;
@@ -313,7 +321,7 @@ impl Cluster {
         self.run(&program, &[], arguments).await
     }
 
-    async fn run(&self, program: &Path, prefix: &[String], arguments: &[&str]) -> Result<String> {
+    pub(crate) async fn run(&self, program: &Path, prefix: &[String], arguments: &[&str]) -> Result<String> {
         let mut command = prefixed(program, prefix);
         command
             .args(arguments)

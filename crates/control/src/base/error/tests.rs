@@ -44,6 +44,7 @@ fn all() -> Vec<Error> {
         Refusal::WrongFetchToken,
         Refusal::ShownOnce { what: text() },
         Refusal::WrongJoinProof,
+        Refusal::DiskFull,
         Refusal::WouldLoseMajority {
             replica_id: 1,
             voters_left: 2,
