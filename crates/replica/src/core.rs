@@ -98,6 +98,10 @@ impl Core {
 
     /// The leader that this replica knows, and whether that is itself.
     pub(crate) fn leader(&self) -> Option<(u64, bool)> {
+        // Raft's last metrics stay as they were when it was shut down.
+        if self.machine.hashes().diverged_at().is_some() {
+            return None;
+        }
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;

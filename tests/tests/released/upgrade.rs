@@ -77,6 +77,24 @@ pub(crate) fn one_by_one(_: &Release, relics: &mut Relics) {
     ]);
     assert_eq!(job["result"]["still"], "here");
     node.stop();
+    a_new_replica_agrees(relics, &new);
+}
+
+/// A new replica applies the release's entries by today's rules. With another hash it would count as diverged.
+fn a_new_replica_agrees(relics: &mut Relics, operator: &Hands) {
+    let minted = operator.ask(&["cluster", "join-token", "--name", "r4"]);
+    let mut palyrad = relics.hands(Build::Today);
+    palyrad.program = relics.program(Build::Today, "palyrad");
+    let token = format!("--token={}", minted["token"].as_str().unwrap());
+    let folder = format!("--data-dir={}", text(&relics.dir.join("r4")));
+    palyrad
+        .say(&["join", &token, &folder, "--name=r4", "--base-port=7470"])
+        .ok();
+    relics.start(4, Build::Today);
+    let status = operator.until(&["cluster", "status"], |status| {
+        status["voters"] == 4 && each(status, "applied_index").len() == 1
+    });
+    assert_eq!(each(&status, "state_hash").len(), 1, "{status:#}");
 }
 
 /// Each note that a job has surely written is in the file once, and none that nobody was told of.

@@ -394,6 +394,7 @@ impl StatusView {
             let other = self.shown().find(|other| {
                 other.reachable
                     && other.id > replica.id
+                    && other.diverged_index.max(replica.diverged_index) == 0
                     && other.applied_index == replica.applied_index
                     && !other.state_hash.is_empty()
                     && other.state_hash != replica.state_hash

@@ -353,7 +353,7 @@ fn verb(kind: &str) -> &str {
 }
 
 fn without(f: &mut fmt::Formatter<'_>, replica_id: u64, voters_left: u64, alive: u64) -> fmt::Result {
-    write!(f, "without replica {replica_id} ")?;
+    write!(f, "without replica {replica_id}, ")?;
     if alive <= voters_left / 2 {
         write!(f, "{alive} of {voters_left} voters answer, which is no majority")
     } else {
