@@ -204,10 +204,8 @@ async fn make_sure(client: &Client, args: &Args, old: &RemovedReplica) -> Result
 
 /// Does what is left of a replacement.
 pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result {
-    if args
-        .ttl
-        .is_some_and(|ttl| !(JOIN_TOKEN_TTL_MIN..=JOIN_TOKEN_TTL_MAX).contains(&millis(ttl)))
-    {
+    let bounds = JOIN_TOKEN_TTL_MIN..=JOIN_TOKEN_TTL_MAX;
+    if args.ttl.is_some_and(|ttl| !bounds.contains(&millis(ttl))) {
         return Err(Failure::usage("--ttl is out of bounds", "give 30s to 24h"));
     }
     let status = client.status().await?;

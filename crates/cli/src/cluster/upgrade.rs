@@ -63,6 +63,25 @@ fn rank(version: &str) -> (Vec<u64>, bool, &str) {
     )
 }
 
+/// A member that is away, behind, or has not told its level.
+fn late(status: &StatusResponse) -> Option<&ReplicaStatus> {
+    let head = status
+        .replicas
+        .iter()
+        .map(|replica| replica.applied_index)
+        .max()?;
+    let mut members = status
+        .replicas
+        .iter()
+        .filter(|replica| replica.status != "allocated");
+    members.find(|replica| {
+        !takes_part(replica)
+            || replica.draining
+            || replica.feature_level == 0
+            || head - replica.applied_index > LAG
+    })
+}
+
 impl Upgrade {
     fn of(status: &StatusResponse) -> Upgrade {
         let members = || {
@@ -91,20 +110,13 @@ impl Upgrade {
             },
         };
         let replicas: Vec<Replica> = members().map(row).collect();
-        let head = members().map(|replica| replica.applied_index).max().unwrap_or(0);
-        let late = members().find(|replica| {
-            !takes_part(replica)
-                || replica.draining
-                || replica.feature_level == 0
-                || head - replica.applied_index > LAG
-        });
         let mut pending: Vec<&Replica> = replicas
             .iter()
             .filter(|replica| replica.upgrade == "pending")
             .collect();
         pending.sort_by_key(|replica| replica.id == status.leader_id);
         let rises = status.feature_level < target_level;
-        let (step, replica, next) = match (late, pending.first()) {
+        let (step, replica, next) = match (late(status), pending.first()) {
             (Some(ReplicaStatus { name, .. }), _) => (
                 "wait",
                 Some(name),

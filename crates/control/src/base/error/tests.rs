@@ -51,9 +51,7 @@ fn all() -> Vec<Error> {
             alive: 2,
         },
         Refusal::SessionEnded { code: "silent" },
-        Refusal::Protocol {
-            cause: "a second attach",
-        },
+        Refusal::Protocol { cause: "twice" },
         Refusal::Signing { cause: text() },
         Refusal::Feed(FeedRefusal::NotYet {
             cursor: text(),
