@@ -1,7 +1,6 @@
 //! `palyra cluster`: birth, health and membership.
 
 pub(crate) mod init;
-mod init;
 mod quorum;
 mod replace;
 mod status;

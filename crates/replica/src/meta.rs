@@ -181,9 +181,6 @@ pub(crate) fn claim(engine: &dyn Engine, expected: Identity) -> Result<(), OpenE
         Some(found) if found == expected => Ok(()),
         Some(found) => Err(OpenError::NotOurs { found, expected }),
         None => {
-            let mut batch = Batch::new();
-            put_identity(&mut batch, expected);
-            engine.write(batch)?;
             engine.write(identity_batch(expected, FORMAT))?;
             engine.sync()?;
             Ok(())
@@ -291,15 +288,6 @@ fn decode_applied(frame: Option<Bytes>) -> Result<Applied, OpenError> {
         membership: codec::to_stored_membership(record.membership.as_ref())?,
         generation: record.generation,
     })
-}
-
-pub(crate) fn put_identity(batch: &mut Batch, identity: Identity) {
-    let record = WireIdentity {
-        format: FORMAT,
-        cluster_id: Bytes::copy_from_slice(&identity.cluster_id.to_bytes()),
-        replica_id: identity.replica_id,
-    };
-    batch.put(Family::Meta, IDENTITY, codec::seal(&record));
 }
 
 pub(crate) fn put_vote(batch: &mut Batch, vote: &Vote) {

@@ -177,7 +177,6 @@ pub fn refound(
     let mut batch = Batch::new();
     batch.delete_range(Family::Log, Vec::new(), END.to_vec());
     batch.delete_range(Family::Meta, Vec::new(), END.to_vec());
-    meta::put_identity(&mut batch, identity);
     meta::put_vote(
         &mut batch,
         &codec::to_vote(&wire::Vote {
@@ -191,5 +190,9 @@ pub fn refound(
     meta::put_snapshot(&mut batch, Some(&last));
     meta::put_applied(&mut batch, &applied);
     engine.write(batch)?;
+    engine.write(meta::identity_batch(
+        identity,
+        palyra_state::limits::FEATURE_LEVEL,
+    ))?;
     Ok(engine.sync()?)
 }

@@ -89,7 +89,9 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let config = args.data_dir.join(layout::CONFIG);
     println!(
         "joined cluster {} as replica {replica_id} ({}); start it with: palyrad run --config {}",
-        token.cluster_id,
+        admitted
+            .restored_as
+            .map_or(token.cluster_id.clone(), |id| id.to_string()),
         args.name,
         config.display()
     );

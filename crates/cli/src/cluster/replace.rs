@@ -129,7 +129,7 @@ fn check_removal(status: &StatusResponse, old: &ReplicaStatus) -> Result {
     );
     if present < majority(voters) {
         let message = format!("{name} cannot be replaced: {numbers}");
-        let next = "bring another voter back; if they are lost for good, the cluster has to be recovered";
+        let next = "bring another voter back; if they are lost for good: palyra cluster recover --help";
         return Err(refusal("E1502", Class::Unavailable, message, next.to_owned()));
     }
     if runs(old) {

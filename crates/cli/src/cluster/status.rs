@@ -9,6 +9,7 @@ use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use serde::Serialize;
 
 use super::quorum::advice;
+use crate::backup::schedule;
 use crate::failure::Result;
 use crate::output::table::{Column, Style, column, draw, facts, text, wide};
 use crate::output::time::{Moment, span};
@@ -38,6 +39,9 @@ struct StatusView {
     fleet: FleetView,
     replicas: Vec<ReplicaView>,
     warnings: Vec<String>,
+    backups: Option<serde_json::Value>,
+    #[serde(skip)]
+    backup_ages: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -144,6 +148,10 @@ impl From<StatusResponse> for StatusView {
             replica.lag = head.saturating_sub(replica.applied_index);
         }
         StatusView {
+            backups: answer.backups.as_ref().map(schedule::to_json),
+            backup_ages: answer
+                .backups
+                .map_or_else(String::new, |known| schedule::summary(&known, wall_ms())),
             cluster_id: answer.cluster_id,
             trust_domain: answer.trust_domain,
             leader_id: answer.leader_id,
@@ -280,6 +288,7 @@ impl StatusView {
             ("state", self.state()),
             ("disks", self.disks()),
             ("clocks", self.clocks()),
+            ("backup", self.backup_ages.clone()),
             (
                 "fleet",
                 format!(

@@ -24,6 +24,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("disk-space", disk_space),
     ("open-files", open_files),
     ("certificates", certificates),
+    ("backups", backups),
     ("telemetry", telemetry),
 ];
 
@@ -106,7 +107,7 @@ fn quorum(facts: &Facts, found: &mut Findings) -> Option<String> {
             Critical,
             "",
             evidence,
-            "bring replicas back; if they are lost: docs/alerts/PalyraNoLeader.md",
+            "bring replicas back; if they are lost: palyra cluster recover --help",
         );
     } else if facts.status.failures_tolerated == 0 {
         let fix = if present < voters {
@@ -130,7 +131,7 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
     for replica in &facts.status.replicas {
         let name = &replica.name;
         if !replica.reachable {
-            let fix = "start palyrad there; if it is lost: docs/alerts/PalyraReplicaDown.md";
+            let fix = format!("start palyrad there; if it is lost: palyra cluster replace {name}");
             found.add(
                 Warning,
                 name,
@@ -147,7 +148,7 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
                 Critical,
                 name,
                 "its state differs from the majority's",
-                "replace it: docs/alerts/PalyraStateDiverged.md",
+                format!("palyra cluster replace {name}"),
             );
         } else if let Some(vitals) = vitals.filter(|vitals| !vitals.not_ready.is_empty()) {
             found.add(
@@ -199,7 +200,13 @@ fn differ(one: &ReplicaStatus, other: &ReplicaStatus) -> bool {
 }
 
 fn status(facts: &Facts, found: &mut Findings) -> Option<String> {
-    for warning in &facts.status.warnings {
+    // States and disks, E151x, have checks of their own.
+    for warning in facts
+        .status
+        .warnings
+        .iter()
+        .filter(|warning| !warning.starts_with("E151"))
+    {
         found.pass_on(warning, "palyra cluster status -o wide");
     }
     Some("no warnings".to_owned())
@@ -480,6 +487,24 @@ fn certificates(facts: &Facts, found: &mut Findings) -> Option<String> {
         "the first of a replica",
         all.into_iter().filter(|end| *end > 0).min()?,
     ))
+}
+
+/// A schedule that fails or is overdue is among the warnings of the status.
+fn backups(facts: &Facts, found: &mut Findings) -> Option<String> {
+    let (known, now) = (facts.status.backups.as_ref()?, facts.asked_ms.end);
+    let schedule = "palyra backup schedule --to /var/backups/palyra";
+    let ages = format!("newest: {}", crate::backup::schedule::summary(known, now));
+    match &known.newest {
+        None => found.add(Warning, "", "there is no backup", schedule),
+        Some(newest) if known.schedule.is_none() && newest.taken_at_ms + 7 * DAY_MS < now => {
+            found.add(Warning, "", &ages, schedule)
+        }
+        Some(_) if known.tried_at_ms + 30 * DAY_MS < now => {
+            found.add(Info, "", &ages, "palyra backup verify FILE --kek FILE")
+        }
+        Some(_) => {}
+    }
+    Some(ages)
 }
 
 fn telemetry(facts: &Facts, found: &mut Findings) -> Option<String> {

@@ -1,5 +1,6 @@
 //! Each defect, put into the facts of a healthy cluster, gives exactly its findings.
 
+use palyra_proto::backup::v1::{BackupInfo, BackupStatus};
 use palyra_proto::debug::v1::PeerLink;
 
 use super::*;
@@ -45,6 +46,7 @@ fn healthy() -> Facts {
     Facts {
         status: StatusResponse {
             leader_id: 1,
+            backups: backups(NOW, NOW),
             voters: 3,
             failures_tolerated: 1,
             feature_level: palyra_state::limits::FEATURE_LEVEL,
@@ -56,6 +58,17 @@ fn healthy() -> Facts {
         ca_warnings: Some(Vec::new()),
         last_admin: None,
     }
+}
+
+fn backups(taken_at_ms: u64, tried_at_ms: u64) -> Option<BackupStatus> {
+    Some(BackupStatus {
+        newest: Some(BackupInfo {
+            taken_at_ms,
+            ..Default::default()
+        }),
+        tried_at_ms,
+        ..Default::default()
+    })
 }
 
 #[track_caller]
@@ -87,6 +100,13 @@ fn r2(facts: &mut Facts) -> &mut Vitals {
 #[test]
 fn defects_of_a_machine_are_found() {
     finds("", |_| {});
+    finds("warning backups", |f| {
+        f.status.backups = Some(BackupStatus::default())
+    });
+    finds("warning backups", |f| {
+        f.status.backups = backups(NOW - 8 * DAY, NOW)
+    });
+    finds("info backups", |f| f.status.backups = backups(NOW, 0));
     finds("warning disk-latency r2", |f| r2(f).sync_p99_us = 300_000);
     finds("critical disk-latency r2", |f| r2(f).sync_median_us = 300_000);
     finds("warning disk-space r1", |f| {

@@ -61,6 +61,12 @@ impl Usable {
         let database = Database::open(&db)?;
         database.verify()?;
         let owner = palyra_replica::identity(&database.0).map_err(|error| open_failure(&error))?;
+        if let Some(index) = palyra_replica::diverged_at(&database.0).map_err(|error| open_failure(&error))? {
+            return Err(Failure::new(
+                Code::Diverged,
+                format!("its state differs from a majority's at index {index}"),
+            ));
+        }
         let own = &config.replica;
         if owner.is_none_or(|owner| {
             owner.replica_id != own.id || owner.cluster_id.to_string() != own.present_id()
@@ -129,7 +135,7 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
             ..Folder::default()
         };
         let usable = Usable::open(&config, &mut shown)
-            .map_err(|failure| shown.problem = failure.to_string())
+            .map_err(|failure| shown.problem = cause_of(&failure))
             .ok();
         all.push(Survivor {
             shown,
@@ -140,6 +146,16 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
     }
     all.sort_by_key(|one| Reverse(one.usable.as_ref().map(|usable| usable.reach.last)));
     Ok(all)
+}
+
+/// The next step of a failure is for a cluster that still has its majority.
+fn cause_of(failure: &Failure) -> String {
+    failure
+        .to_string()
+        .split("; ")
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 fn best(all: &[Survivor]) -> Result<&Usable, Failure> {

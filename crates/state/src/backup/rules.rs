@@ -99,7 +99,7 @@ fn record(txn: &mut Txn<'_>, command: &Record) -> Result<(), Reject> {
         if known
             .newest
             .as_ref()
-            .is_none_or(|newest| newest.index <= backup.index)
+            .is_none_or(|newest| newest.index < backup.index)
         {
             known.newest = Some(backup);
         }
