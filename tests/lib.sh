@@ -15,6 +15,18 @@ says() { # says PATTERN COMMAND...: what the command prints must match
     said=$("${@:2}" 2>&1 || true)
     grep -q -- "$1" <<<"$said" || { say "no '$1' in: $said"; return 1; }
 }
+fails() { # fails CODE PATTERN COMMAND...
+    local said code=0
+    said=$("${@:3}" 2>&1 </dev/null) || code=$?
+    [ $code = "$1" ] && grep -q -- "$2" <<<"$said" || { say "exit code $code, and wanted $1 with '$2': $said"; return 1; }
+}
+pair() { # pair NAME OPTION...
+    palyra pairing ticket --name "$1" --file "$1.ticket"
+    start "$1" bin/palyra node run --data-dir "$1" --ticket-file "$1.ticket" "${@:2}"
+    palyra pairing approve "$1" --wait --yes
+    works "$1"
+}
+works() { await 120 "a job on $1" palyra node invoke "$1" echo --input '{}' --wait --timeout 5s; }
 gone() { ! alive "$1"; }
 
 # conda_tool PROGRAM PACKAGE: prints the program's path. One that is missing is installed from conda-forge, if micromamba is there.

@@ -22,6 +22,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-console", &["palyra-proto", "palyra-state"]),
     ("palyra-egress", &["palyra-fault", "palyra-state", "palyra-pki"]),
     ("palyra-backup", &["palyra-pki"]),
+    ("palyra-calendar", &["palyra-host"]),
     ("palyra-quic", &["palyra-proto"]),
     (
         "palyra-replica",
@@ -37,6 +38,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-control",
         &[
+            "palyra-calendar",
             "palyra-proto",
             "palyra-fault",
             "palyra-state",
@@ -81,6 +83,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-cli",
         &[
+            "palyra-calendar",
             "palyra-backup",
             "palyra-client",
             "palyra-node",

@@ -33,7 +33,10 @@ const DEFAULTS: &str = "Your defaults for them: ~/.config/palyra/config.toml, or
 /// How the overview arranges the nouns.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Machines", &["node", "device", "pairing"]),
-    ("Work", &["job", "run", "worker", "lease", "grant", "approval"]),
+    (
+        "Work",
+        &["job", "run", "schedule", "worker", "lease", "grant", "approval"],
+    ),
     ("Egress and secrets", &["egress", "secret", "vault"]),
     (
         "Cluster",
@@ -107,6 +110,9 @@ pub(crate) enum Command {
     /// What the tools on workers may reach
     #[command(subcommand)]
     Egress(crate::egress::Verb),
+    /// Jobs and runs that start by the clock
+    #[command(subcommand, alias = "schedules")]
+    Schedule(crate::schedule::Verb),
     /// The whole state in one sealed file, and the way back
     #[command(subcommand)]
     Backup(crate::backup::Verb),

@@ -37,6 +37,7 @@ mod pages;
 mod pairing;
 mod policy;
 mod run;
+mod schedule;
 mod search;
 mod secret;
 mod session;
@@ -105,6 +106,7 @@ async fn run(cli: Cli) -> Result {
     match cli.command {
         Command::Cluster(verb) => cluster::run(&global, verb).await,
         Command::Backup(verb) => backup::run(&global, verb).await,
+        Command::Schedule(verb) => schedule::run(&global, verb).await,
         Command::Ca(verb) => ca::run(&global, verb).await,
         Command::Pairing(verb) => pairing::run(&global, verb).await,
         Command::Node(verb) => node::run(&global, verb).await,

@@ -30,6 +30,7 @@ pub mod quic;
 mod revocation;
 mod road;
 mod runs;
+mod schedules;
 mod services;
 mod story;
 mod tokens;

@@ -252,6 +252,16 @@ calls! {
         GetLease              Viewer   unary  get_lease;
         RevokeLease           Operator unary  revoke_lease;
     }
+    "palyra.schedule.v1.ScheduleService" {
+        ListSchedules         Viewer   unary  list_schedules;
+        GetSchedule           Viewer   unary  get_schedule;
+        CreateSchedule        Operator unary  create_schedule;
+        RunSchedule           Operator unary  run_schedule;
+        PauseSchedule         Operator unary  pause_schedule;
+        ResumeSchedule        Operator unary  resume_schedule;
+        BackfillSchedule      Operator unary  backfill_schedule;
+        RemoveSchedule        Operator unary  remove_schedule;
+    }
     "palyra.vault.v1.SecretService" {
         SetSecret             Admin    unary  set_secret;
         ListSecrets           Viewer   unary  list_secrets;

@@ -31,6 +31,7 @@ package!(node, "palyra.node.v1");
 package!(pairing, "palyra.pairing.v1");
 package!(peer, "palyra.peer.v1");
 package!(policy, "palyra.policy.v1");
+package!(schedule, "palyra.schedule.v1");
 package!(vault, "palyra.vault.v1");
 package!(quic, "palyra.quic.v1");
 package!(run, "palyra.run.v1");

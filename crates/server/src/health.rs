@@ -71,6 +71,11 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
     figures.extend(control_figures(control, replica));
     figures.extend(worker_figures(control, replica));
     figures.extend(crate::backup::gauges(replica).map(gauge));
+    figures.push(gauge((
+        "schedules_overdue",
+        "Schedules whose slot is more than a minute late.",
+        control.overdue_schedules().len() as u64,
+    )));
     figures.extend(renewal_figures(control));
     figures.extend(disk_figures(meter, disk));
     figures.push(gauge((

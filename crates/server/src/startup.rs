@@ -194,8 +194,8 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     })
 }
 
-/// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups, and the
-/// way back in for admins.
+/// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups,
+/// schedules, and the way back in for admins.
 fn chores(
     dir: &Path,
     replica: Replica,
@@ -205,9 +205,19 @@ fn chores(
 ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
     let backing_up = Box::pin(backup::serve(dir, &control, &replica));
+    let scheduling = Box::pin(control.clone().run_schedules());
     let telling = own::tell_changes(replica);
     let announcing = own::announce_certificate(control, Arc::clone(&tls));
-    let all = async move { tokio::join!(telling, announcing, recovering, backing_up, tls.keep_fresh()) };
+    let all = async move {
+        tokio::join!(
+            telling,
+            announcing,
+            recovering,
+            backing_up,
+            scheduling,
+            tls.keep_fresh()
+        )
+    };
     async move {
         Box::pin(stop.run_until_cancelled(all)).await;
         Ok(())

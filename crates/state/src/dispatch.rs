@@ -206,6 +206,9 @@ pub struct Dispatch {
     /// The node itself said how it ended.
     #[prost(bool, tag = "27")]
     pub reported: bool,
+    /// The schedule that started it; empty for others.
+    #[prost(string, tag = "60")]
+    pub schedule: String,
 }
 
 /// Counters of dispatches; there is one.

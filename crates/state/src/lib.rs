@@ -37,6 +37,7 @@ pub mod policy;
 mod read;
 mod reject;
 pub mod reply;
+pub mod schedules;
 pub mod tables;
 mod txn;
 pub mod vault;

@@ -16,7 +16,7 @@ use crate::ids::Id;
 use crate::read::{Read, Visit};
 use crate::{
     access, approvals, backup, ca, cluster, dedup, dispatch, egress, fleet, identity, journal, leases, meta,
-    nodes, pairing, policy, vault,
+    nodes, pairing, policy, schedules, vault,
 };
 
 /// Bookkeeping of the state machine: clock, position, hash, journal head.
@@ -248,6 +248,13 @@ pub const BACKUPS: Table<backup::Backups> = Table::new(0x90, "backups");
 /// The last restore.
 pub const RESTORATION: Table<backup::Restoration> = Table::new(0x91, "restoration");
 
+/// Schedules by name.
+pub const SCHEDULES: Table<schedules::Schedule> = Table::new(0x98, "schedules");
+/// Schedules by (the civil time at which they have something to start, name).
+pub const SCHEDULES_DUE: Table<Present> = Table::new(0x99, "schedules_due");
+/// The number of schedules.
+pub const SCHEDULE_TOTALS: Table<schedules::Totals> = Table::new(0x9A, "schedule_totals");
+
 /// Tag and name of every table, in order of tags.
 pub const ALL: &[(u8, &str)] = &[
     META.entry(),
@@ -350,6 +357,9 @@ pub const ALL: &[(u8, &str)] = &[
     EGRESS_PROXIES.entry(),
     BACKUPS.entry(),
     RESTORATION.entry(),
+    SCHEDULES.entry(),
+    SCHEDULES_DUE.entry(),
+    SCHEDULE_TOTALS.entry(),
 ];
 
 // Tags rise strictly: no two tables share one.

@@ -28,6 +28,8 @@ mod policy;
 mod records;
 #[path = "golden/replies.rs"]
 mod replies;
+#[path = "golden/schedules.rs"]
+mod schedules;
 #[path = "golden/vault.rs"]
 mod vault;
 
@@ -86,6 +88,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::commands(&mut all);
     approvals::shapes(&mut all);
     backup::samples(&mut all);
+    schedules::samples(&mut all);
     egress::samples(&mut all);
     fleet::records(&mut all);
     fleet::commands(&mut all);

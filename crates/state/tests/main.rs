@@ -23,6 +23,7 @@ mod leases;
 mod limits;
 mod props;
 mod requests;
+mod schedules;
 mod scripts;
 mod vault;
 mod workers;

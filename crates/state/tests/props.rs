@@ -62,6 +62,9 @@ fn play(steps: &[Step]) -> World {
         if let Some((actor, command)) = history::vaults::command(&mut world, step) {
             world.run(actor, command);
         }
+        if steps.len().is_multiple_of(8) {
+            crate::kit::schedules::step(&mut world, step.kind);
+        }
         let (actor, command) = command(&mut world, step);
         let request_id = id_at(world.at, (3 << 40) + world.index);
         let envelope = Envelope::new(request_id, actor, command);

@@ -203,6 +203,7 @@ fn end_single_uses(txn: &mut Txn<'_>) -> Result<(), Reject> {
     {
         leases::cancel_by_grant(txn, id, REASON);
     }
+    crate::schedules::on_restore(txn);
     dispatch::on_restore(txn, REASON);
     Ok(())
 }

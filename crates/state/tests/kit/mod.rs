@@ -19,6 +19,7 @@ pub mod egress;
 pub mod fleet;
 pub mod large;
 pub mod policy;
+pub mod schedules;
 pub mod workers;
 
 /// When every test begins.
