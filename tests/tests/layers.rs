@@ -23,6 +23,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-egress", &["palyra-fault", "palyra-state", "palyra-pki"]),
     ("palyra-backup", &["palyra-pki"]),
     ("palyra-calendar", &["palyra-host"]),
+    ("palyra-search", &["palyra-state"]),
     ("palyra-quic", &["palyra-proto"]),
     (
         "palyra-replica",
@@ -51,6 +52,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-server",
         &[
+            "palyra-search",
             "palyra-backup",
             "palyra-console",
             "palyra-fault",
@@ -128,6 +130,8 @@ const STRANGERS: &[&str] = &[
 const OWNERS: &[(&str, &[&str])] = &[
     ("rocksdb", &["palyra-storage"]),
     ("openraft", &["palyra-replica", "palyra-jepsen-sim"]),
+    ("rusqlite", &["palyra-search"]),
+    ("croner", &["palyra-calendar"]),
     ("bincode", &["palyra-replica"]),
     // The bench's are etcd's certificates, which are none of ours.
     ("rcgen", &["palyra-pki", "palyra-bench"]),

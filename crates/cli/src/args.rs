@@ -42,6 +42,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Cluster",
         &[
             "cluster", "backup", "console", "ca", "operator", "policy", "token", "session", "journal",
+            "search",
         ],
     ),
     ("Diagnosis", &["doctor", "top", "debug"]),
@@ -110,6 +111,9 @@ pub(crate) enum Command {
     /// What the tools on workers may reach
     #[command(subcommand)]
     Egress(crate::egress::Verb),
+    /// Finds words in the journal, and in the output of jobs and runs
+    #[command(after_help = "Example:\n  palyra search disk full web-1")]
+    Search(crate::journal::search::Search),
     /// Jobs and runs that start by the clock
     #[command(subcommand, alias = "schedules")]
     Schedule(crate::schedule::Verb),

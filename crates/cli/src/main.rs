@@ -107,6 +107,7 @@ async fn run(cli: Cli) -> Result {
         Command::Cluster(verb) => cluster::run(&global, verb).await,
         Command::Backup(verb) => backup::run(&global, verb).await,
         Command::Schedule(verb) => schedule::run(&global, verb).await,
+        Command::Search(search) => journal::search::run(&global, search).await,
         Command::Ca(verb) => ca::run(&global, verb).await,
         Command::Pairing(verb) => pairing::run(&global, verb).await,
         Command::Node(verb) => node::run(&global, verb).await,

@@ -194,6 +194,7 @@ calls! {
         Tail                  Viewer   stream tail;
         StreamEvents          Viewer   stream stream_events;
         ListRows              Viewer   unary  list_rows;
+        Search                Viewer   unary  search_record;
         Verify                Viewer   unary  verify_journal;
     }
     "palyra.node.v1.FleetService" {

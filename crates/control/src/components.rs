@@ -22,6 +22,7 @@ pub(crate) mod process;
 pub(crate) mod readers;
 pub(crate) mod registry;
 pub(crate) mod renewals;
+pub(crate) mod searcher;
 pub(crate) mod seat;
 pub(crate) mod token_uses;
 pub(crate) mod vault;

@@ -54,6 +54,7 @@ mod rekey;
 mod removal;
 mod revocation;
 mod schedules;
+mod search;
 mod sessions;
 mod sign_in;
 mod tokens;
@@ -78,6 +79,7 @@ pub use components::outputs::Output;
 pub use components::process::Process;
 pub use components::registry::Transport;
 pub use components::renewals::RenewalCounts;
+pub use components::searcher::{Search, Searcher};
 pub use components::vault::{Installed, MemoryVault, Vault};
 pub use components::worker_messages::{
     Answer as WorkerAnswer, AttestAnswer, Challenge, Chunk, CleanedUp, Finished, FromWorker, HeldLease,

@@ -36,6 +36,7 @@ mod own;
 mod ports;
 mod quic;
 mod recover;
+mod search;
 mod serve;
 mod startup;
 mod status;

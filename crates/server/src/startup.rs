@@ -195,7 +195,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 }
 
 /// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups,
-/// schedules, and the way back in for admins.
+/// schedules, the search index, and the way back in for admins.
 fn chores(
     dir: &Path,
     replica: Replica,
@@ -206,6 +206,7 @@ fn chores(
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
     let backing_up = Box::pin(backup::serve(dir, &control, &replica));
     let scheduling = Box::pin(control.clone().run_schedules());
+    let indexing = crate::search::serve(dir, &control, replica.clone());
     let telling = own::tell_changes(replica);
     let announcing = own::announce_certificate(control, Arc::clone(&tls));
     let all = async move {
@@ -215,6 +216,7 @@ fn chores(
             recovering,
             backing_up,
             scheduling,
+            indexing,
             tls.keep_fresh()
         )
     };

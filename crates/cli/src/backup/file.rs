@@ -22,6 +22,8 @@ use crate::session::Global;
 
 /// How long the cluster gets to record a backup. It may be the cluster that was lost.
 const RECORDING: Duration = Duration::from_secs(10);
+/// Pieces of 256 KiB between two syncs.
+const PIECES_PER_SYNC: usize = 64;
 
 fn refused(path: &Path, error: &Error) -> Failure {
     let (code, exit) = match error {
@@ -82,10 +84,20 @@ pub(super) async fn save(global: &Global, path: &Path) -> Result {
     let unwritten = |error| Failure::file("write", path, &error);
     let new = Replacement::begin(path, Mode::Secret, Folder::Any).map_err(unwritten)?;
     let mut progress = None;
+    // The disk writes while the network reads, so that the last sync has little left.
+    let (written, unsynced) = std::sync::mpsc::sync_channel(1);
+    let file = new.file().try_clone().map_err(unwritten)?;
+    let syncing = std::thread::spawn(move || {
+        unsynced
+            .iter()
+            .step_by(PIECES_PER_SYNC)
+            .try_for_each(|()| file.sync_data())
+    });
     let saving = session.client.save_backup(|piece| {
         progress
             .get_or_insert_with(|| Progress::new(piece.size))
             .add(piece.chunk.len());
+        let _ = written.try_send(());
         new.file().write_all(&piece.chunk).map_err(unwritten)
     });
     tokio::select! {
@@ -93,6 +105,11 @@ pub(super) async fn save(global: &Global, path: &Path) -> Result {
         // The temporary file goes with the return.
         _ = tokio::signal::ctrl_c() => return Err(Failure::Silent(130)),
     }
+    drop(written);
+    syncing
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        .map_err(unwritten)?;
     new.commit().map_err(unwritten)?;
     let rate = progress.map(|progress| progress.rate()).unwrap_or_default();
     let found = Found::at(path, &open(path)?);
