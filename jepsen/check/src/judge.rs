@@ -10,7 +10,7 @@ use crate::context::{Context, Facts};
 use crate::history::{History, Problem, Process};
 use crate::resolve::Canonical;
 use crate::verdict::{Check, Verdict};
-use crate::{dispatch, failover, journal, lease, membership, pairing, registry, revocation, watch};
+use crate::{dispatch, failover, journal, lease, membership, pairing, recover, registry, revocation, watch};
 
 /// Why a history has no verdict: that is a failure of the harness.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,6 +59,11 @@ const MODULES: &[Module] = &[
         name: "failover",
         functions: failover::FUNCTIONS,
         check: failover::check,
+    },
+    Module {
+        name: "recover",
+        functions: recover::FUNCTIONS,
+        check: |history, _| recover::check(history),
     },
     Module {
         name: "lease",

@@ -53,6 +53,26 @@ impl Cluster {
         Ok(())
     }
 
+    /// Makes a cluster of one new replica from the survivor's folder, and starts it. No replica may run.
+    pub(crate) async fn recover(&self, survivor: u64) -> Result<()> {
+        let (former, id) = (self.replicas(), self.next_id());
+        self.enlist(id).await?;
+        for old in former {
+            self.strike_out(old)?;
+        }
+        let (from, to, name) = (self.folder(survivor), self.folder(id), format!("r{id}"));
+        let (host, port) = (self.host(id), self.port(id, 0).to_string());
+        let what = ["cluster", "recover", text(&from)?, "--yes"];
+        let new = ["--data-dir", text(&to)?, "--name", &name];
+        let at = ["--listen-host", &host, "--advertise-host", &host];
+        self.palyra(&[&what[..], &new, &at, &["--base-port", &port]].concat())
+            .await?;
+        let given = self.given_id(id)?;
+        ensure!(given == id, "the recovery gave {name} the id {given}");
+        self.configure(id)?;
+        self.start(id).await
+    }
+
     /// Has a replica join that was never a member, and starts it. Its id must be the one that the cluster gives next.
     ///
     /// # Errors

@@ -19,6 +19,7 @@ mod mix;
 mod operator;
 mod pairing;
 mod procedures;
+mod recover;
 mod registry;
 mod revocation;
 mod session;
@@ -121,6 +122,7 @@ pub fn kinds() -> Vec<Kind> {
         failover::KIND,
         procedures::REPLACE,
         procedures::UPGRADE,
+        recover::KIND,
         mix::KIND,
     ]
 }

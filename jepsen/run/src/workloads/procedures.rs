@@ -36,9 +36,9 @@ pub(super) const UPGRADE: Kind = Kind {
 };
 
 /// A step may include the transfer of a snapshot on a busy machine.
-const STEP: Duration = Duration::from_secs(60);
+pub(super) const STEP: Duration = Duration::from_secs(60);
 /// Clients work this long in each state of the cluster, and replicas compare their hashes twice.
-const DWELL: Duration = Duration::from_secs(2);
+pub(super) const DWELL: Duration = Duration::from_secs(2);
 
 type Steps = for<'a> fn(&'a Run) -> BoxFuture<'a, Result<String>>;
 
@@ -118,7 +118,7 @@ async fn until(run: &Run, words: &[&str], wanted: fn(&Value) -> bool) -> Result<
 }
 
 /// Lets the clients work on a whole cluster, in which no replica may have diverged.
-async fn dwell(run: &Run) -> Result<()> {
+pub(super) async fn dwell(run: &Run) -> Result<()> {
     run.cluster.settled(STEP).await?;
     sleep(DWELL).await;
     for replica in run.cluster.settled(STEP).await?.replicas {
