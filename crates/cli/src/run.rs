@@ -4,7 +4,7 @@
 
 mod files;
 mod grants;
-pub(crate) mod start;
+mod start;
 mod view;
 
 use std::path::PathBuf;

@@ -4,7 +4,6 @@ mod ends;
 mod feed;
 mod keks;
 mod reconcile;
-mod schedules;
 mod sweep;
 mod watch;
 

@@ -16,7 +16,6 @@
 
 pub mod address;
 pub mod attestation;
-pub mod backup;
 pub mod ca;
 pub mod chain;
 mod codec;

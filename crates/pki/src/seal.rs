@@ -59,8 +59,6 @@ pub enum Purpose {
     LeaseSeed,
     /// A KEK, under the one that replaces it; no context.
     Predecessor,
-    /// The secret key of the store that backups go to; no context.
-    StoreKey,
 }
 
 impl Purpose {
@@ -79,7 +77,6 @@ impl Purpose {
             Self::SecretValue => "secret-value",
             Self::LeaseSeed => "lease-seed",
             Self::Predecessor => "predecessor",
-            Self::StoreKey => "store-key",
         }
     }
 }

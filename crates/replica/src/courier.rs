@@ -36,7 +36,6 @@ type Outcome = Result<wire::ProposeResponse, PeerError>;
 /// One command, and who waits for its answer.
 struct Parcel {
     envelope: Bytes,
-    traceparent: String,
     answer: oneshot::Sender<Outcome>,
 }
 
@@ -55,16 +54,9 @@ impl Couriers {
     }
 
     /// Has a command carried to the replica `to`, and waits for the answer without a limit of its own.
-    pub(crate) async fn deliver(&self, to: u64, envelope: Bytes, traceparent: String) -> Outcome {
+    pub(crate) async fn deliver(&self, to: u64, envelope: Bytes) -> Outcome {
         let (answer, outcome) = oneshot::channel();
-        self.hand_over(
-            to,
-            Parcel {
-                envelope,
-                traceparent,
-                answer,
-            },
-        );
+        self.hand_over(to, Parcel { envelope, answer });
         outcome
             .await
             .unwrap_or_else(|_| Err(PeerError::Lost(format!("the stream to replica {to} is gone"))))
@@ -223,7 +215,6 @@ fn next_frame(links: &Links, to: u64, waiting: &mut Vec<Parcel>, next: &mut u64)
         request.commands.push(wire::Forwarded {
             number: *next,
             envelope: parcel.envelope,
-            traceparent: parcel.traceparent,
         });
         sent.push((*next, parcel.answer));
     }

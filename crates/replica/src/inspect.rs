@@ -51,7 +51,7 @@ pub enum Record {
     Applied(Place),
 }
 
-pub(crate) fn place(id: &wire::LogId) -> Place {
+fn place(id: &wire::LogId) -> Place {
     Place {
         term: id.term,
         replica: id.replica,

@@ -20,7 +20,6 @@ use palyra_storage::{Batch, Engine, Family, Snapshot};
 use tokio::sync::watch;
 
 use crate::changes::Changes;
-use crate::divergence::{Hashes, is_checkpoint};
 use crate::hot::Hot;
 use crate::loans::Loans;
 use crate::log::LogStore;
@@ -56,7 +55,6 @@ struct Shared {
     hot: Mutex<Hot>,
     recent: Arc<Recent>,
     changes: Changes,
-    hashes: Hashes,
     /// Counts changes of who is let in.
     trust: AtomicU64,
     index: watch::Sender<u64>,
@@ -91,7 +89,6 @@ impl Machine {
             hot: Mutex::default(),
             recent: Arc::default(),
             changes: Changes::default(),
-            hashes: Hashes::new(meta::diverged_at(&*engine)?),
             trust: AtomicU64::new(1),
             views: Views::default(),
             engine,
@@ -126,11 +123,6 @@ impl Machine {
         &self.shared.changes
     }
 
-    /// The latest hashes of the state.
-    pub(crate) fn hashes(&self) -> &Hashes {
-        &self.shared.hashes
-    }
-
     /// States that are being sent.
     pub(crate) fn loans(&self) -> &Loans {
         &self.shared.loans
@@ -161,7 +153,6 @@ impl Machine {
         let meta = self.look(|state| palyra_state::meta(state));
         self.shared.clock.applied(meta.clock, platform::boot_ms());
         self.shared.recent.begin(meta.journal_last);
-        self.shared.hashes.begin(self.applied().last, meta.state_hash);
         self.trust_changed();
     }
 
@@ -194,15 +185,10 @@ impl Machine {
         let mut answers = Vec::with_capacity(chunk.len());
         let mut rows = Vec::with_capacity(chunk.len());
         for (entry, responder) in chunk {
-            let id = entry.log_id;
             let answer = apply_entry(&mut overlay, &mut applied, &mut rows, entry);
-            if is_checkpoint(&id) {
-                self.shared.hashes.note(id, palyra_state::state_hash(&overlay));
-            }
             answers.push((responder, answer));
         }
-        let reached = palyra_state::meta(&overlay);
-        self.shared.hashes.note(last, reached.state_hash);
+        let clock = palyra_state::clock(&overlay);
         let mut batch = Batch::new();
         let (writes, hot) = overlay.into_writes();
         let trust = concerns_trust(&writes);
@@ -227,7 +213,7 @@ impl Machine {
         *self.hot() = hot;
         self.shared.recent.extend(rows);
         *self.applied() = applied;
-        self.shared.clock.applied(reached.clock, platform::boot_ms());
+        self.shared.clock.applied(clock, platform::boot_ms());
         self.shared.index.send_replace(last.index);
         platform::io_point("apply.answer").await;
         for (responder, answer) in answers {
@@ -320,7 +306,7 @@ impl Machine {
 }
 
 /// Applies one entry on top of what the overlay holds, and says what happened.
-pub(crate) fn apply_entry(
+fn apply_entry(
     overlay: &mut Overlay<'_>,
     applied: &mut Applied,
     rows: &mut Vec<Row>,

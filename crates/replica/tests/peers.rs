@@ -130,11 +130,7 @@ fn commands(from: u64, to: u64, envelopes: impl IntoIterator<Item = Bytes>) -> R
     let message = wire::ForwardRequest {
         origin: Some(origin(kit::CLUSTER, from, to)),
         commands: commands
-            .map(|(number, envelope)| wire::Forwarded {
-                number,
-                envelope,
-                traceparent: String::new(),
-            })
+            .map(|(number, envelope)| wire::Forwarded { number, envelope })
             .collect(),
     };
     Ok(message.encode_to_vec().into())

@@ -28,17 +28,12 @@ pub(crate) fn provide(limits: &LimitsSection) {
     }
 }
 
-/// The open files that these limits may take.
-pub(crate) fn needed(limits: &LimitsSection) -> u64 {
+/// What to say when `has` open files are too few.
+fn shortage(limits: &LimitsSection, has: u64) -> Option<String> {
     // Each listener counts its own: nodes and operators, other replicas, strangers.
     let connections = limits.connections.get().max(limits.sessions.get());
     let strangers = limits.connections.get() / ENROL_SHARE as u64;
-    connections.saturating_add(strangers).saturating_add(OTHERS)
-}
-
-/// What to say when `has` open files are too few.
-fn shortage(limits: &LimitsSection, has: u64) -> Option<String> {
-    let needs = needed(limits);
+    let needs = connections.saturating_add(strangers).saturating_add(OTHERS);
     (has < needs).then(|| {
         format!(
             "this process may have {has} files open, and limits.connections and limits.sessions want {needs}: beyond \

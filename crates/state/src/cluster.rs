@@ -6,7 +6,7 @@
 
 mod rules;
 
-pub(crate) use rules::{apply, refound};
+pub(crate) use rules::apply;
 
 use bytes::Bytes;
 

@@ -10,7 +10,6 @@ mod kit;
 
 mod allowlist;
 mod attacks;
-mod backup;
 mod bans;
 mod company;
 mod counted;
@@ -23,7 +22,6 @@ mod leases;
 mod limits;
 mod props;
 mod requests;
-mod schedules;
 mod scripts;
 mod vault;
 mod workers;

@@ -22,7 +22,6 @@ pub mod lease;
 pub mod linear;
 pub mod membership;
 pub mod pairing;
-pub mod recover;
 pub mod registry;
 pub mod resolve;
 pub mod revocation;

@@ -82,17 +82,6 @@ impl From<ApprovalInfo> for ApprovalView {
 }
 
 impl ApprovalView {
-    fn about(&self) -> (&'static str, String) {
-        match self.subject.as_str() {
-            "pairing" => ("pairing", self.subject_id.clone()),
-            "schedule" => (
-                "covers",
-                "every run of its schedule, until that changes".to_owned(),
-            ),
-            _ => ("grant", self.subject_id.clone()),
-        }
-    }
-
     /// Whether somebody has to decide it.
     pub(crate) fn waits(&self) -> bool {
         self.state == PENDING
@@ -149,7 +138,14 @@ impl ApprovalView {
             ("by", self.requested_by.clone()),
             ("tool", self.tool.clone()),
             ("session", self.session.clone()),
-            self.about(),
+            (
+                if self.subject == "pairing" {
+                    "pairing"
+                } else {
+                    "grant"
+                },
+                self.subject_id.clone(),
+            ),
             ("since", self.requested_at.told(now)),
             (
                 "expires",
@@ -196,7 +192,14 @@ impl ApprovalView {
             ("state", self.state.clone()),
             ("asked", self.title.clone()),
             ("scope", covers),
-            self.about(),
+            (
+                if self.subject == "pairing" {
+                    "pairing"
+                } else {
+                    "grant"
+                },
+                self.subject_id.clone(),
+            ),
             ("next", next),
         ]
     }

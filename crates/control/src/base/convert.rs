@@ -23,8 +23,7 @@ pub fn chain(chain: Vec<Vec<u8>>) -> Vec<bytes::Bytes> {
     chain.into_iter().map(Into::into).collect()
 }
 
-/// A cursor as the wire has it.
-pub fn cursor(cursor: Cursor) -> journal::Cursor {
+pub(crate) fn cursor(cursor: Cursor) -> journal::Cursor {
     journal::Cursor {
         index: cursor.index,
         ordinal: cursor.ordinal,

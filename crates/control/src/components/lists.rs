@@ -90,7 +90,6 @@ impl Found {
 
 /// The searches of one replica.
 pub(crate) struct Lists {
-    pub(crate) searcher: std::sync::OnceLock<super::searcher::Searcher>,
     directory: Arc<Mutex<Directory>>,
     turns: Arc<Semaphore>,
 }
@@ -98,7 +97,6 @@ pub(crate) struct Lists {
 impl Default for Lists {
     fn default() -> Lists {
         Lists {
-            searcher: Default::default(),
             directory: Arc::default(),
             turns: Arc::new(Semaphore::new(SEARCHES)),
         }
