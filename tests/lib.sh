@@ -15,4 +15,50 @@ says() { # says PATTERN COMMAND...: what the command prints must match
     said=$("${@:2}" 2>&1 || true)
     grep -q -- "$1" <<<"$said" || { say "no '$1' in: $said"; return 1; }
 }
+fails() { # fails CODE PATTERN COMMAND...
+    local said code=0
+    said=$("${@:3}" 2>&1 </dev/null) || code=$?
+    [ $code = "$1" ] && grep -q -- "$2" <<<"$said" || { say "exit code $code, and wanted $1 with '$2': $said"; return 1; }
+}
+pair() { # pair NAME OPTION...
+    palyra pairing ticket --name "$1" --file "$1.ticket"
+    start "$1" bin/palyra node run --data-dir "$1" --ticket-file "$1.ticket" "${@:2}"
+    palyra pairing approve "$1" --wait --yes
+    works "$1"
+}
+works() { await 120 "a job on $1" palyra node invoke "$1" echo --input '{}' --wait --timeout 5s; }
 gone() { ! alive "$1"; }
+
+# conda_tool PROGRAM PACKAGE: prints the program's path. One that is missing is installed from conda-forge, if micromamba is there.
+conda_tool() {
+    local prefix=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/$2
+    command -v "$1" && return
+    [ -x "$prefix/bin/$1" ] || timeout 600 micromamba create -q -y -p "$prefix" -c conda-forge "$2" >/dev/null 2>&1 || return 1
+    echo "$prefix/bin/$1"
+}
+
+# start_s3 PORT BUCKET: SeaweedFS on loopback, at PORT and the seven ports after it, for the keys palyra and palyra-secret.
+# Fails when it cannot be installed or started.
+start_s3() {
+    local weed until url=http://$host:$1/$2
+    weed=$(conda_tool weed seaweedfs) || return 1
+    mkdir -p "$run/s3"
+    echo '{"identities": [{"name": "palyra", "actions": ["Admin", "Read", "Write", "List"],
+        "credentials": [{"accessKey": "palyra", "secretKey": "palyra-secret"}]}]}' >"$run/s3/keys.json"
+    start s3 "$weed" -logdir="$run/s3" server -dir="$run/s3" -ip="$host" -ip.bind="$host" -master.telemetry=false -master.peers=none \
+        -s3 -s3.config="$run/s3/keys.json" -s3.port="$1" -s3.port.grpc=$(($1 + 1)) -s3.port.iceberg=0 \
+        -master.port=$(($1 + 2)) -master.port.grpc=$(($1 + 3)) -volume.port=$(($1 + 4)) -volume.port.grpc=$(($1 + 5)) \
+        -filer.port=$(($1 + 6)) -filer.port.grpc=$(($1 + 7)) -volume.max=100 -volume.minFreeSpace=0 -volume.preStopSeconds=0 \
+        -s3.localSocket="$run/s3/s3.sock" -filer.localSocket="$run/s3/filer.sock"
+    until=$((SECONDS + 120))
+    # The port answers before a volume takes writes.
+    until s3_curl -X PUT "$url" || true; s3_curl -X PUT -H 'Content-Type: text/plain' -d probe "$url/probe"; do
+        alive s3 >/dev/null && [ $SECONDS -lt $until ] || { tail -n 3 "$run/logs/s3.err" >&2; return 1; }
+        sleep 0.3
+    done >/dev/null
+    s3_curl -X DELETE "$url/probe"
+}
+s3_curl() {
+    curl -sf --max-time 30 --noproxy "$host" --aws-sigv4 aws:amz:us-east-1:s3 --user palyra:palyra-secret \
+        -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "$@"
+}

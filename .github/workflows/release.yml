@@ -28,6 +28,7 @@ jobs:
           sudo palyra cluster init --data-dir /var/lib/palyra/r1
           sudo systemctl enable --now palyrad@r1
           sudo palyra cluster status || { sudo journalctl --unit palyrad@r1; exit 1; }
+      - run: sudo apt-get install -y busybox-static && PALYRA_BIN=/usr/bin ./packaging/image
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}

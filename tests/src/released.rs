@@ -102,7 +102,7 @@ pub fn enter_network() -> Result<(), String> {
 
 /// A port of the folders' replicas that somebody else has.
 fn taken_port() -> Option<u16> {
-    let mut ports = (0..3).flat_map(|replica| (7441..7446).map(move |port| port + 10 * replica));
+    let mut ports = (0..4).flat_map(|replica| (7441..7446).map(move |port| port + 10 * replica));
     ports.find(|port| {
         let address = ("127.0.0.1", *port);
         TcpListener::bind(address).is_err() || UdpSocket::bind(address).is_err()

@@ -21,6 +21,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
     ("palyra-console", &["palyra-proto", "palyra-state"]),
     ("palyra-egress", &["palyra-fault", "palyra-state", "palyra-pki"]),
+    ("palyra-backup", &["palyra-pki"]),
+    ("palyra-calendar", &["palyra-host"]),
+    ("palyra-search", &["palyra-state"]),
     ("palyra-quic", &["palyra-proto"]),
     (
         "palyra-replica",
@@ -36,6 +39,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-control",
         &[
+            "palyra-calendar",
             "palyra-proto",
             "palyra-fault",
             "palyra-state",
@@ -48,6 +52,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-server",
         &[
+            "palyra-search",
+            "palyra-backup",
             "palyra-console",
             "palyra-fault",
             "palyra-control",
@@ -79,6 +85,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-cli",
         &[
+            "palyra-calendar",
+            "palyra-backup",
             "palyra-client",
             "palyra-node",
             "palyra-host",
@@ -122,6 +130,8 @@ const STRANGERS: &[&str] = &[
 const OWNERS: &[(&str, &[&str])] = &[
     ("rocksdb", &["palyra-storage"]),
     ("openraft", &["palyra-replica", "palyra-jepsen-sim"]),
+    ("rusqlite", &["palyra-search"]),
+    ("croner", &["palyra-calendar"]),
     ("bincode", &["palyra-replica"]),
     // The bench's are etcd's certificates, which are none of ours.
     ("rcgen", &["palyra-pki", "palyra-bench"]),

@@ -90,7 +90,7 @@ pub(crate) struct List {
         value_name = "SUBJECT",
         default_value = "",
         hide_default_value = true,
-        value_parser = one_of(&["pairing", "grant"])
+        value_parser = one_of(&["pairing", "grant", "schedule"])
     )]
     subject: String,
     #[command(flatten)]

@@ -33,14 +33,19 @@ const DEFAULTS: &str = "Your defaults for them: ~/.config/palyra/config.toml, or
 /// How the overview arranges the nouns.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Machines", &["node", "device", "pairing"]),
-    ("Work", &["job", "run", "worker", "lease", "grant", "approval"]),
+    (
+        "Work",
+        &["job", "run", "schedule", "worker", "lease", "grant", "approval"],
+    ),
     ("Egress and secrets", &["egress", "secret", "vault"]),
     (
         "Cluster",
         &[
-            "cluster", "console", "ca", "operator", "policy", "token", "session", "journal",
+            "cluster", "backup", "console", "ca", "operator", "policy", "token", "session", "journal",
+            "search",
         ],
     ),
+    ("Diagnosis", &["doctor", "top", "debug"]),
     (
         "This program",
         &[
@@ -106,6 +111,15 @@ pub(crate) enum Command {
     /// What the tools on workers may reach
     #[command(subcommand)]
     Egress(crate::egress::Verb),
+    /// Finds words in the journal, and in the output of jobs and runs
+    #[command(after_help = "Example:\n  palyra search disk full web-1")]
+    Search(crate::journal::search::Search),
+    /// Jobs and runs that start by the clock
+    #[command(subcommand, alias = "schedules")]
+    Schedule(crate::schedule::Verb),
+    /// The whole state in one sealed file, and the way back
+    #[command(subcommand)]
+    Backup(crate::backup::Verb),
     /// Who did what: the record of every accepted action
     #[command(
         after_help = "Example:\n  palyra journal --since yesterday --actor anna\n  palyra journal --subject web-1"
@@ -132,6 +146,15 @@ pub(crate) enum Command {
     /// Browser sessions of operators
     #[command(subcommand, alias = "sessions")]
     Session(crate::browser::Verb),
+    /// Checks the cluster, and says how to mend what it finds
+    #[command(after_help = "Example:\n  palyra doctor\n  palyra doctor --fail-on critical -o json")]
+    Doctor(crate::doctor::Doctor),
+    /// The load of each replica and the busiest calls, live
+    #[command(after_help = "Example:\n  palyra top\n  palyra top -n 1 -o json")]
+    Top(crate::top::Top),
+    /// Log levels, and a bundle for a bug report
+    #[command(subcommand)]
+    Debug(crate::debug::Verb),
     /// What this user wants everywhere: format, colour, time zone
     #[command(subcommand)]
     Config(crate::settings::Verb),

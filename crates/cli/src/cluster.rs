@@ -1,14 +1,17 @@
 //! `palyra cluster`: birth, health and membership.
 
-mod init;
+pub(crate) mod init;
+mod quorum;
+mod replace;
 mod status;
+mod upgrade;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palyra_client::{Class, Client};
-use palyra_proto::cluster::v1::{MintJoinTokenRequest, RemoveReplicaRequest};
+use palyra_proto::cluster::v1::{MintJoinTokenRequest, MintJoinTokenResponse, RemoveReplicaRequest};
 use serde::Serialize;
 
 use crate::failure::{Failure, Result};
@@ -27,6 +30,11 @@ pub(crate) enum Verb {
                             --advertise-host r1.example --context prod"
     )]
     Init(Init),
+    /// Makes a new cluster from the folders of one that has lost its majority
+    #[command(
+        after_help = "Example:\n  palyra cluster recover r1\n  palyra cluster recover r1 --data-dir r1-new"
+    )]
+    Recover(crate::backup::recover::Recover),
     /// Lists replicas
     #[command(visible_alias = "list", after_help = "Example:\n  palyra cluster ls -o wide")]
     Ls,
@@ -69,6 +77,13 @@ pub(crate) enum Verb {
         #[arg(long)]
         force: bool,
     },
+    /// Removes a dead replica, and prints the commands for its successor. Repeat it after an interruption
+    #[command(after_help = "Example:\n  palyra cluster replace r2\n  \
+                      palyra cluster replace r2 --name r4 --advertise-host r4.example --yes")]
+    Replace(replace::Args),
+    /// Guides a rolling upgrade
+    #[command(subcommand)]
+    Upgrade(upgrade::Verb),
     /// Lets the replica that answers make a snapshot
     #[command(after_help = "Example:\n  palyra cluster snapshot --endpoint 127.0.0.1:7441")]
     Snapshot,
@@ -102,6 +117,9 @@ pub(crate) struct Init {
 
 /// Does what was asked about the cluster.
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    if let Verb::Recover(recover) = verb {
+        return crate::backup::recover::run(global, &recover);
+    }
     if let Verb::Init(init) = verb {
         return init::run(global, &init);
     }
@@ -109,12 +127,14 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     match verb {
         Verb::Ls => status::list(global, &session).await?,
         Verb::Status { watch: true } => status::watch(global, &session).await?,
-        Verb::Init(_) | Verb::Status { .. } => status::once(global, &session).await?,
+        Verb::Init(_) | Verb::Recover(_) | Verb::Status { .. } => status::once(global, &session).await?,
         Verb::JoinToken { name, ttl } => join_token(global, &session, name, ttl).await?,
         Verb::TransferLeader { to } => transfer_leader(global, &session.client, to.as_deref()).await?,
         Verb::RemoveReplica { replica, force } => {
             remove_replica(global, &session.client, &replica, force).await?
         }
+        Verb::Replace(args) => replace::run(global, &session.client, &args).await?,
+        Verb::Upgrade(upgrade::Verb::Status) => upgrade::status(global, &session).await?,
         Verb::Snapshot => {
             let answer = session.client.trigger_snapshot().await?;
             let made = Snapshot { index: answer.index };
@@ -140,13 +160,18 @@ struct Token<'a> {
     expires_at: Moment,
 }
 
-async fn join_token(global: &Global, session: &Session, name: String, ttl: Option<Duration>) -> Result {
+async fn mint(
+    global: &Global,
+    client: &Client,
+    name: &str,
+    ttl: Option<Duration>,
+) -> Result<MintJoinTokenResponse> {
     let request = MintJoinTokenRequest {
         request_id: global.request_id(),
-        name: name.clone(),
+        name: name.to_owned(),
         ttl_ms: ttl.map_or(0, millis),
     };
-    let answer = session.client.mint_join_token(request).await?;
+    let answer = client.mint_join_token(request).await?;
     if answer.token.is_empty() {
         let message = "the token was made, but the answer that held it was lost; it cannot be shown again";
         return Err(Failure::local(
@@ -155,6 +180,11 @@ async fn join_token(global: &Global, session: &Session, name: String, ttl: Optio
             "let it lapse, and make another",
         ));
     }
+    Ok(answer)
+}
+
+async fn join_token(global: &Global, session: &Session, name: String, ttl: Option<Duration>) -> Result {
+    let answer = mint(global, &session.client, &name, ttl).await?;
     let expires_at = Moment(answer.expires_at_ms);
     let token = Token {
         token: &answer.token,

@@ -222,22 +222,46 @@ impl From<Error> for Failure {
     }
 }
 
+fn class_of(exit: u8) -> &'static str {
+    match exit {
+        2 => "invalid",
+        3 => "denied",
+        4 => "unreachable",
+        5 => "unsupported",
+        6 => "exhausted",
+        7 | 14 | 75 => "precondition",
+        8 => "not_found",
+        9 => "unavailable",
+        11 => "conflict",
+        13 => "unknown",
+        _ => "internal",
+    }
+}
+
+impl From<palyra_backup::offline::Refusal> for Failure {
+    fn from(refusal: palyra_backup::offline::Refusal) -> Failure {
+        let (message, next) = refusal
+            .message
+            .rsplit_once("; ")
+            .unwrap_or((&refusal.message, ""));
+        // Exit code 75 is for supervisors.
+        let exit = if refusal.exit == 75 { 7 } else { refusal.exit };
+        Failure::Told(Box::new(Told {
+            code: refusal.code,
+            message: message.to_owned(),
+            next: next.to_owned(),
+            class: class_of(exit),
+            exit,
+            retryable: false,
+            trail: Trail::default(),
+        }))
+    }
+}
+
 impl From<palyra_node::Error> for Failure {
     fn from(error: palyra_node::Error) -> Failure {
         let exit = error.exit_code();
-        let class = match exit {
-            2 => "invalid",
-            3 => "denied",
-            4 => "unreachable",
-            5 => "unsupported",
-            6 => "exhausted",
-            7 | 75 => "precondition",
-            8 => "not_found",
-            9 => "unavailable",
-            11 => "conflict",
-            13 => "unknown",
-            _ => "internal",
-        };
+        let class = class_of(exit);
         let (code, message, next) = (error.code, error.message, error.next);
         Failure::Told(Box::new(Told {
             code,

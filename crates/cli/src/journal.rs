@@ -1,6 +1,7 @@
 //! `palyra journal`: reading and checking the record of every accepted action.
 
 mod filter;
+pub(crate) mod search;
 mod view;
 
 use std::collections::VecDeque;

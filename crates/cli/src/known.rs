@@ -34,6 +34,7 @@ pub(crate) enum Kind {
     Pairing,
     Replica,
     Run,
+    Schedule,
     Secret,
     Session,
     Token,
@@ -52,6 +53,7 @@ impl Kind {
             ("operator", "name") if verb != "add" => Kind::Operator,
             ("journal", "actor") | ("token", "operator") | ("policy", "principal") => Kind::Operator,
             ("token", "name") if verb != "create" => Kind::Token,
+            ("schedule", "name") if verb != "create" => Kind::Schedule,
             ("secret", "name") => Kind::Secret,
             ("journal", "subject") => Kind::Device,
             // Questions lie on the machine itself.
@@ -215,6 +217,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Known>> {
         ),
         Kind::Code
         | Kind::Operator
+        | Kind::Schedule
         | Kind::Secret
         | Kind::Session
         | Kind::Token
@@ -251,6 +254,10 @@ async fn short_list(client: &Client, kind: Kind) -> Result<Vec<Known>> {
             sessions
                 .map(|one| known(one.id, String::new(), one.operator))
                 .collect()
+        }
+        Kind::Schedule => {
+            let all = client.list_schedules(Default::default()).await?.schedules;
+            all.into_iter().map(|one| named(one.name, &one.state)).collect()
         }
         Kind::Secret => {
             let secrets = client.list_secrets(Default::default()).await?.secrets;

@@ -8,6 +8,7 @@
 
 mod approval;
 mod args;
+mod backup;
 mod bearer;
 mod browser;
 mod bulk;
@@ -16,7 +17,9 @@ mod cluster;
 mod complete;
 mod console;
 mod context;
+mod debug;
 mod device;
+mod doctor;
 mod egress;
 mod failure;
 mod grant;
@@ -34,12 +37,14 @@ mod pages;
 mod pairing;
 mod policy;
 mod run;
+mod schedule;
 mod search;
 mod secret;
 mod session;
 mod settings;
 mod short;
 mod token;
+mod top;
 mod vault;
 mod version;
 mod watch;
@@ -100,6 +105,9 @@ async fn run(cli: Cli) -> Result {
     let global = cli.global;
     match cli.command {
         Command::Cluster(verb) => cluster::run(&global, verb).await,
+        Command::Backup(verb) => backup::run(&global, verb).await,
+        Command::Schedule(verb) => schedule::run(&global, verb).await,
+        Command::Search(search) => journal::search::run(&global, search).await,
         Command::Ca(verb) => ca::run(&global, verb).await,
         Command::Pairing(verb) => pairing::run(&global, verb).await,
         Command::Node(verb) => node::run(&global, verb).await,
@@ -119,6 +127,9 @@ async fn run(cli: Cli) -> Result {
         Command::Token(verb) => token::run(&global, verb).await,
         Command::Console(options) => console::run(&global, options).await,
         Command::Session(verb) => browser::run(&global, verb).await,
+        Command::Doctor(options) => doctor::run(&global, options).await,
+        Command::Top(options) => top::run(&global, options).await,
+        Command::Debug(verb) => debug::run(&global, verb).await,
         Command::Config(verb) => settings::run(&global, verb),
         Command::Options => args::options(&global),
         Command::Context(verb) => context::run(&global, verb),

@@ -4,7 +4,7 @@
 
 mod files;
 mod grants;
-mod start;
+pub(crate) mod start;
 mod view;
 
 use std::path::PathBuf;

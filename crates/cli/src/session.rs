@@ -337,7 +337,9 @@ impl Session {
                 .into_iter()
                 .filter(|replica| replica.status != "removed" && !replica.node_addr.is_empty());
             return Ok(ClusterNames {
-                cluster_id: status.cluster_id,
+                cluster_id: Some(status.founding_id)
+                    .filter(|id| !id.is_empty())
+                    .unwrap_or(status.cluster_id),
                 trust_domain: status.trust_domain,
                 endpoints: live.map(|replica| replica.node_addr).collect(),
             });

@@ -52,6 +52,7 @@ fn typed(matches: &ArgMatches) -> Vec<Typed> {
             kind,
             Kind::Context
                 | Kind::Operator
+                | Kind::Schedule
                 | Kind::Secret
                 | Kind::Token
                 | Kind::Replica

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palyra_proto::bulk::v1::bulk_service_client::BulkServiceClient;
 use palyra_proto::bulk::v1::{BulkRequest, BulkResponse};
-use palyra_proto::journal::v1::{ListRowsRequest, ListRowsResponse};
+use palyra_proto::journal::v1::{ListRowsRequest, ListRowsResponse, SearchRequest, SearchResponse};
 
 use crate::client::{Client, Mutation};
 use crate::error::Error;
@@ -72,6 +72,16 @@ impl Client {
         self.read(|channel| {
             let request = request.clone();
             async move { journal(channel).list_rows(request).await }
+        })
+        .await
+    }
+
+    /// One page of a full-text search.
+    pub async fn search(&self, mut request: SearchRequest) -> Result<SearchResponse, Error> {
+        request.read.get_or_insert(self.read_options());
+        self.read(|channel| {
+            let request = request.clone();
+            async move { journal(channel).search(request).await }
         })
         .await
     }

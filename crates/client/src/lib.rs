@@ -9,11 +9,13 @@
 
 mod approvals;
 mod authorities;
+mod backup;
 mod bearer;
 mod bulk;
 mod client;
 pub mod connect;
 pub mod context;
+mod debug;
 mod dial;
 mod egress;
 pub mod error;
@@ -28,6 +30,7 @@ pub mod quic;
 mod revocation;
 mod road;
 mod runs;
+mod schedules;
 mod services;
 mod story;
 mod tokens;

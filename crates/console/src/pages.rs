@@ -8,6 +8,7 @@ mod node;
 mod nodes;
 mod overview;
 mod runs;
+mod search;
 mod security;
 mod settings;
 mod workers;
@@ -38,6 +39,7 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
         ("journal", "") => journal::list(visit, view).await,
         ("journal", "verify") => journal::verify(visit).await,
         ("journal", cursor) => journal::proof(visit, cursor).await,
+        ("search", "") => search::page(visit, view).await,
         ("settings", "") => Ok(settings::page(visit)),
         ("do", name) => actions::named(name)?.page(visit, view).await,
         _ => Err(missing()),

@@ -9,7 +9,7 @@ use crate::visit::Visit;
 use crate::words;
 
 /// The navigation: path, name, and the key that leads there after `g`.
-const AREAS: [(&str, &str, char); 11] = [
+const AREAS: [(&str, &str, char); 12] = [
     ("", "Overview", 'o'),
     ("nodes", "Nodes", 'n'),
     ("jobs", "Jobs", 'j'),
@@ -21,6 +21,7 @@ const AREAS: [(&str, &str, char); 11] = [
     ("devices", "Devices", 'd'),
     ("security", "Security", 's'),
     ("journal", "Journal", 'h'),
+    ("search", "Search", 'f'),
 ];
 
 /// The id of an element, and its HTML.

@@ -52,7 +52,7 @@ impl Control {
                 .filter(access::Token::is_browser)
                 .map(|shown| crate::tokens::session_info((shown, now))),
             operator: Some(operator_info(operator)),
-            cluster_id: self.cluster_id().to_string(),
+            cluster_id: self.present_id().to_string(),
             certificate_not_after_ms: peer.not_after_ms,
             read: Some(read),
         })

@@ -262,9 +262,10 @@ impl Control {
         let (view, info) = self.read(request.read).await?;
         query.subject = match request.subject.as_str() {
             "" => None,
-            text => {
-                Some(Subject::parse(text).ok_or_else(|| bad_word("subject", text, "use pairing or grant"))?)
-            }
+            text => Some(
+                Subject::parse(text)
+                    .ok_or_else(|| bad_word("subject", text, "use pairing, grant or schedule"))?,
+            ),
         };
         let mut found = self.search(&view, query).await;
         let records = found.records(&view, &tables::APPROVALS).into_iter();

@@ -145,6 +145,13 @@ calls! {
         Get                   Viewer   unary  get_grant;
         Revoke                Operator unary  revoke_grant;
     }
+    "palyra.backup.v1.BackupService" {
+        GetBackups            Viewer   unary  get_backups;
+        SaveBackup            Admin    stream save_backup;
+        RecordBackup          Admin    unary  record_backup;
+        SetBackupSchedule     Admin    unary  set_backup_schedule;
+        RemoveBackupSchedule  Admin    unary  remove_backup_schedule;
+    }
     "palyra.bulk.v1.BulkService" {
         CordonNodes           Operator unary  cordon_nodes;
         UncordonNodes         Operator unary  uncordon_nodes;
@@ -170,6 +177,11 @@ calls! {
         RemoveReplica         Admin    unary  remove_replica;
         TriggerSnapshot       Admin    unary  trigger_snapshot;
     }
+    "palyra.debug.v1.DebugService" {
+        InspectReplicas       Viewer   local  inspect_replicas;
+        SetLogLevel           Admin    unary  set_log_level;
+        CollectLogs           Admin    unary  collect_logs;
+    }
     "palyra.dispatch.v1.DispatchService" {
         Invoke                Operator unary  invoke;
         Cancel                Operator unary  cancel_dispatch;
@@ -182,6 +194,7 @@ calls! {
         Tail                  Viewer   stream tail;
         StreamEvents          Viewer   stream stream_events;
         ListRows              Viewer   unary  list_rows;
+        Search                Viewer   unary  search_record;
         Verify                Viewer   unary  verify_journal;
     }
     "palyra.node.v1.FleetService" {
@@ -239,6 +252,16 @@ calls! {
         ListLeases            Viewer   unary  list_leases;
         GetLease              Viewer   unary  get_lease;
         RevokeLease           Operator unary  revoke_lease;
+    }
+    "palyra.schedule.v1.ScheduleService" {
+        ListSchedules         Viewer   unary  list_schedules;
+        GetSchedule           Viewer   unary  get_schedule;
+        CreateSchedule        Operator unary  create_schedule;
+        RunSchedule           Operator unary  run_schedule;
+        PauseSchedule         Operator unary  pause_schedule;
+        ResumeSchedule        Operator unary  resume_schedule;
+        BackfillSchedule      Operator unary  backfill_schedule;
+        RemoveSchedule        Operator unary  remove_schedule;
     }
     "palyra.vault.v1.SecretService" {
         SetSecret             Admin    unary  set_secret;

@@ -90,6 +90,8 @@ pub struct RecoverRequest {
     pub server_nonce: Bytes,
     /// Over all of it.
     pub signature: Bytes,
+    /// The chain of that certificate, DER, leaf first; empty from older nodes.
+    pub chain: Vec<Bytes>,
 }
 
 impl Control {
@@ -183,7 +185,6 @@ impl Control {
         if !matches!(self.exchanges().take(&server_nonce, source), Some(Stage::Nonce)) {
             return Err(exchange::unknown(true));
         }
-        let certificate = self.shown_certificate(device_id, shown).await?;
         let cluster_id = self.cluster_id().to_string();
         let recovery = Recovery {
             cluster_id: &cluster_id,
@@ -195,6 +196,11 @@ impl Control {
             server_nonce,
             counter: request.counter,
         };
+        let is_proved = |leaf: &Bytes| recovery.check(leaf, &request.signature);
+        if self.restored_as().is_some() && request.chain.first().is_some_and(is_proved) {
+            self.readmit_expired(device_id, &request.chain).await?;
+        }
+        let certificate = self.shown_certificate(device_id, shown).await?;
         if !recovery.check(&certificate.der, &request.signature) {
             let cause = "the signature is not by the key of that certificate over this exchange";
             return Err(Reject::new(Code::RecoveryProof, [&device_id, &cause]).into());

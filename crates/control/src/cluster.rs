@@ -21,6 +21,9 @@ use crate::control::Control;
 /// How long a status waits for another replica's word.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
+/// Removed replicas that a status names: enough to resume the replacement of every member.
+const REMOVED: usize = palyra_state::limits::REPLICAS;
+
 /// Whether a replica counts for a majority: it answers, and is in touch with one. A replica that follows nobody also
 /// answers.
 pub(crate) fn takes_part(replica: &wire::ReplicaStatus) -> bool {
@@ -51,19 +54,27 @@ impl Control {
         let present = voters.iter().filter(|replica| takes_part(replica)).count();
         let majority = voters.len() / 2 + 1;
         Ok(wire::StatusResponse {
-            cluster_id: self.cluster_id().to_string(),
+            cluster_id: self.present_id().to_string(),
+            founding_id: self
+                .restored_as()
+                .map_or_else(String::new, |_| self.cluster_id().to_string()),
+            backups: Some(crate::backup::status(&view, self.now_ms(&view))),
             trust_domain: self.trust_domain().to_string(),
             leader_id: status.leader.unwrap_or(0),
             term: status.term,
             feature_level,
             voters: count(voters.len()),
             failures_tolerated: count(present.saturating_sub(majority)),
+            removed: removed(&view),
             fleet: Some(fleet(&view)),
             warnings: self
                 .staleness_warning(&view)
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
                 .into_iter()
+                .chain(crate::backup::warning(&view, self.now_ms(&view)))
+                .chain(self.schedule_warning())
                 .chain(admin_warning(&view, self.now_ms(&view)))
+                .chain(replicas.iter().flat_map(condition_warnings))
                 .collect(),
             read: Some(self.read_info(view.index())),
             replicas,
@@ -114,6 +125,12 @@ impl Control {
                 0 => certificate.map_or(0, |certificate| certificate.not_after),
                 said => said,
             },
+            // A replica announces its level together with its staleness, at its first start.
+            feature_level: if record.max_staleness_ms == 0 {
+                0
+            } else {
+                record.understands()
+            },
             id: record.id,
             status: record.status().as_str().to_owned(),
             name: record.name,
@@ -125,6 +142,9 @@ impl Control {
             http_addr: record.addresses.http,
             disk_free_bytes: status.disk_free_bytes,
             disk_bytes: status.disk_bytes,
+            diverged_index: status.diverged_index,
+            disk_sync_us: status.disk_sync_us,
+            conditions: status.conditions,
         }
     }
 
@@ -132,9 +152,15 @@ impl Control {
     pub(crate) fn own_status(&self) -> OwnStatus {
         let status = self.replica().status();
         let renewals = self.renewal_counts();
-        let (disk_free_bytes, disk_bytes) = self.disk();
+        let (disk, diverged_at) = (self.disk(), self.replica().diverged_at());
+        let conditions = diverged_at
+            .map(|_| "Diverged")
+            .into_iter()
+            .chain(disk.conditions());
         OwnStatus {
-            role: status.role.as_str().to_owned(),
+            role: diverged_at
+                .map_or(status.role.as_str(), |_| "diverged")
+                .to_owned(),
             last_log_index: status.last_log,
             applied_index: status.applied,
             snapshot_index: status.snapshot,
@@ -144,13 +170,16 @@ impl Control {
             wall_ms: platform::wall_ms(),
             sessions: self.registry().count() as u64,
             max_staleness_ms: millis(self.staleness()),
-            draining: self.is_draining(),
+            draining: self.is_draining() && diverged_at.is_none(),
             attaches_waiting: self.admission().waiting() as u64,
             renewal_entries: renewals.entries,
             leases_renewed: renewals.renewed,
             renewals_refused: renewals.refused,
-            disk_free_bytes,
-            disk_bytes,
+            disk_free_bytes: disk.available_bytes,
+            disk_bytes: disk.size_bytes,
+            diverged_index: diverged_at.unwrap_or(0),
+            disk_sync_us: disk.sync_us,
+            conditions: conditions.map(str::to_owned).collect(),
         }
     }
 
@@ -211,6 +240,47 @@ impl Control {
         self.replica().trigger_snapshot().await;
         Ok(wire::TriggerSnapshotResponse { index })
     }
+}
+
+fn removed(view: &dyn Read) -> Vec<wire::RemovedReplica> {
+    let mut records = cluster::replicas(view);
+    records.retain(|record| record.status() == ReplicaStatus::Removed);
+    records.sort_by_key(|record| record.removed_at);
+    let to_wire = |record: Record| wire::RemovedReplica {
+        id: record.id,
+        name: record.name,
+        node_addr: record.addresses.node,
+    };
+    records.into_iter().rev().take(REMOVED).map(to_wire).collect()
+}
+
+fn condition_warnings(replica: &wire::ReplicaStatus) -> impl Iterator<Item = String> {
+    let (name, index) = (&replica.name, replica.diverged_index);
+    let (free, size) = (replica.disk_free_bytes >> 20, replica.disk_bytes >> 20);
+    let sync_ms = replica.disk_sync_us / 1_000;
+    replica.conditions.iter().filter_map(move |condition| {
+        let (code, text) = match condition.as_str() {
+            "Diverged" => (
+                "E1510",
+                format!("has diverged at index {index} and serves nobody; palyra cluster replace {name}"),
+            ),
+            "DiskLow" => ("E1511", format!("has {free} of {size} MiB left; free some space")),
+            "DiskFull" => (
+                "E1512",
+                format!("has {free} of {size} MiB left and takes no new work; free some space"),
+            ),
+            "DiskSlow" => (
+                "E1513",
+                format!("waits {sync_ms} ms for each sync; give it a faster disk"),
+            ),
+            "DiskStalled" => (
+                "E1513",
+                "gets no answer from its disk; see dmesg there".to_owned(),
+            ),
+            _ => return None,
+        };
+        Some(format!("{code}: {name} {text}"))
+    })
 }
 
 fn admin_warning(view: &dyn Read, now: u64) -> Option<String> {

@@ -2,7 +2,9 @@
 
 pub(crate) mod acks;
 pub(crate) mod admission;
+pub(crate) mod backups;
 pub(crate) mod connections;
+pub(crate) mod disk;
 pub(crate) mod endpoints;
 pub(crate) mod ends;
 pub(crate) mod evaluator;
@@ -16,9 +18,11 @@ pub(crate) mod outbox;
 pub(crate) mod outputs;
 pub(crate) mod peer_messages;
 pub(crate) mod polled;
+pub(crate) mod process;
 pub(crate) mod readers;
 pub(crate) mod registry;
 pub(crate) mod renewals;
+pub(crate) mod searcher;
 pub(crate) mod seat;
 pub(crate) mod token_uses;
 pub(crate) mod vault;

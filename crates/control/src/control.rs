@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use palyra_pki::{Authority, Kek, TrustBundle, TrustDomain};
@@ -17,10 +17,12 @@ use palyra_state::{Actor, Code, Command, Envelope, Id, Read, Reject, Reply, ca, 
 use tokio::sync::{Semaphore, watch};
 
 use crate::base::convert::millis;
-use crate::base::error::Error;
+use crate::base::error::{Error, Refusal};
 use crate::base::limits::{COMMITS, Limits, Timings};
 use crate::components::admission::Admission;
+use crate::components::backups::BackupWriter;
 use crate::components::connections::Connections;
+use crate::components::disk::DiskReport;
 use crate::components::endpoints::Told;
 use crate::components::ends::Ends;
 use crate::components::evaluator::Policies;
@@ -32,6 +34,7 @@ use crate::components::liveness::Liveness;
 use crate::components::marks::Marks;
 use crate::components::outputs::Outputs;
 use crate::components::polled::Polled;
+use crate::components::process;
 use crate::components::readers::Readers;
 use crate::components::registry::Registry;
 use crate::components::token_uses::TokenUses;
@@ -86,6 +89,7 @@ struct Inner {
     replica: Replica,
     first_authority: Authority,
     keks: HeldKeks,
+    backup_writer: OnceLock<BackupWriter>,
     registry: Registry,
     connections: Arc<Connections>,
     waiters: Waiters,
@@ -98,6 +102,7 @@ struct Inner {
     policies: Policies,
     exchanges: Exchanges,
     polled: Polled,
+    process: process::Slot,
     authorities: Authorities,
     minting: Semaphore,
     admission: Admission,
@@ -108,8 +113,7 @@ struct Inner {
     leaving: Leaving,
     endpoints: Told,
     draining: AtomicBool,
-    /// Free bytes and all bytes of the disk, as the server saw them last.
-    disk: watch::Sender<(u64, u64)>,
+    disk: watch::Sender<DiskReport>,
     /// The cluster's feature level is at least this.
     level: AtomicU32,
     stopping: watch::Sender<bool>,
@@ -156,6 +160,7 @@ impl Control {
                 replica,
                 first_authority: keys.authority,
                 keks: HeldKeks::new(keys.kek, vault.keks()),
+                backup_writer: OnceLock::new(),
                 registry: Registry::new(&limits, timings.heartbeat_timeout.min(timings.stall_timeout)),
                 connections: Connections::new(limits.connections),
                 waiters: Waiters::new(limits.waiters),
@@ -168,6 +173,7 @@ impl Control {
                 policies: Policies::new(),
                 exchanges: Exchanges::new(limits.exchanges, limits.exchanges_per_source),
                 polled: Polled::default(),
+                process: process::Slot::new(),
                 authorities: Authorities::new(vault),
                 minting: Semaphore::new(limits.minting),
                 admission: Admission::new(&limits, timings.attach_wait),
@@ -262,6 +268,10 @@ impl Control {
         &self.inner.keks
     }
 
+    pub(crate) fn backup_writer(&self) -> &OnceLock<BackupWriter> {
+        &self.inner.backup_writer
+    }
+
     pub(crate) fn registry(&self) -> &Registry {
         &self.inner.registry
     }
@@ -315,6 +325,10 @@ impl Control {
         &self.inner.polled
     }
 
+    pub(crate) fn process(&self) -> &process::Slot {
+        &self.inner.process
+    }
+
     pub(crate) fn admission(&self) -> &Admission {
         &self.inner.admission
     }
@@ -365,12 +379,12 @@ impl Control {
         &self.inner.endpoints
     }
 
-    /// Notes how many bytes of the disk are free, and how many it has, for the cluster's status.
-    pub fn note_disk(&self, free_and_all: (u64, u64)) {
-        self.inner.disk.send_replace(free_and_all);
+    /// Notes how the disk is, for the cluster's status and for the refusal of new work.
+    pub fn note_disk(&self, disk: DiskReport) {
+        self.inner.disk.send_replace(disk);
     }
 
-    pub(crate) fn disk(&self) -> (u64, u64) {
+    pub(crate) fn disk(&self) -> DiskReport {
         *self.inner.disk.borrow()
     }
 
@@ -434,6 +448,9 @@ impl Control {
     ) -> Result<Written, Error> {
         let envelope = Envelope::new(request_id, actor, command);
         self.check_level(&envelope.command)?;
+        if self.disk().refuses(&envelope.command) {
+            return Err(Refusal::DiskFull.into());
+        }
         let committed = self
             .replica()
             .propose(envelope)

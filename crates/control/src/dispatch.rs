@@ -65,24 +65,11 @@ impl Control {
         request: wire::InvokeRequest,
     ) -> Result<wire::InvokeResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
-        check_size(request.payload.len())?;
-        crate::base::json::check("payload", &request.payload)?;
-        let priority = Priority::parse(&request.priority).ok_or_else(|| bad_priority(&request.priority))?;
-        let device_id = self.resolve_node(&request.device_id).await?;
-        let timeout_ms = match request.timeout_ms {
-            0 => own_timeout(&self.replica().view(), device_id, &request.capability),
-            named => named,
-        };
+        let submit = self.submit_of(&request).await?;
         let dispatch_id = self.fresh_id();
         let submit = Submit {
             dispatch_id,
-            device_id,
-            capability: request.capability,
-            payload: request.payload,
-            timeout_ms,
-            priority: priority as i32,
-            max_attempts: request.max_attempts,
-            verdict: None,
+            ..submit
         };
         let written = self
             .propose_governed(request_id, caller.actor(), submit.clone())
@@ -113,6 +100,29 @@ impl Control {
                 duplicate,
                 ..written.info
             }),
+        })
+    }
+
+    /// The command of a request, without its id.
+    pub(crate) async fn submit_of(&self, request: &wire::InvokeRequest) -> Result<Submit, Error> {
+        check_size(request.payload.len())?;
+        crate::base::json::check("payload", &request.payload)?;
+        let priority = Priority::parse(&request.priority).ok_or_else(|| bad_priority(&request.priority))?;
+        let device_id = self.resolve_node(&request.device_id).await?;
+        let timeout_ms = match request.timeout_ms {
+            0 => own_timeout(&self.replica().view(), device_id, &request.capability),
+            named => named,
+        };
+
+        Ok(Submit {
+            dispatch_id: Id::ZERO,
+            device_id,
+            capability: request.capability.clone(),
+            payload: request.payload.clone(),
+            timeout_ms,
+            priority: priority as i32,
+            max_attempts: request.max_attempts,
+            verdict: None,
         })
     }
 

@@ -162,7 +162,7 @@ impl Control {
     ) -> Result<Answers<StreamEventsResponse>, Error> {
         let request = wire::request(request, Some(origin.connection));
         let events = self.operator_events(&origin.peer, request).await?;
-        let cluster_id = self.cluster_id().to_string();
+        let cluster_id = self.present_id().to_string();
         Ok(wire::stream(events, move |event| {
             wire::event(event, cluster_id.clone())
         }))
@@ -178,7 +178,7 @@ impl Control {
     }
 
     async fn open_events(&self, who: Who, request: EventsRequest) -> Result<Events, Error> {
-        let own = self.cluster_id().to_string();
+        let own = self.present_id().to_string();
         if !request.cluster_id.is_empty() && request.cluster_id != own {
             let found = request.cluster_id.chars().take(64).collect();
             return Err(FeedRefusal::Elsewhere { found, expected: own }.into());

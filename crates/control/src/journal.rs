@@ -217,6 +217,13 @@ fn device_names(view: &dyn Read, rows: &[Row]) -> BTreeMap<String, String> {
     let texts = rows
         .iter()
         .flat_map(|row| row.detail.values().chain([&row.subject, &row.actor]));
+    names_in(view, texts)
+}
+
+pub(crate) fn names_in<'a>(
+    view: &dyn Read,
+    texts: impl Iterator<Item = &'a String>,
+) -> BTreeMap<String, String> {
     let ids: BTreeSet<Id> = texts
         .filter_map(|text| Id::parse(text.trim_start_matches("node/")))
         .collect();

@@ -4,6 +4,7 @@ mod ends;
 mod feed;
 mod keks;
 mod reconcile;
+mod schedules;
 mod sweep;
 mod watch;
 

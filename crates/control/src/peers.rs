@@ -24,13 +24,13 @@ const TOPIC: &str = "control";
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct CallFrame {
-    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60, 65")]
+    #[prost(oneof = "Call", tags = "1, 2, 3, 4, 5, 6, 10, 30, 50, 60, 65, 75")]
     call: Option<Call>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AnswerFrame {
-    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65")]
+    #[prost(oneof = "Answer", tags = "1, 2, 3, 4, 5, 6, 10, 50, 60, 65, 75")]
     answer: Option<Answer>,
 }
 
@@ -67,6 +67,12 @@ impl Control {
             message: "this version does not know the question".to_owned(),
         };
         let frame = CallFrame::decode(body).map_err(|_| unsupported())?;
+        if self.replica().diverged_at().is_some() && !matches!(frame.call, Some(Call::Status(_))) {
+            return Err(PeerError::Refused {
+                refusal: PeerRefusal::Stopped,
+                message: "this replica's state has diverged".to_owned(),
+            });
+        }
         let answer = match frame.call.ok_or_else(unsupported)? {
             Call::Enforce(ask) => {
                 let wait = Duration::from_millis(ask.wait_ms).min(self.timings().call_timeout);
@@ -83,6 +89,7 @@ impl Control {
                 at_ms: self.token_uses().of(&ask.keys),
             }),
             Call::Kek(ask) => Answer::Kek(self.kek_for_peer(from, &ask.id).await),
+            Call::Report(ask) => Answer::Report(Box::new(self.own_report(&ask).await)),
             Call::Seen(ask) => Answer::Seen(self.seen_ages(&ask)),
             Call::Output(ask) => {
                 let wait = Duration::from_millis(ask.wait_ms).min(self.timings().call_timeout);

@@ -26,7 +26,7 @@ fn addresses() -> Addresses {
     }
 }
 
-fn calls() -> [(&'static str, Call); 11] {
+fn calls() -> [(&'static str, Call); 12] {
     let id = Id::from_bytes([7; 16]);
     let output = AskOutput {
         dispatch_id: id,
@@ -61,6 +61,17 @@ fn calls() -> [(&'static str, Call); 11] {
             }),
         ),
         ("call.kek", Call::Kek(AskKek { id: "a".to_owned() })),
+        (
+            "call.report",
+            Call::Report(AskReport {
+                links: true,
+                metrics: true,
+                log: true,
+                level: Some("info".to_owned()),
+                ttl_ms: 1,
+                actor: "a".to_owned(),
+            }),
+        ),
         ("call.seen", Call::Seen(seen)),
         ("call.output", Call::Output(output.clone())),
         ("call.run_output", Call::RunOutput(output)),
@@ -68,7 +79,7 @@ fn calls() -> [(&'static str, Call); 11] {
     ]
 }
 
-fn answers() -> [(&'static str, Answer); 10] {
+fn answers() -> [(&'static str, Answer); 11] {
     let problem = || HandedOver {
         problem: "no".to_owned(),
     };
@@ -107,6 +118,7 @@ fn answers() -> [(&'static str, Answer); 10] {
             Answer::LastUses(LastUses { at_ms: vec![0, 5] }),
         ),
         ("answer.kek", Answer::Kek(KekText { text: "a".to_owned() })),
+        ("answer.report", Answer::Report(Box::default())),
         ("answer.seen", Answer::Seen(SeenAges { ages: vec![0, 5] })),
         ("answer.output", Answer::Output(piece)),
         ("answer.addresses", Answer::Addresses(addresses())),

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a text is validated before it is proposed; roles alone decide who may make these calls.
 
-mod enforce;
+pub(crate) mod enforce;
 mod replay;
 
 use palyra_policy::{Action, Decision, Policy};

@@ -254,6 +254,7 @@ fn sealed_for(view: &dyn Read, cluster_id: &str, place: &Place) -> (Purpose, Vec
             Some(Method::Ticket) | None => (Purpose::TicketKey, id.to_string().into()),
         },
         Place::Secret(name) => (Purpose::DataKey, name.clone().into()),
+        Place::StoreKey(()) => (Purpose::StoreKey, Vec::new()),
         Place::Seed(()) => (Purpose::LeaseSeed, Vec::new()),
     }
 }

@@ -164,6 +164,13 @@ fn signed(
         node_nonce: node_nonce.to_vec().into(),
         server_nonce: server_nonce.to_vec().into(),
         signature: signature.into(),
+        chain: with
+            .credential
+            .chain()
+            .into_iter()
+            .flatten()
+            .map(Into::into)
+            .collect(),
     })
 }
 

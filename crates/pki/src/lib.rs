@@ -16,6 +16,7 @@
 
 pub mod address;
 pub mod attestation;
+pub mod backup;
 pub mod ca;
 pub mod chain;
 mod codec;

@@ -59,6 +59,8 @@ pub enum Purpose {
     LeaseSeed,
     /// A KEK, under the one that replaces it; no context.
     Predecessor,
+    /// The secret key of the store that backups go to; no context.
+    StoreKey,
 }
 
 impl Purpose {
@@ -77,6 +79,7 @@ impl Purpose {
             Self::SecretValue => "secret-value",
             Self::LeaseSeed => "lease-seed",
             Self::Predecessor => "predecessor",
+            Self::StoreKey => "store-key",
         }
     }
 }

@@ -18,6 +18,7 @@ mod clock;
 mod hooks;
 mod random;
 mod task;
+pub mod trace;
 
 pub use clock::{
     Elapsed, Instant, Interval, Sleep, Stopwatch, Timeout, boot_ms, interval, now, sleep, sleep_until,

@@ -18,10 +18,12 @@ macro_rules! package {
 
 package!(access, "palyra.access.v1");
 package!(approval, "palyra.approval.v1");
+package!(backup, "palyra.backup.v1");
 package!(bulk, "palyra.bulk.v1");
 package!(ca, "palyra.ca.v1");
 package!(cluster, "palyra.cluster.v1");
 package!(common, "palyra.common.v1");
+package!(debug, "palyra.debug.v1");
 package!(dispatch, "palyra.dispatch.v1");
 package!(egress, "palyra.egress.v1");
 package!(journal, "palyra.journal.v1");
@@ -29,6 +31,7 @@ package!(node, "palyra.node.v1");
 package!(pairing, "palyra.pairing.v1");
 package!(peer, "palyra.peer.v1");
 package!(policy, "palyra.policy.v1");
+package!(schedule, "palyra.schedule.v1");
 package!(vault, "palyra.vault.v1");
 package!(quic, "palyra.quic.v1");
 package!(run, "palyra.run.v1");

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use palyra_platform as platform;
+use palyra_platform::trace::{Kind, Span};
 use palyra_proto::peer::v1 as wire;
 use tokio::sync::{Semaphore, watch};
 
@@ -97,6 +98,10 @@ impl Core {
 
     /// The leader that this replica knows, and whether that is itself.
     pub(crate) fn leader(&self) -> Option<(u64, bool)> {
+        // Raft's last metrics stay as they were when it was shut down.
+        if self.machine.hashes().diverged_at().is_some() {
+            return None;
+        }
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;
@@ -204,7 +209,10 @@ impl Core {
         body: Bytes,
         limit: Duration,
     ) -> Result<Bytes, PeerError> {
+        let mut span = Span::child("peer.call", Kind::Client);
+        span.number("palyra.peer_id", to);
         let request = wire::ApplicationRequest {
+            traceparent: span.traceparent(),
             topic: topic.to_owned(),
             body,
         };

@@ -36,6 +36,7 @@ type Outcome = Result<wire::ProposeResponse, PeerError>;
 /// One command, and who waits for its answer.
 struct Parcel {
     envelope: Bytes,
+    traceparent: String,
     answer: oneshot::Sender<Outcome>,
 }
 
@@ -54,9 +55,16 @@ impl Couriers {
     }
 
     /// Has a command carried to the replica `to`, and waits for the answer without a limit of its own.
-    pub(crate) async fn deliver(&self, to: u64, envelope: Bytes) -> Outcome {
+    pub(crate) async fn deliver(&self, to: u64, envelope: Bytes, traceparent: String) -> Outcome {
         let (answer, outcome) = oneshot::channel();
-        self.hand_over(to, Parcel { envelope, answer });
+        self.hand_over(
+            to,
+            Parcel {
+                envelope,
+                traceparent,
+                answer,
+            },
+        );
         outcome
             .await
             .unwrap_or_else(|_| Err(PeerError::Lost(format!("the stream to replica {to} is gone"))))
@@ -215,6 +223,7 @@ fn next_frame(links: &Links, to: u64, waiting: &mut Vec<Parcel>, next: &mut u64)
         request.commands.push(wire::Forwarded {
             number: *next,
             envelope: parcel.envelope,
+            traceparent: parcel.traceparent,
         });
         sent.push((*next, parcel.answer));
     }

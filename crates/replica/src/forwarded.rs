@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, FuturesUnordered, StreamExt};
+use palyra_platform::trace::Span;
 use palyra_proto::peer::v1 as wire;
 use prost::Message;
 use wire::propose_response::Outcome;
@@ -81,12 +82,14 @@ impl Desk {
         for command in message.commands {
             let service = self.service.clone();
             let (number, envelope) = (command.number, command.envelope);
+            let span = Span::remote("raft.commit", &command.traceparent);
             let work = async move {
                 let outcome = if admitted {
                     decide(&service, envelope).await
                 } else {
                     Outcome::NotLeader(0)
                 };
+                drop(span);
                 let response = wire::ProposeResponse {
                     outcome: Some(outcome),
                 };

@@ -76,6 +76,37 @@ fn records_of_raft_read_and_write_the_same() {
     }
 }
 
+#[test]
+fn a_folder_of_a_later_feature_level_is_refused() {
+    let identity = meta::Identity {
+        cluster_id: palyra_state::Id::from_bytes([7; 16]),
+        replica_id: 1,
+    };
+    let (engine, known) = (engine(), palyra_state::limits::FEATURE_LEVEL);
+    for level in [known, known + 1] {
+        engine
+            .write(meta::identity_batch(identity, level))
+            .expect("a healthy disk");
+        assert_eq!(meta::claim(&*engine, identity).is_ok(), level == known);
+    }
+}
+
+#[test]
+fn the_mark_of_divergence_is_a_log_id_as_the_release_wrote_them() {
+    let (engine, mut batch) = (engine(), Batch::new());
+    let frame = golden("meta.")["committed"].clone();
+    batch.put(Family::Meta, &b"committed"[..], frame.clone());
+    batch.put(Family::Meta, &b"diverged"[..], frame);
+    engine.write(batch).expect("a healthy disk");
+    let committed = meta::load_committed(&*engine)
+        .expect("a record")
+        .expect("an entry");
+    assert_eq!(
+        meta::diverged_at(&*engine).expect("a record"),
+        Some(committed.index)
+    );
+}
+
 fn machine() -> Machine {
     let engine = engine();
     let log = LogStore::open(engine.clone()).expect("an empty log");

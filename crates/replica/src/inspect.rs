@@ -51,7 +51,7 @@ pub enum Record {
     Applied(Place),
 }
 
-fn place(id: &wire::LogId) -> Place {
+pub(crate) fn place(id: &wire::LogId) -> Place {
     Place {
         term: id.term,
         replica: id.replica,

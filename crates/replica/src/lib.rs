@@ -12,6 +12,7 @@ mod codec;
 mod config;
 mod core;
 mod courier;
+mod divergence;
 mod feed;
 mod forwarded;
 mod freshness;
@@ -25,6 +26,7 @@ mod machine;
 mod members;
 mod meta;
 mod network;
+pub mod offline;
 mod orphan;
 mod peer;
 mod propose;
@@ -55,6 +57,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use palyra_platform as platform;
+use palyra_platform::trace::{Kind, Span};
 use palyra_state::{Cursor, Envelope, Read};
 use palyra_storage::Engine;
 use tokio::sync::watch;
@@ -62,7 +65,7 @@ use tokio::sync::watch;
 pub use config::{Compaction, ReplicaConfig, Timing};
 pub use feed::{Feed, FeedItem};
 pub use members::MemberError;
-pub use meta::{Identity, OpenError, identity};
+pub use meta::{Identity, OpenError, diverged_at, identity};
 pub use peer::{Bodies, Lane, Method, PeerError, PeerHandler, PeerTransport, Refusal};
 pub use propose::{Committed, ProposeError};
 pub use read::ReadError;
@@ -167,7 +170,22 @@ impl Replica {
         envelope: Envelope,
         limit: Duration,
     ) -> BoxFuture<'_, Result<Committed, ProposeError>> {
-        async move { self.core.propose(&envelope, limit).await }.boxed()
+        let mut span = Span::child("raft.propose", Kind::Internal);
+        let (request_id, command) = (envelope.request_id, envelope.command.name());
+        let proposing = async move { self.core.propose(&envelope, limit).await }.boxed();
+        if !span.is_recorded() {
+            return proposing;
+        }
+        Box::pin(async move {
+            span.text("palyra.request_id", request_id);
+            span.text("palyra.command", command);
+            let outcome = span.scope(proposing).await;
+            match &outcome {
+                Ok(committed) => span.number("palyra.log_index", committed.index),
+                Err(error) => span.fail(error),
+            }
+            outcome
+        })
     }
 
     /// Waits until this replica has applied everything that was committed anywhere when this was called; a
@@ -197,6 +215,14 @@ impl Replica {
     #[must_use]
     pub fn view(&self) -> View {
         self.core.machine.view()
+    }
+
+    /// Writes a copy of the database to the new folder `dir`. It waits for the disk.
+    ///
+    /// # Errors
+    /// As [`Engine::checkpoint`].
+    pub fn checkpoint(&self, dir: &std::path::Path) -> palyra_storage::Result<()> {
+        self.core.machine.engine().checkpoint(dir)
     }
 
     /// Looks into the state as it is, without pinning it. Each key is read as it is at that moment, and `look` may be
@@ -342,6 +368,16 @@ impl Replica {
             }
         }
         .boxed()
+    }
+
+    /// Marks the data folder with the cluster's feature level, so that a release that lacks the level refuses the
+    /// folder before it applies an entry by its older rules.
+    pub async fn require_level(&self, level: u32) {
+        if level > palyra_state::limits::FIRST_FEATURE_LEVEL {
+            let batch = meta::identity_batch(self.core.config.identity(), level);
+            // A write that fails ends the process, and the next one marks the folder.
+            let _ = self.core.log.write_durably(batch).await;
+        }
     }
 
     /// Calls the layer above on another replica: see [`PeerHandler`].

@@ -20,6 +20,7 @@ use palyra_storage::{Batch, Engine, Family, Snapshot};
 use tokio::sync::watch;
 
 use crate::changes::Changes;
+use crate::divergence::{Hashes, is_checkpoint};
 use crate::hot::Hot;
 use crate::loans::Loans;
 use crate::log::LogStore;
@@ -55,6 +56,7 @@ struct Shared {
     hot: Mutex<Hot>,
     recent: Arc<Recent>,
     changes: Changes,
+    hashes: Hashes,
     /// Counts changes of who is let in.
     trust: AtomicU64,
     index: watch::Sender<u64>,
@@ -89,6 +91,7 @@ impl Machine {
             hot: Mutex::default(),
             recent: Arc::default(),
             changes: Changes::default(),
+            hashes: Hashes::new(meta::diverged_at(&*engine)?),
             trust: AtomicU64::new(1),
             views: Views::default(),
             engine,
@@ -123,6 +126,11 @@ impl Machine {
         &self.shared.changes
     }
 
+    /// The latest hashes of the state.
+    pub(crate) fn hashes(&self) -> &Hashes {
+        &self.shared.hashes
+    }
+
     /// States that are being sent.
     pub(crate) fn loans(&self) -> &Loans {
         &self.shared.loans
@@ -153,6 +161,7 @@ impl Machine {
         let meta = self.look(|state| palyra_state::meta(state));
         self.shared.clock.applied(meta.clock, platform::boot_ms());
         self.shared.recent.begin(meta.journal_last);
+        self.shared.hashes.begin(self.applied().last, meta.state_hash);
         self.trust_changed();
     }
 
@@ -185,10 +194,15 @@ impl Machine {
         let mut answers = Vec::with_capacity(chunk.len());
         let mut rows = Vec::with_capacity(chunk.len());
         for (entry, responder) in chunk {
+            let id = entry.log_id;
             let answer = apply_entry(&mut overlay, &mut applied, &mut rows, entry);
+            if is_checkpoint(&id) {
+                self.shared.hashes.note(id, palyra_state::state_hash(&overlay));
+            }
             answers.push((responder, answer));
         }
-        let clock = palyra_state::clock(&overlay);
+        let reached = palyra_state::meta(&overlay);
+        self.shared.hashes.note(last, reached.state_hash);
         let mut batch = Batch::new();
         let (writes, hot) = overlay.into_writes();
         let trust = concerns_trust(&writes);
@@ -213,7 +227,7 @@ impl Machine {
         *self.hot() = hot;
         self.shared.recent.extend(rows);
         *self.applied() = applied;
-        self.shared.clock.applied(clock, platform::boot_ms());
+        self.shared.clock.applied(reached.clock, platform::boot_ms());
         self.shared.index.send_replace(last.index);
         platform::io_point("apply.answer").await;
         for (responder, answer) in answers {
@@ -306,7 +320,7 @@ impl Machine {
 }
 
 /// Applies one entry on top of what the overlay holds, and says what happened.
-fn apply_entry(
+pub(crate) fn apply_entry(
     overlay: &mut Overlay<'_>,
     applied: &mut Applied,
     rows: &mut Vec<Row>,

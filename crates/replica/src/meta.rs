@@ -1,6 +1,7 @@
 //! What a data folder says about itself, and where Raft's own records lie in `Family::Meta`.
 //!
-//! One record each: identity, vote, committed, purged, applied (with the active generation), snapshot, standings.
+//! One record each: identity, vote, committed, purged, applied (with the active generation), snapshot, standings,
+//! diverged.
 //! Invariant: a folder belongs to one cluster and one replica for ever; opening it as another, or with an
 //! older binary than wrote it, is refused before anything is written.
 
@@ -19,6 +20,8 @@ use crate::types::{LogId, StoredMembership, Vote};
 
 /// The layout of a data folder that this binary writes and reads.
 pub(crate) const FORMAT: u32 = 1;
+/// Once the cluster's feature level was raised, a folder's format is that level.
+const NEWEST_FORMAT: u32 = palyra_state::limits::FEATURE_LEVEL;
 
 const IDENTITY: &[u8] = b"identity";
 const VOTE: &[u8] = b"vote";
@@ -27,6 +30,7 @@ const PURGED: &[u8] = b"purged";
 const APPLIED: &[u8] = b"applied";
 const SNAPSHOT: &[u8] = b"snapshot";
 const STANDINGS: &[u8] = b"standings";
+const DIVERGED: &[u8] = b"diverged";
 
 /// Whose data a folder holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,8 +120,8 @@ pub enum OpenError {
     },
     /// A newer version wrote it.
     #[error(
-        "the data folder has format {found}, this binary reads up to {supported}; start the version \
-         that wrote it, or a newer one"
+        "the data folder has format {found}, because its cluster is at that feature level, and this binary \
+         reads up to {supported}; start the version that wrote it, or a newer one"
     )]
     FromTheFuture {
         /// Format of the folder.
@@ -157,10 +161,10 @@ pub fn identity(engine: &dyn Engine) -> Result<Option<Identity>, OpenError> {
         return Ok(None);
     };
     let record: WireIdentity = codec::unseal(&frame)?;
-    if record.format > FORMAT {
+    if record.format > NEWEST_FORMAT {
         return Err(OpenError::FromTheFuture {
             found: record.format,
-            supported: FORMAT,
+            supported: NEWEST_FORMAT,
         });
     }
     let cluster_id = Id::from_slice(&record.cluster_id)
@@ -177,18 +181,34 @@ pub(crate) fn claim(engine: &dyn Engine, expected: Identity) -> Result<(), OpenE
         Some(found) if found == expected => Ok(()),
         Some(found) => Err(OpenError::NotOurs { found, expected }),
         None => {
-            let record = WireIdentity {
-                format: FORMAT,
-                cluster_id: Bytes::copy_from_slice(&expected.cluster_id.to_bytes()),
-                replica_id: expected.replica_id,
-            };
-            let mut batch = Batch::new();
-            batch.put(Family::Meta, IDENTITY, codec::seal(&record));
-            engine.write(batch)?;
+            engine.write(identity_batch(expected, FORMAT))?;
             engine.sync()?;
             Ok(())
         }
     }
+}
+
+pub(crate) fn identity_batch(identity: Identity, format: u32) -> Batch {
+    let record = WireIdentity {
+        format,
+        cluster_id: Bytes::copy_from_slice(&identity.cluster_id.to_bytes()),
+        replica_id: identity.replica_id,
+    };
+    let mut batch = Batch::new();
+    batch.put(Family::Meta, IDENTITY, codec::seal(&record));
+    batch
+}
+
+/// The log index at which the engine's state was found to differ from a majority's, if it ever was.
+///
+/// # Errors
+/// [`OpenError::Damaged`] or [`OpenError::Storage`].
+pub fn diverged_at(engine: &dyn Engine) -> Result<Option<u64>, OpenError> {
+    Ok(record::<wire::LogId>(engine, DIVERGED)?.map(|entry| entry.index))
+}
+
+pub(crate) fn put_diverged(batch: &mut Batch, entry: &wire::LogId) {
+    batch.put(Family::Meta, DIVERGED, codec::seal(entry));
 }
 
 fn record<M: Message + Default>(engine: &dyn Engine, key: &[u8]) -> Result<Option<M>, OpenError> {

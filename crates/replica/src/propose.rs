@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::errors::{ClientWriteError, RaftError};
 use palyra_platform as platform;
+use palyra_platform::trace::{Kind, Span};
 use palyra_proto::peer::v1 as wire;
 use palyra_state::reply::Submitted;
 use palyra_state::{Command, Envelope, Reject, Reply, dispatch, limits};
@@ -126,11 +127,12 @@ impl Core {
     async fn attempt(&self, bytes: &Bytes, left: Duration) -> Attempt {
         match self.leader() {
             None => Attempt::NotLeader(None),
-            Some((_, true)) => match platform::timeout(left, self.propose_here(bytes.clone())).await {
-                Ok(attempt) => attempt,
+            Some((_, true)) => {
+                let _span = Span::child("raft.commit", Kind::Internal);
+                let attempt = platform::timeout(left, self.propose_here(bytes.clone())).await;
                 // Giving up on the wait takes nothing back.
-                Err(_) => Attempt::Unknown,
-            },
+                attempt.unwrap_or(Attempt::Unknown)
+            }
             Some((leader, false)) => tokio::select! {
                 biased;
                 attempt = self.forward(leader, bytes.clone(), left) => attempt,
@@ -214,7 +216,14 @@ impl Core {
 
     async fn forward(&self, leader: u64, envelope: Bytes, left: Duration) -> Attempt {
         platform::io_point("propose.forward").await;
-        let carried = platform::timeout(left, self.couriers.deliver(leader, envelope.clone())).await;
+        let mut span = Span::child("raft.forward", Kind::Client);
+        span.number("palyra.peer_id", leader);
+        let carried = platform::timeout(
+            left,
+            self.couriers
+                .deliver(leader, envelope.clone(), span.traceparent()),
+        )
+        .await;
         let answered = match carried {
             // It is older than the stream: one call for each command, as it knows it.
             Ok(Err(PeerError::Refused {
@@ -225,6 +234,9 @@ impl Core {
             Err(_) => Err(PeerError::Timeout(left)),
         };
         platform::io_point("propose.forwarded").await;
+        if let Err(error) = &answered {
+            span.fail(error);
+        }
         match answered {
             Ok(response) => match response.outcome {
                 Some(Outcome::Committed(committed)) => match codec::to_answer(committed.answer) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 use palyra_platform as platform;
+use palyra_platform::trace::{Kind, Span};
 use palyra_proto::peer::v1 as wire;
 use tokio::sync::oneshot;
 
@@ -55,6 +56,7 @@ impl ReadGate {
 impl Core {
     /// The index that this replica has applied and that covers everything committed when this was called.
     pub(crate) async fn read_barrier(self: &Arc<Self>, limit: Duration) -> Result<u64, ReadError> {
+        let _span = Span::child("raft.read_barrier", Kind::Internal);
         let (done, answer) = oneshot::channel();
         let end = platform::now() + limit;
         let start = {

@@ -53,6 +53,11 @@ pub enum Unfit {
         /// Index of the entry.
         index: u64,
     },
+    /// Its state differs from that of a majority after the same entries.
+    Diverged {
+        /// The log index at which the hashes differed.
+        index: u64,
+    },
     /// It was removed from the cluster.
     Removed,
 }
@@ -71,6 +76,9 @@ impl fmt::Display for Unfit {
                 f,
                 "it has committed log entry {index}, in whose place the others have another one"
             ),
+            Unfit::Diverged { index } => {
+                write!(f, "its state differs from a majority's at log index {index}")
+            }
             Unfit::Removed => f.write_str("it was removed from the cluster"),
         }
     }
@@ -148,7 +156,7 @@ impl Recall {
 }
 
 impl Replica {
-    /// Why this replica takes no part any more, once it is so. Its process should end then, and not be started again
+    /// Why this replica takes no part any more, once it is so. It must serve nobody then, and not again
     /// before somebody has seen to it.
     #[must_use]
     pub fn unfit(&self) -> watch::Receiver<Option<Unfit>> {
@@ -192,6 +200,7 @@ impl Core {
         let standing = [remembered.await, self.acknowledged_by(from)];
         wire::RecallResponse {
             standing: standing.into_iter().flatten().reduce(furthest),
+            hashes: self.machine.hashes().to_wire(),
         }
     }
 
@@ -231,6 +240,10 @@ impl Core {
         leader: &Vote,
         ids: impl IntoIterator<Item = &'a LogId>,
     ) -> Result<(), PeerError> {
+        // A diverged replica's process stays, and would store snapshot after snapshot that it never installs.
+        if let Some(index) = self.machine.hashes().diverged_at() {
+            return Err(PeerError::refused(Refusal::Stopped, Unfit::Diverged { index }));
+        }
         let Some(index) = self.log.contradicted(leader.leader_id, ids) else {
             return Ok(());
         };
@@ -240,8 +253,8 @@ impl Core {
         Err(PeerError::refused(Refusal::Stopped, message))
     }
 
-    /// Asks one replica what it remembers, and tells it `standing`. Whether it answered.
-    async fn ask(&self, id: u64, standing: Option<Standing>) -> bool {
+    /// Asks one replica what it remembers, and tells it `standing`. Its state hashes, if it answered.
+    async fn ask(&self, id: u64, standing: Option<Standing>) -> Option<Vec<wire::StateHash>> {
         let body = wire::request::Body::Recall(wire::RecallRequest { standing });
         match self.links.call(id, Method::Recall, body, ANSWER).await {
             Ok(wire::response::Body::Recall(answer)) => {
@@ -249,16 +262,16 @@ impl Core {
                 if let Some(before) = answer.standing.filter(lost) {
                     self.is_behind(id, before).await;
                 }
-                true
+                Some(answer.hashes)
             }
             Err(PeerError::Refused { refusal, .. }) => {
                 if refusal == Refusal::Removed {
                     self.retire(Unfit::Removed).await;
                 }
                 // An older release remembers nothing.
-                refusal != Refusal::Stopped
+                (refusal != Refusal::Stopped).then(Vec::new)
             }
-            answer => answer.is_ok(),
+            answer => answer.is_ok().then(Vec::new),
         }
     }
 
@@ -310,8 +323,11 @@ pub(crate) async fn attend(core: Weak<Core>) {
             return;
         }
         durable = standing;
-        let told = core.others().into_iter().map(|id| core.ask(id, standing));
-        join_all(told).await;
+        let others = core.others();
+        let answers = join_all(others.iter().map(|id| core.ask(*id, standing))).await;
+        let hashes = answers.into_iter().map(Option::unwrap_or_default);
+        core.compare_hashes(&others.into_iter().zip(hashes).collect())
+            .await;
     }
 }
 
@@ -323,6 +339,10 @@ async fn roll_call(core: &Weak<Core>) -> Option<()> {
     loop {
         let core = core.upgrade().filter(|core| !core.stopping())?;
         // Found out at an earlier start.
+        if let Some(index) = core.machine.hashes().diverged_at() {
+            core.retire(Unfit::Diverged { index }).await;
+            return None;
+        }
         let me = core.me();
         if let Some(before) = core.recall.of(me).filter(|before| has_lost(&core.has(), before)) {
             core.is_behind(me, before).await;
@@ -331,7 +351,7 @@ async fn roll_call(core: &Weak<Core>) -> Option<()> {
         let silent = core.others().into_iter().filter(|id| !answered.contains(id));
         let asked = silent.map(|id| {
             let core = &core;
-            async move { core.ask(id, None).await.then_some(id) }
+            async move { core.ask(id, None).await.map(|_| id) }
         });
         let heard = join_all(asked).await;
         answered.extend(heard.into_iter().flatten());

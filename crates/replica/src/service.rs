@@ -126,6 +126,7 @@ impl PeerService {
             request::Body::ReadIndex(_) => response::Body::ReadIndex(self.read_index().await?),
             request::Body::Application(asked) => {
                 self.core.check_admitted(from)?;
+                let _span = platform::trace::Span::remote("peer.answer", &asked.traceparent);
                 let answer = self.core.handle_application(from, asked.topic, asked.body);
                 response::Body::Application(answer.await?)
             }

@@ -135,6 +135,9 @@ impl Core {
     }
 
     pub(crate) fn quorum_age(&self) -> Option<Duration> {
+        if self.machine.hashes().diverged_at().is_some() {
+            return None;
+        }
         let now = platform::boot_ms();
         let metrics = self.raft.metrics();
         let alone = committed_alone(&metrics.borrow_watched(), self.me());

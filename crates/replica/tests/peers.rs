@@ -130,7 +130,11 @@ fn commands(from: u64, to: u64, envelopes: impl IntoIterator<Item = Bytes>) -> R
     let message = wire::ForwardRequest {
         origin: Some(origin(kit::CLUSTER, from, to)),
         commands: commands
-            .map(|(number, envelope)| wire::Forwarded { number, envelope })
+            .map(|(number, envelope)| wire::Forwarded {
+                number,
+                envelope,
+                traceparent: String::new(),
+            })
             .collect(),
     };
     Ok(message.encode_to_vec().into())

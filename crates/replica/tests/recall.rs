@@ -336,3 +336,70 @@ fn a_voter_whose_record_has_ended_stays_to_commit_its_removal() {
         assert_eq!(unfit(&world.replicas[&removed]).await, Unfit::Removed);
     });
 }
+
+/// Restarts a replica with another state hash, as an entry that it applied differently would leave it.
+async fn falsify(world: &mut World, id: u64) {
+    let mut meta = palyra_state::meta(&world.replicas[&id].view());
+    meta.state_hash = palyra_state::Checksum::of(&id.to_be_bytes());
+    world.kill(id);
+    let key = [vec![0; 4], palyra_state::tables::META.key(())].concat();
+    let mut batch = Batch::new();
+    batch.put(Family::State, key, meta.encode_to_vec());
+    world.disks[&id].open().await.write(batch).unwrap();
+    world.disks[&id].kill();
+    world.boot(id).await;
+}
+
+#[test]
+fn a_leader_that_differs_from_a_majority_leads_no_more_also_after_a_restart() {
+    run(60, || async {
+        let mut world = World::born(3).await;
+        let index = world.set(1, 7).await;
+        world.converged(index).await;
+        world.kill(3);
+        falsify(&mut world, 2).await;
+        platform::sleep(TOLD).await;
+        if world.leader().await == 1 {
+            world.replicas[&1].transfer_leader(Some(2)).await.unwrap();
+        }
+        platform::sleep(TOLD).await;
+        assert!(world.replicas[&2].leads(), "one against one decides nothing");
+
+        world.boot(3).await;
+        let why = unfit(&world.replicas[&2]).await;
+        assert!(matches!(why, Unfit::Diverged { .. }), "{why:?}");
+        assert_eq!(world.replicas[&2].quorum_age(), None);
+        world.set(1, 8).await;
+        platform::sleep(TOLD).await;
+        assert!(!world.replicas[&2].leads());
+        for id in [1, 3] {
+            assert_eq!(world.replicas[&id].diverged_at(), None);
+            world.kill(id);
+        }
+        world.power_loss(2, 0);
+        world.boot(2).await;
+        assert_eq!(unfit(&world.replicas[&2]).await, why);
+    });
+}
+
+#[test]
+fn a_state_that_came_as_a_snapshot_raises_no_alarm() {
+    run(61, || async {
+        let mut world = World::new();
+        world.compaction.snapshot_every = 50;
+        world.compaction.keep = 10;
+        world.birth(3).await;
+        world.kill(3);
+        for value in 0..600 {
+            if value == 300 {
+                world.boot(3).await;
+            }
+            world.set(1, value).await;
+            platform::sleep(Duration::from_millis(20)).await;
+        }
+        platform::sleep(TOLD).await;
+        for replica in world.replicas.values() {
+            assert_eq!((get(&replica.view()), replica.diverged_at()), (599, None));
+        }
+    });
+}

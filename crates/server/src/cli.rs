@@ -1,5 +1,7 @@
 //! The command line of `palyrad`, and how the process ends.
 
+mod config;
+
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,7 +13,7 @@ use nix::sys::resource::{Resource, setrlimit};
 use palyra_pki::address::read_host;
 use palyra_pki::{Address, layout};
 
-use crate::config::Config;
+use crate::config::{Config, Environment};
 use crate::exit::{Code, Failure};
 use crate::{join, logging, offline, recover, startup};
 
@@ -26,6 +28,8 @@ struct Command {
 #[derive(Debug, Subcommand)]
 enum Verb {
     /// Runs the replica of a data folder until it is told to stop (SIGTERM or SIGINT).
+    ///
+    /// SIGHUP reloads the configuration. PALYRAD_SECTION_KEY in the environment overrides a key of it.
     #[command(after_help = "Example:\n  palyrad run --config /var/lib/palyra/r1/palyrad.toml")]
     Run(RunArgs),
     /// Makes this machine a replica of a cluster, with a token of `palyra cluster join-token`.
@@ -33,7 +37,10 @@ enum Verb {
         after_help = "Example:\n  palyrad join --token-file token --data-dir /var/lib/palyra/r2 --name r2"
     )]
     Join(JoinArgs),
-    /// Checks a configuration and the files that it names, and says what is wrong.
+    /// Checks a configuration, or prints the defaults.
+    #[command(subcommand, after_help = "Example:\n  palyrad config defaults")]
+    Config(config::Verb),
+    /// The same as `config check`.
     #[command(after_help = "Example:\n  palyrad check-config --config /var/lib/palyra/r1/palyrad.toml")]
     CheckConfig(ConfigFile),
     /// Checks the hash chain of the journal in the data folder of a replica that does not run.
@@ -47,6 +54,9 @@ enum Verb {
         after_help = "Example:\n  palyrad admin-recover --data-dir /var/lib/palyra/r1 --out admin.json"
     )]
     AdminRecover(recover::Args),
+    /// Does what `palyra backup restore` and `palyra cluster recover` ask on standard input.
+    #[command(hide = true, after_help = "Example:\n  palyrad offline < request.json")]
+    Offline,
     /// Prints the version.
     #[command(after_help = "Example:\n  palyrad version")]
     Version,
@@ -153,9 +163,11 @@ pub fn main() -> ExitCode {
     let done = match command.verb {
         Verb::Run(args) => run(args),
         Verb::Join(args) => with_runtime(|| join::join(args)),
-        Verb::CheckConfig(file) => startup::check(&file.config),
+        Verb::Config(verb) => config::run(verb),
+        Verb::CheckConfig(file) => config::check(&file.config),
         Verb::JournalVerify(args) => offline::verify_journal(&args.data_dir, args.output == "json"),
         Verb::AdminRecover(args) => with_runtime(|| recover::ask(args)),
+        Verb::Offline => crate::backup::answer(),
         Verb::Version => {
             println!("palyrad {}", env!("CARGO_PKG_VERSION"));
             Ok(())
@@ -175,7 +187,11 @@ pub fn main() -> ExitCode {
 fn completion(shell: Shell) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Command::command(), "palyrad", &mut script);
-    std::io::stdout().write_all(&script).map_err(|error| {
+    print(&script)
+}
+
+fn print(bytes: &[u8]) -> Result<(), Failure> {
+    std::io::stdout().write_all(bytes).map_err(|error| {
         Failure::new(
             Code::Internal,
             format!("cannot write to standard output: {error}"),
@@ -221,12 +237,15 @@ fn run(args: RunArgs) -> Result<(), Failure> {
         ..Config::load(&args.file.config)?
     };
     logging::start(&config.log);
+    for variable in Environment::of_process()?.ignored {
+        tracing::warn!("{variable} names no section of the configuration, and is ignored");
+    }
     use_small_pages();
     if let Err(error) = palyra_fault::serve() {
         tracing::warn!(cause = %error, "failpoints are not served: PALYRA_FAILPOINTS names no place for a socket");
     }
     let database = startup::Database::default();
-    let done = with_runtime(|| startup::run(config, &database));
+    let done = with_runtime(|| startup::run(config, &args.file.config, &database));
     database.close();
     done
 }

@@ -8,6 +8,8 @@ use std::fmt;
 use std::path::Path;
 use std::process::ExitCode;
 
+use palyra_backup::offline::Refusal;
+
 use crate::config::ConfigError;
 use crate::files::{self, FilesError};
 
@@ -49,6 +51,8 @@ pub(crate) enum Code {
     Outdated,
     /// The others have lost what this replica has.
     Overruled,
+    /// The state differs from a majority's. The process stays, so this is told and never ends it.
+    Diverged,
     /// The disk is full, fails, or doesn't answer.
     Disk,
     /// The clock stands before the cluster's beginning.
@@ -57,6 +61,10 @@ pub(crate) enum Code {
     Absent,
     /// `kek.command` failed, as when its key service is down.
     KekCommand,
+    /// The folder's cluster was recovered as another one.
+    Fenced,
+    /// A file is no backup, or a damaged one.
+    BackupDamaged,
 }
 
 impl Code {
@@ -69,9 +77,10 @@ impl Code {
             Code::Unreachable => 4,
             Code::Unsupported => 5,
             Code::Precondition | Code::AddressDenied | Code::Foreign | Code::Damaged => 7,
-            Code::Removed | Code::Outdated | Code::Overruled => 7,
+            Code::Removed | Code::Outdated | Code::Overruled | Code::Diverged => 7,
             Code::Conflict => 11,
-            Code::Problems => 14,
+            Code::Fenced => 7,
+            Code::Problems | Code::BackupDamaged => 14,
             Code::Address | Code::InUse | Code::Disk | Code::Clock | Code::Absent | Code::KekCommand => {
                 MAY_PASS
             }
@@ -96,10 +105,13 @@ impl Code {
             Code::Removed => "E9112",
             Code::Outdated => "E9116",
             Code::Overruled => "E9117",
+            Code::Diverged => "E1510",
             Code::Disk => "E9113",
             Code::Clock => "E9114",
             Code::Absent => "E9115",
             Code::KekCommand => "E9122",
+            Code::Fenced => "E9123",
+            Code::BackupDamaged => "E9124",
         }
     }
 }
@@ -120,6 +132,15 @@ impl Failure {
         }
     }
 
+    /// For `palyra`, which has asked this process.
+    pub(crate) fn into_refusal(self) -> Refusal {
+        Refusal {
+            code: self.code.as_str().to_owned(),
+            message: self.message,
+            exit: self.code.exit(),
+        }
+    }
+
     /// For the process.
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.code.exit())
@@ -131,6 +152,8 @@ impl fmt::Display for Failure {
         write!(f, "{}: {}", self.code.as_str(), self.message)
     }
 }
+
+impl std::error::Error for Failure {}
 
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Failure {

@@ -189,7 +189,7 @@ impl FolderLock {
     }
 
     /// Takes the lock, or says which process has it.
-    fn take(dir: &Path) -> Result<FolderLock, FilesError> {
+    pub(crate) fn take(dir: &Path) -> Result<FolderLock, FilesError> {
         let path = dir.join(layout::LOCK);
         let mut file = OpenOptions::new()
             .read(true)

@@ -27,7 +27,7 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
     let mut told = None;
     loop {
         ticks.tick().await;
-        control.note_disk(disk.room());
+        control.note_disk(disk.report());
         let fresh = control.check_fresh().is_ok() && disk.trouble().is_none();
         // Whoever watches hears of changes, not of each look.
         if told.replace(fresh) == Some(fresh) {
@@ -65,9 +65,17 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
     };
     // The disk comes first, because a replica whose disk hangs soon loses its leader and its freshness as well.
     let not_ready = disk.trouble().map(str::to_owned).or(symptom);
+    let not_ready = crate::own::divergence(replica).or(not_ready);
     let mut figures = raft_figures(&status);
+    figures.extend(condition_figures(replica, disk));
     figures.extend(control_figures(control, replica));
     figures.extend(worker_figures(control, replica));
+    figures.extend(crate::backup::gauges(replica).map(gauge));
+    figures.push(gauge((
+        "schedules_overdue",
+        "Schedules whose slot is more than a minute late.",
+        control.overdue_schedules().len() as u64,
+    )));
     figures.extend(renewal_figures(control));
     figures.extend(disk_figures(meter, disk));
     figures.push(gauge((
@@ -256,6 +264,33 @@ fn renewal_figures(control: &Control) -> Vec<Figure> {
     ]
     .map(counter)
     .to_vec()
+}
+
+fn condition_figures(replica: &Replica, disk: &Disk) -> [Figure; 4] {
+    let report = disk.report();
+    [
+        (
+            "state_diverged",
+            "1 when this replica's state differs from a majority's, and it serves nobody.",
+            replica.diverged_at().is_some().into(),
+        ),
+        (
+            "feature_level",
+            "The cluster's feature level.",
+            crate::own::feature_level(replica).into(),
+        ),
+        (
+            "disk_available_bytes",
+            "Room left on the file system of the database.",
+            report.available_bytes,
+        ),
+        (
+            "disk_size_bytes",
+            "Size of the file system of the database.",
+            report.size_bytes,
+        ),
+    ]
+    .map(gauge)
 }
 
 fn disk_figures(meter: &Meter, disk: &Disk) -> Vec<Figure> {

@@ -89,7 +89,9 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let config = args.data_dir.join(layout::CONFIG);
     println!(
         "joined cluster {} as replica {replica_id} ({}); start it with: palyrad run --config {}",
-        token.cluster_id,
+        admitted
+            .restored_as
+            .map_or(token.cluster_id.clone(), |id| id.to_string()),
         args.name,
         config.display()
     );
@@ -114,6 +116,7 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
     let dir = &args.data_dir;
     let config = dir.join(layout::CONFIG);
     if config.exists() {
+        crate::backup::refuse_fenced(dir)?;
         let found = Config::load(&config)?.replica;
         if found.cluster_id == token.cluster_id && found.name == args.name {
             files::remove(&dir.join(PENDING))?;
@@ -228,6 +231,8 @@ fn begin(args: &JoinArgs, token: &JoinToken, addresses: [String; 4]) -> Result<P
 
 /// What the cluster answered, checked and opened.
 struct Admitted {
+    /// The id that a restore gave the cluster.
+    restored_as: Option<palyra_state::Id>,
     replica_id: u64,
     trust_domain: String,
     roots: Vec<Vec<u8>>,
@@ -400,6 +405,7 @@ fn open(
         .map(|peer| (peer.replica_id, peer.peer_addr))
         .collect();
     Ok(Admitted {
+        restored_as: palyra_state::Id::parse(&answer.restored_as),
         replica_id: answer.replica_id,
         trust_domain: answer.trust_domain,
         roots,
@@ -421,12 +427,15 @@ fn store(args: &JoinArgs, token: &JoinToken, admitted: &Admitted) -> Result<(), 
             &mut palyra_platform::fill_random,
         )
         .map_err(anyhow::Error::from)?;
-    let config = config_text(
+    let mut config = config_text(
         args,
         &token.cluster_id,
         &admitted.trust_domain,
         admitted.replica_id,
     );
+    if let Some(id) = admitted.restored_as {
+        config = config.replacen("[replica]\n", &format!("[replica]\nrestored_as = \"{id}\"\n"), 1);
+    }
     let new = NewFiles {
         kek: &admitted.kek,
         authority_key_sealed: &sealed,

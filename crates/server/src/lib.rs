@@ -9,6 +9,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
+mod backup;
 mod cli;
 mod config;
 mod convert;
@@ -27,16 +28,21 @@ mod listener;
 mod logging;
 mod metered;
 mod nodeplane;
+mod observe;
 mod offline;
 mod open_files;
+mod outbound;
 mod own;
 mod ports;
 mod quic;
 mod recover;
+mod search;
 mod serve;
 mod startup;
 mod status;
+mod systemd;
 mod tls;
 mod vault;
+mod watermark;
 
 pub use cli::main;

@@ -17,6 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use palyra_control::Control;
 use palyra_control::network_of;
 use palyra_pki::PeerIdentity;
 use rustls::ServerConfig;
@@ -30,6 +31,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
+use crate::config::Config;
 use crate::gate;
 
 /// How long an accept loop pauses when the process has no file descriptor left.
@@ -110,6 +112,7 @@ pub(crate) struct Listener {
     handshake: Handshake,
     admit: Admit,
     limits: Limits,
+    readmits: Option<Control>,
     slots: Arc<Slots>,
     stop: Stop,
 }
@@ -137,7 +140,7 @@ impl Listener {
         stop: Stop,
     ) -> Listener {
         let slots = Arc::new(Slots {
-            limits,
+            limits: Mutex::new(limits),
             taken: Mutex::new(Taken::default()),
         });
         Listener {
@@ -147,8 +150,25 @@ impl Listener {
             admit,
             limits,
             slots,
+            readmits: None,
             stop,
         }
+    }
+
+    /// Has `control` record, before their admission, certificates that a restore has lost.
+    pub(crate) fn readmitting(self, control: Control) -> Listener {
+        Listener {
+            readmits: Some(control),
+            ..self
+        }
+    }
+
+    /// Takes new bounds from each reload of the configuration. Open connections stay.
+    pub(crate) fn follow(&self, config: &Config, limits: fn(&Config) -> Limits) {
+        let slots = Arc::clone(&self.slots);
+        config.on_reload(move |config| {
+            *slots.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits(config);
+        });
     }
 
     /// The connections, and the work of accepting them, which goes on until the listener is told to stop.
@@ -201,6 +221,7 @@ impl Listener {
                 limit: self.limits.handshake,
                 tls: (self.handshake)(),
                 admit: Arc::clone(&self.admit),
+                readmits: self.readmits.clone(),
                 cancel: self.stop.now.child_token(),
             };
             let deliver = deliver.clone();
@@ -224,6 +245,7 @@ struct Pending {
     slot: Slot,
     limit: Duration,
     tls: (Arc<ServerConfig>, Option<[u8; 32]>),
+    readmits: Option<Control>,
     admit: Admit,
     cancel: CancellationToken,
 }
@@ -237,6 +259,7 @@ impl Pending {
             mut slot,
             limit,
             tls: (config, end_point),
+            readmits,
             admit,
             cancel,
         } = self;
@@ -257,6 +280,9 @@ impl Pending {
                 return None;
             }
         };
+        if let (Some(control), Some(identity), Some(leaf)) = (readmits, &identity, shown) {
+            Box::pin(control.readmit(identity, leaf)).await.ok()?;
+        }
         let peer = Arc::new(Peer {
             identity,
             source,
@@ -422,11 +448,15 @@ struct Mine {
 
 /// Counts a listener's connections.
 struct Slots {
-    limits: Limits,
+    limits: Mutex<Limits>,
     taken: Mutex<Taken>,
 }
 
 impl Slots {
+    fn limits(&self) -> Limits {
+        *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lock(&self) -> std::sync::MutexGuard<'_, Taken> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -435,7 +465,7 @@ impl Slots {
     /// for as long as a handshake may take, and a few sources all of them.
     fn make_room(&self) {
         let taken = self.lock();
-        let share = (self.limits.handshakes / 8).max(1);
+        let share = (self.limits().handshakes / 8).max(1);
         for (source, since, gives_way) in taken.handshakes.values() {
             let count = taken.by_source.get(source).map_or(0, |mine| mine.handshakes);
             if count > share && since.elapsed() > SLOW {
@@ -446,17 +476,18 @@ impl Slots {
 
     fn take(self: &Arc<Self>, source: IpAddr) -> Result<Slot, &'static str> {
         let source = network_of(source);
+        let limits = self.limits();
         let mut taken = self.lock();
-        if taken.total >= self.limits.connections {
+        if taken.total >= limits.connections {
             return Err("the listener has as many connections as limits.connections allows");
         }
         let (total, found) = (taken.total, taken.by_source.get(&source));
         let (connections, handshakes) = found.map_or((0, 0), |mine| (mine.connections, mine.handshakes));
-        if connections >= self.limits.per_source {
+        if connections >= limits.per_source {
             return Err("the source has as many connections as limits.connections_per_source allows");
         }
         // A quarter is left to others, or one source that never finishes a handshake shuts everybody out.
-        if handshakes >= self.limits.handshakes - self.limits.handshakes / 4 {
+        if handshakes >= limits.handshakes - limits.handshakes / 4 {
             return Err("the source has three quarters of limits.handshakes under way");
         }
         taken.total = total + 1;

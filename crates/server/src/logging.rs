@@ -1,30 +1,120 @@
 //! Logs go to standard error, as text or JSON; panics too.
 
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::format::FmtSpan;
+mod recent;
+
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use palyra_proto::debug::v1::LogLevel;
+use tokio_util::task::AbortOnDropHandle;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use crate::config::{LogFormat, LogSection};
 
+pub(crate) use recent::recent_lines;
+
+static FILTER: OnceLock<Mutex<Filter>> = OnceLock::new();
+
+/// The filter of the process's subscriber.
+struct Filter {
+    handle: reload::Handle<EnvFilter, Registry>,
+    level: LogLevel,
+    /// Ends the override that is in force.
+    timer: Option<AbortOnDropHandle<()>>,
+}
+
+impl Filter {
+    fn lock() -> Result<MutexGuard<'static, Filter>, String> {
+        let filter = FILTER.get().ok_or("logging has not started")?;
+        Ok(filter.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn load(&mut self, filter: &str, until_ms: u64) -> Result<(), String> {
+        let parsed = EnvFilter::new(quiet_raft(filter));
+        self.handle.reload(parsed).map_err(|error| error.to_string())?;
+        (self.level.level, self.level.until_ms, self.timer) = (filter.to_owned(), until_ms, None);
+        Ok(())
+    }
+
+    fn reset(&mut self) -> Result<(), String> {
+        self.load(&self.level.configured.clone(), 0)
+    }
+}
+
 /// Starts logging. `PALYRA_LOG` overrides the configured level.
 pub(crate) fn start(section: &LogSection) {
-    let mut filter = std::env::var("PALYRA_LOG").unwrap_or_else(|_| section.level.clone());
-    if !filter.contains("openraft") {
-        // It tells of each heartbeat that fails; `own::tell_changes` says once what an operator needs. Who wants the
-        // rest asks for it.
-        filter.push_str(",openraft=error");
-    }
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::new(filter))
-        .with_writer(std::io::stderr)
+    let filter = std::env::var("PALYRA_LOG").unwrap_or_else(|_| section.level.clone());
+    let level = LogLevel {
+        level: filter.clone(),
+        configured: filter.clone(),
+        until_ms: 0,
+    };
+    let (filter, handle) = reload::Layer::new(EnvFilter::new(quiet_raft(&filter)));
+    let filtered = tracing_subscriber::registry().with(filter);
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(recent::Tee::default())
         // Or a line that can't be written, as on a full disk, would be a panic of whoever logged it.
-        .log_internal_errors(false)
-        .with_span_events(FmtSpan::NONE);
+        .log_internal_errors(false);
     let started = match section.format {
-        LogFormat::Text => builder.with_ansi(false).try_init(),
-        LogFormat::Json => builder.json().try_init(),
+        LogFormat::Text => filtered.with(lines.with_ansi(false)).try_init(),
+        LogFormat::Json => filtered.with(lines.json()).try_init(),
     };
     if started.is_ok() {
+        FILTER.get_or_init(|| {
+            Mutex::new(Filter {
+                handle,
+                level,
+                timer: None,
+            })
+        });
         log_panics();
+    }
+}
+
+/// Replaces the configured filter, such as `info` or `info,palyra_consensus=debug`, while the process runs.
+/// An override ends with that.
+pub(crate) fn set_filter(filter: &str) -> Result<(), String> {
+    EnvFilter::try_new(filter).map_err(|error| error.to_string())?;
+    let mut current = Filter::lock()?;
+    current.level.configured = filter.to_owned();
+    current.reset()
+}
+
+/// Puts `filter` in place of the configured one for `ttl`. An empty filter ends the override.
+pub(crate) fn override_filter(filter: &str, ttl: Duration) -> Result<(), String> {
+    if filter.is_empty() {
+        let configured = Filter::lock()?.level.configured.clone();
+        return set_filter(&configured);
+    }
+    let until_ms = palyra_platform::wall_ms() + palyra_control::convert::millis(ttl);
+    let mut current = Filter::lock()?;
+    current.load(filter, until_ms)?;
+    current.timer = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+        tokio::time::sleep(ttl).await;
+        // A newer override may have come while this task waited for the lock.
+        if Filter::lock()
+            .is_ok_and(|mut current| current.level.until_ms == until_ms && current.reset().is_ok())
+        {
+            tracing::info!("the configured log level is in force again");
+        }
+    })));
+    Ok(())
+}
+
+/// The filter in force, and the configured one.
+pub(crate) fn level() -> Option<LogLevel> {
+    Some(Filter::lock().ok()?.level.clone())
+}
+
+/// openraft logs each heartbeat that fails, while `own::tell_changes` says once what an operator needs. So it logs
+/// only errors unless the filter names it.
+fn quiet_raft(filter: &str) -> String {
+    if filter.contains("openraft") {
+        filter.to_owned()
+    } else {
+        format!("{filter},openraft=error")
     }
 }
 

@@ -71,6 +71,7 @@ impl<E: Engine> Engine for Metered<E> {
         let watch = palyra_platform::Stopwatch::start();
         self.engine.sync()?;
         let spent = u64::try_from(watch.elapsed().as_micros()).unwrap_or(u64::MAX);
+        crate::observe::record_sync(spent);
         self.meter.sync_us.fetch_add(spent, Ordering::Relaxed);
         self.meter.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -78,6 +79,10 @@ impl<E: Engine> Engine for Metered<E> {
 
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>> {
         self.engine.snapshot()
+    }
+
+    fn checkpoint(&self, dir: &std::path::Path) -> Result<()> {
+        self.engine.checkpoint(dir)
     }
 
     fn reclaim(&self, family: Family, from: &[u8], to: &[u8]) -> Result<()> {

@@ -28,12 +28,17 @@ pub(crate) fn provide(limits: &LimitsSection) {
     }
 }
 
-/// What to say when `has` open files are too few.
-fn shortage(limits: &LimitsSection, has: u64) -> Option<String> {
+/// The open files that these limits may take.
+pub(crate) fn needed(limits: &LimitsSection) -> u64 {
     // Each listener counts its own: nodes and operators, other replicas, strangers.
     let connections = limits.connections.get().max(limits.sessions.get());
     let strangers = limits.connections.get() / ENROL_SHARE as u64;
-    let needs = connections.saturating_add(strangers).saturating_add(OTHERS);
+    connections.saturating_add(strangers).saturating_add(OTHERS)
+}
+
+/// What to say when `has` open files are too few.
+fn shortage(limits: &LimitsSection, has: u64) -> Option<String> {
+    let needs = needed(limits);
     (has < needs).then(|| {
         format!(
             "this process may have {has} files open, and limits.connections and limits.sessions want {needs}: beyond \

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::exit::{Code, Failure};
+use crate::listener::Stop;
 use crate::tls::Tls;
 
 /// Pause between two looks at the state, each after something was applied.
@@ -53,9 +54,14 @@ pub(crate) fn look_after(
     };
     async move {
         let mut applied = replica.applied();
+        let mut marked = 0;
         while !stop.is_cancelled() {
             applied.borrow_and_update();
             let settled = look(&replica, &book, &wanted, staleness).await?;
+            let level = feature_level(&replica);
+            if std::mem::replace(&mut marked, level) != level {
+                replica.require_level(level).await;
+            }
             let changed = async {
                 if !settled {
                     tokio::time::sleep(RETRY).await;
@@ -74,6 +80,11 @@ pub(crate) fn look_after(
     }
 }
 
+/// The cluster's feature level as this replica has it; 0 before it has any state.
+pub(crate) fn feature_level(replica: &Replica) -> u32 {
+    cluster::cluster(&replica.view()).map_or(0, |born| born.feature_level)
+}
+
 /// One look; whether nothing is left to announce.
 async fn look(
     replica: &Replica,
@@ -90,7 +101,7 @@ async fn look(
     if me.status() == ReplicaStatus::Removed && !replica.has_vote(me.id) {
         return Err(unfit(me.id, &Unfit::Removed));
     }
-    let level = cluster::cluster(&replica.view()).map_or(0, |born| born.feature_level);
+    let level = feature_level(replica);
     if level > limits::FEATURE_LEVEL {
         let known = limits::FEATURE_LEVEL;
         let next = "install a palyrad as new as the other replicas', and start it again";
@@ -152,19 +163,32 @@ async fn look(
     }
 }
 
-/// Fails once this replica must take no part in the cluster.
-pub(crate) async fn stay_fit(replica: Replica, stop: CancellationToken) -> Result<(), Failure> {
+/// Fails once this replica must take no part in the cluster. A replica that has diverged closes the listeners of its
+/// `callers` instead, and stays to tell its metrics and the cluster's status why.
+pub(crate) async fn stay_fit(replica: Replica, control: Control, callers: Stop) -> Result<(), Failure> {
     let mut known = replica.unfit();
-    let found = stop.run_until_cancelled(known.wait_for(Option::is_some)).await;
-    match found.and_then(|why| why.ok()?.clone()) {
+    let found = async { known.wait_for(Option::is_some).await.ok()?.clone() };
+    match callers.gently.run_until_cancelled(found).await.flatten() {
+        Some(why @ Unfit::Diverged { .. }) => {
+            tracing::error!("{}", unfit(replica.id(), &why));
+            callers.gently.cancel();
+            callers.now.cancel();
+            control.shutdown().await;
+            Ok(())
+        }
         Some(why) => Err(unfit(replica.id(), &why)),
         None => Ok(()),
     }
 }
 
+/// Why this replica serves nobody, if its state has diverged.
+pub(crate) fn divergence(replica: &Replica) -> Option<String> {
+    let index = replica.diverged_at()?;
+    Some(unfit(replica.id(), &Unfit::Diverged { index }).to_string())
+}
+
 fn unfit(id: u64, why: &Unfit) -> Failure {
-    let replace =
-        format!("let a new replica join with an empty folder, then `palyra cluster remove-replica {id}`");
+    let replace = format!("`palyra cluster replace {id}`");
     let (code, next) = match why {
         Unfit::Removed => {
             let next = "delete its folder, and join again with an empty one";
@@ -175,6 +199,7 @@ fn unfit(id: u64, why: &Unfit) -> Failure {
             Code::Outdated,
             format!("put its newest folder back, or {replace}"),
         ),
+        Unfit::Diverged { .. } => (Code::Diverged, format!("keep its folder, and {replace}")),
         Unfit::Overruled { .. } => (Code::Overruled, format!("keep its folder, and {replace}")),
     };
     Failure::new(code, format!("replica {id} takes no part: {why}; {next}"))

@@ -131,6 +131,15 @@ pub(crate) fn limits(config: &Config) -> Limits {
     }
 }
 
+fn enrol_limits(config: &Config) -> Limits {
+    let all = limits(config);
+    Limits {
+        connections: (all.connections / ENROL_SHARE).max(64),
+        per_source: (all.per_source / ENROL_SHARE).max(4),
+        ..all
+    }
+}
+
 fn http2(config: &Config, streams: u32, window: u32) -> Http2 {
     Http2 {
         streams,
@@ -164,7 +173,9 @@ pub(crate) fn serve_node(
     let server = Arc::clone(&tls.node);
     let handshake = Arc::new(move || (Arc::clone(&server), None));
     let admit = admit_caller(control.clone());
-    let listener = Listener::new("node", socket, limits(config), handshake, admit, stop.clone());
+    let listener = Listener::new("node", socket, limits(config), handshake, admit, stop.clone())
+        .readmitting(control.clone());
+    listener.follow(config, limits);
     let http2 = Http2 {
         gated: true,
         ..http2(config, streams(config), WINDOW)
@@ -228,13 +239,9 @@ pub(crate) fn serve_enrol(
         let enrol = server.enrol();
         (enrol.config, Some(enrol.end_point))
     });
-    let all = limits(config);
-    let limits = Limits {
-        connections: (all.connections / ENROL_SHARE).max(64),
-        per_source: (all.per_source / ENROL_SHARE).max(4),
-        ..all
-    };
+    let limits = enrol_limits(config);
     let listener = Listener::new("enrol", socket, limits, handshake, admit_stranger(), stop.clone());
+    listener.follow(config, enrol_limits);
     let http2 = http2(config, ENROL_STREAMS, u32::from(u16::MAX));
     let (id, stop) = (config.replica.id, stop.gently.clone());
     async move { Ok(serve::serve(listener, routes, http2, id, stop).await?) }
@@ -284,6 +291,7 @@ pub(crate) fn serve_peers(
     let handshake = Arc::new(move || (Arc::clone(&server), None));
     let admit = admit_replica(replica.clone());
     let listener = Listener::new("peers", socket, limits(config), handshake, admit, stop.clone());
+    listener.follow(config, limits);
     let http2 = http2(config, streams(config), PEER_WINDOW);
     let (id, stop) = (config.replica.id, stop.gently.clone());
     async move { Ok(serve::serve(listener, Routes::new(service), http2, id, stop).await?) }

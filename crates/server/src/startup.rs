@@ -16,13 +16,13 @@ use palyra_replica::transport::AddressBook;
 use palyra_replica::{OpenError, PeerTransport, Replica, ReplicaConfig};
 use palyra_state::Id;
 use palyra_storage::{Engine, EngineError, Options, RocksEngine};
-use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::api;
+use crate::backup;
 use crate::config::Config;
 use crate::exit::{Code, Failure};
 use crate::files::{self, FolderLock, ReplicaFiles};
@@ -30,11 +30,13 @@ use crate::health::{self, Disk};
 use crate::lapsed;
 use crate::listener::Stop;
 use crate::metered::{Meter, Metered};
+use crate::observe::Observer;
 use crate::open_files;
 use crate::own;
 use crate::ports::{self, Sockets};
 use crate::quic;
 use crate::recover;
+use crate::systemd;
 use crate::tls::Tls;
 use crate::vault::FileVault;
 
@@ -46,38 +48,6 @@ const LET_GO: Duration = Duration::from_secs(2);
 const LET_GO_LOOK: Duration = Duration::from_millis(2);
 /// How long connections may take to end once everything that used them is over.
 const LAST_WORDS: Duration = Duration::from_millis(500);
-
-/// `palyrad check-config`.
-pub(crate) fn check(path: &Path) -> Result<(), Failure> {
-    let config = Config::load(path)?;
-    let mut files = ReplicaFiles::load(&config)?;
-    lapsed::sign_anew(&config, &mut files)?;
-    tls_of(&config, &files)?;
-    replica_config(&config)?;
-    let (listens, told) = (config.listen_addresses(), config.advertised_addresses());
-    println!(
-        "{}: replica {} ({}) of cluster {}",
-        path.display(),
-        config.replica.id,
-        config.replica.name,
-        config.replica.cluster_id
-    );
-    for (name, listen, advertised) in [
-        ("node", &listens.node, &told.node),
-        ("enrol", &listens.enrol, &told.enrol),
-        ("peers", &listens.peers, &told.peers),
-        ("metrics", &listens.metrics, &told.metrics),
-        ("quic", &listens.quic, &told.quic),
-        ("http", &listens.http, &told.http),
-    ] {
-        if listen.is_empty() {
-            println!("  {name:<8} is off");
-            continue;
-        }
-        println!("  {name:<8} listens on {listen}, others are told {advertised}");
-    }
-    Ok(())
-}
 
 /// The database, held until nobody else uses it. Who lets go last closes it; when another thread does so while the
 /// process exits, RocksDB finds its own statics gone and ends the process with an abort.
@@ -102,9 +72,11 @@ impl Database {
 }
 
 /// `palyrad run`: serves until it is told to stop.
-pub(crate) async fn run(config: Config, database: &Database) -> Result<(), Failure> {
+pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Result<(), Failure> {
     open_files::provide(&config.limits);
     let mut signals = Signals::new()?;
+    // A SIGHUP during the start waits until the replica serves.
+    let hangup = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
     let mut running = tokio::select! {
         started = start(&config, database) => started?,
         name = signals.next() => {
@@ -114,9 +86,16 @@ pub(crate) async fn run(config: Config, database: &Database) -> Result<(), Failu
     };
     // Whoever started this process may not listen any more; that is no reason to end.
     let _ = writeln!(std::io::stdout(), "{}", running.ready_line(&config));
+    let beside = [
+        tokio::spawn(config.clone().follow(path.to_owned(), hangup)),
+        tokio::spawn(systemd::report(running.replica.clone())),
+    ]
+    .map(AbortOnDropHandle::new);
     let ended = running.wait(&mut signals).await;
+    drop(beside);
+    systemd::notify("STOPPING=1\nSTATUS=stopping");
     tokio::select! {
-        () = running.stop() => {}
+        () = running.stop(&config.replica.data_dir) => {}
         () = tokio::time::sleep(config.timers.shutdown.get()) => {
             tracing::warn!("the stop took longer than timers.shutdown; what is left ends with the process");
         }
@@ -145,6 +124,7 @@ struct Running {
 async fn start(config: &Config, database: &Database) -> Result<Running, Failure> {
     let dir = &config.replica.data_dir;
     let lock = FolderLock::claim(dir)?;
+    backup::refuse_fenced(dir)?;
     let mut files = ReplicaFiles::load(config)?;
     lapsed::sign_anew(config, &mut files)?;
     let tls = Arc::new(tls_of(config, &files)?);
@@ -166,7 +146,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     replica.start();
     serving.look_after(
         "the look at what others remember",
-        own::stay_fit(replica.clone(), stop.gently.clone()),
+        own::stay_fit(replica.clone(), control.clone(), stop.clone()),
     );
     birth(dir, &replica).await?;
 
@@ -191,7 +171,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
         ports::serve_enrol(config, &tls, sockets.enrol, &control, &stop),
     );
     let source = health::source(control.clone(), replica.clone(), meter, quic_meter, disk);
-    let told = serve_metrics(sockets.metrics, source, control.clone(), &stop_peers);
+    let told = Observer::new(config, &tls, &control, &replica, source).serve(sockets.metrics, &stop_peers);
     serving.run("the metrics listener", &stop_peers, told);
     serving.look_after(
         "the care for addresses",
@@ -214,20 +194,8 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     })
 }
 
-/// Health, metrics and the lists of revoked certificates.
-fn serve_metrics(
-    socket: TcpListener,
-    source: crate::http::Source,
-    control: Control,
-    stop: &Stop,
-) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
-    let lists: crate::crl::Lists = Arc::new(move || control.crls());
-    let served = crate::http::serve(socket, source, lists, stop.gently.clone());
-    async move { Ok(served.await?) }
-}
-
-/// What goes on beside the listeners until the replica stops: telling what changes, certificates, and the way back in
-/// for admins.
+/// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups,
+/// schedules, the search index, and the way back in for admins.
 fn chores(
     dir: &Path,
     replica: Replica,
@@ -236,9 +204,22 @@ fn chores(
     stop: CancellationToken,
 ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
+    let backing_up = Box::pin(backup::serve(dir, &control, &replica));
+    let scheduling = Box::pin(control.clone().run_schedules());
+    let indexing = crate::search::serve(dir, &control, replica.clone());
     let telling = own::tell_changes(replica);
     let announcing = own::announce_certificate(control, Arc::clone(&tls));
-    let all = async move { tokio::join!(telling, announcing, recovering, tls.keep_fresh()) };
+    let all = async move {
+        tokio::join!(
+            telling,
+            announcing,
+            recovering,
+            backing_up,
+            scheduling,
+            indexing,
+            tls.keep_fresh()
+        )
+    };
     async move {
         Box::pin(stop.run_until_cancelled(all)).await;
         Ok(())
@@ -279,6 +260,7 @@ async fn open_replica(
     let replica = Replica::open(replica_config(config)?, engine, transport).await;
     let replica = replica.map_err(|error| open_failure(&error))?;
     files::mark_started(dir)?;
+    crate::watermark::check(dir, *replica.applied().borrow(), config.restored)?;
     Ok((replica, meter, disk, watch))
 }
 
@@ -380,7 +362,7 @@ impl Running {
     }
 
     /// Leaves in good order: others take over before anything is closed here.
-    async fn stop(self) {
+    async fn stop(self, dir: &Path) {
         if self.replica.leads() {
             match tokio::time::timeout(HAND_OVER, self.replica.transfer_leader(None)).await {
                 Ok(Ok(())) => tracing::info!("handed the leadership over"),
@@ -391,7 +373,9 @@ impl Running {
         self.control.shutdown().await;
         tracing::debug!("sessions have ended");
         self.stop.gently.cancel();
+        let applied = *self.replica.applied().borrow();
         self.replica.shutdown().await;
+        crate::watermark::raise(dir.to_owned(), applied).await;
         tracing::debug!("the replica has stopped");
         self.stop_peers.gently.cancel();
         self.stop.now.cancel();
@@ -431,7 +415,7 @@ impl Signals {
     }
 }
 
-fn tls_of(config: &Config, files: &ReplicaFiles) -> Result<Tls, Failure> {
+pub(crate) fn tls_of(config: &Config, files: &ReplicaFiles) -> Result<Tls, Failure> {
     files::refuse_early(&files.authority, palyra_platform::wall_ms())?;
     let authority = Arc::new(copy(&files.authority)?);
     let tls = Tls::with_certificates(
@@ -467,6 +451,7 @@ async fn open_engine(dir: &Path, meter: &Arc<Meter>) -> Result<health::OpenDatab
     match opened.map_err(anyhow::Error::from)? {
         Ok(engine) => Ok(health::OpenDatabase {
             monitor: engine.monitor(),
+            meter: Arc::clone(meter),
             engine: Arc::new(Metered::new(engine, Arc::clone(meter))),
         }),
         Err(error) => Err(engine_failure(error)),
@@ -502,8 +487,10 @@ fn cluster_id(config: &Config) -> Result<Id, Failure> {
         .ok_or_else(|| Failure::new(Code::Usage, format!("replica.cluster_id: {text:?} is no ULID")))
 }
 
-fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
-    let mut replica = ReplicaConfig::new(config.replica.id, cluster_id(config)?);
+pub(crate) fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
+    let group = Id::parse(config.replica.present_id())
+        .ok_or_else(|| Failure::new(Code::Usage, "replica.restored_as is no ULID"))?;
+    let mut replica = ReplicaConfig::new(config.replica.id, group);
     replica.restored = config.restored;
     replica.timing.heartbeat = config.raft.heartbeat.get();
     replica.timing.election_min = config.raft.election_min.get();

@@ -94,7 +94,7 @@ fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Re
 }
 
 /// The running hash: over the hash before (it is in `meta`), the entry's bytes, and all writes in key order.
-fn state_hash(meta: &Meta, writes: &Writes, encoded: &[u8]) -> Checksum {
+pub(crate) fn state_hash(meta: &Meta, writes: &Writes, encoded: &[u8]) -> Checksum {
     let mut all = Vec::with_capacity(HASHED);
     let mut field = |bytes: &[u8]| {
         all.extend_from_slice(&(bytes.len() as u64).to_be_bytes());

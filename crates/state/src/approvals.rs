@@ -14,6 +14,7 @@ mod grants;
 mod pairings;
 mod queries;
 mod rules;
+mod schedules;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,8 @@ pub use queries::{
     grant, grant_of_run, grant_status, grants, grants_by_prefix, grants_by_state, next_due, policy, totals,
 };
 pub(crate) use rules::apply;
+pub use schedules::allows_schedule;
+pub(crate) use schedules::{end_of_schedule, grant_for_schedule, open_for_schedule};
 pub(crate) use store::{approval_due, grant_due, live_key, standing_key};
 
 pub use crate::commands::approvals::{Action, Command};
@@ -38,6 +41,8 @@ pub enum Subject {
     Pairing = 0,
     /// A grant.
     Grant = 1,
+    /// A schedule of runs, which names its approval.
+    Schedule = 2,
 }
 
 impl Subject {
@@ -47,13 +52,14 @@ impl Subject {
         match self {
             Subject::Pairing => "pairing",
             Subject::Grant => "grant",
+            Subject::Schedule => "schedule",
         }
     }
 
     /// From the text form.
     #[must_use]
     pub fn parse(text: &str) -> Option<Subject> {
-        [Subject::Pairing, Subject::Grant]
+        [Subject::Pairing, Subject::Grant, Subject::Schedule]
             .into_iter()
             .find(|subject| subject.as_str() == text)
     }

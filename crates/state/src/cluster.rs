@@ -6,7 +6,7 @@
 
 mod rules;
 
-pub(crate) use rules::apply;
+pub(crate) use rules::{apply, refound};
 
 use bytes::Bytes;
 

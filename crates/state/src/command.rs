@@ -139,6 +139,8 @@ impl Command {
             Command::Fleet(command) => command.action.as_ref().is_some_and(fleet_is_known),
             Command::Leases(command) => command.action.as_ref().is_some_and(leases_is_known),
             Command::Policy(command) => command.action.is_some(),
+            Command::Backup(command) => command.action.is_some(),
+            Command::Schedules(command) => command.action.is_some(),
             Command::Egress(command) => command.action.is_some(),
             Command::Vault(command) => command.action.as_ref().is_some_and(vault_is_known),
         }

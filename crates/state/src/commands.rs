@@ -271,4 +271,20 @@ commands! {
         5 Refuse(command) "egress.refuse" 4 Always, Need::Node(command.claim.proxy_id);
         6 UseSecret(command) "egress.use_secret" 4 Never, Need::Node(command.claim.proxy_id);
     }
+    23 Backup backup {
+        // A schedule outlives a token, and has replicas write where it says.
+        1 SetSchedule(_) "backup.set_schedule" 4 Always, Need::Issuer;
+        2 Export(_) "backup.export" 4 Always, Need::Role(Role::Admin);
+        3 Record(_) "backup.record" 4 Always, Need::ReplicaOr(Role::Admin);
+        4 Readmit(_) "backup.readmit" 4 Never, Need::Replica;
+    }
+    24 Schedules schedules {
+        1 Set(_) "schedules.set" 4 Always, Need::Role(Role::Operator);
+        2 Pause(_) "schedules.pause" 4 Always, Need::ReplicaOr(Role::Operator);
+        3 Resume(_) "schedules.resume" 4 Always, Need::Role(Role::Operator);
+        4 Trigger(_) "schedules.trigger" 4 Always, Need::Role(Role::Operator);
+        5 Backfill(_) "schedules.backfill" 4 Always, Need::Role(Role::Operator);
+        6 Remove(_) "schedules.remove" 4 Always, Need::Role(Role::Operator);
+        7 Fire(_) "schedules.fire" 4 Never, Need::Replica;
+    }
 }

@@ -12,7 +12,7 @@ mod slots;
 mod store;
 mod story;
 
-pub(crate) use moves::{cancel_all, on_attach, on_gone};
+pub(crate) use moves::{cancel_all, on_attach, on_gone, on_restore};
 pub(crate) use rules::apply;
 pub(crate) use slots::fill;
 pub use slots::{capability_queue, capability_slots, device_queue, device_slots, load, next_runnable};
@@ -206,6 +206,9 @@ pub struct Dispatch {
     /// The node itself said how it ended.
     #[prost(bool, tag = "27")]
     pub reported: bool,
+    /// The schedule that started it; empty for others.
+    #[prost(string, tag = "60")]
+    pub schedule: String,
 }
 
 /// Counters of dispatches; there is one.

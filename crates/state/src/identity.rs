@@ -14,7 +14,9 @@ pub(crate) use bans::check_ban;
 pub use bans::{Ban, ban, bans, bans_by_prefix};
 pub(crate) use life::note_use;
 pub use life::{CertificatePolicy, CloneSuspicion, Rotation, RotationState, policy};
-pub(crate) use rules::{apply, claim_key, is_valid, longest_in_use, record, rename, revoke_all, works};
+pub(crate) use rules::{
+    apply, claim_key, is_valid, longest_in_use, record, record_lost, rename, revoke_all, works,
+};
 
 use bytes::Bytes;
 

@@ -9,6 +9,7 @@ mod dispatches;
 mod fleet;
 mod leases;
 mod people;
+mod schedules;
 mod steps;
 mod trust;
 mod vault;
@@ -83,6 +84,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     approvals::check(r, &mut findings);
     workers::check(r, &mut findings);
     leases::check(r, &mut findings);
+    schedules::check(r, &mut findings);
     vault::check(r, &mut findings);
     findings.found
 }

@@ -150,7 +150,10 @@ pub(crate) fn append(txn: &mut Txn<'_>, meta: &mut Meta) -> Vec<Row> {
             index: txn.index,
             ordinal,
             at_ms: txn.now,
-            actor: cut(txn.actor.to_string(), limits::DETAIL_VALUE),
+            actor: cut(
+                draft.actor.unwrap_or_else(|| txn.actor.to_string()),
+                limits::DETAIL_VALUE,
+            ),
             action: draft.action.to_owned(),
             subject: draft.subject,
             request_id: txn.request_id,

@@ -61,6 +61,26 @@ pub const SEALED_MAX: usize = 8 * 1024;
 pub const REPLICAS: usize = 32;
 /// Replicas that ever were.
 pub const REPLICAS_EVER: u64 = 1_024;
+/// Schedules of a cluster.
+pub const SCHEDULES: usize = 10_000;
+/// Bytes of a schedule's spec with its input, which each slot writes again.
+pub const SCHEDULE_SPEC: usize = 16 * 1024;
+/// Schedules that one entry fires.
+pub const FIRE_BATCH: usize = 64;
+/// Slots that a schedule shows.
+pub const SLOTS_KEPT: usize = 16;
+/// Slots that wait in one schedule.
+pub const SLOTS_WAITING: usize = 100;
+/// Spans of skipped slots that a schedule keeps for a backfill.
+pub const SLOT_GAPS: usize = 128;
+/// A slot that is so late is overdue.
+pub const SLOT_OVERDUE: u64 = MINUTE;
+/// The least lateness that a schedule may allow: an election must cost no slot.
+pub const SLOT_WITHIN_MIN: u64 = 10_000;
+/// Time between two scheduled backups.
+pub const BACKUP_EVERY: std::ops::RangeInclusive<u64> = MINUTE..=366 * DAY;
+/// Bytes of a backup's location, and of the cause of its failure.
+pub const BACKUP_TEXT_MAX: usize = 1_024;
 /// Join tokens kept, used and expired ones included.
 pub const JOIN_TOKENS: usize = 32;
 /// Life of a join token when none is asked for.

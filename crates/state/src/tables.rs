@@ -15,8 +15,8 @@ pub use key::{Key, Text};
 use crate::ids::Id;
 use crate::read::{Read, Visit};
 use crate::{
-    access, approvals, ca, cluster, dedup, dispatch, egress, fleet, identity, journal, leases, meta, nodes,
-    pairing, policy, vault,
+    access, approvals, backup, ca, cluster, dedup, dispatch, egress, fleet, identity, journal, leases, meta,
+    nodes, pairing, policy, schedules, vault,
 };
 
 /// Bookkeeping of the state machine: clock, position, hash, journal head.
@@ -243,6 +243,18 @@ pub const SECRET_VALUES: Table<Blob> = Table::new(0x81, "secret_values");
 /// Secrets whose version in use is live, by (tool, name).
 pub const SECRETS_OF_TOOLS: Table<Present> = Table::new(0x82, "secrets_of_tools");
 
+/// What the cluster knows of its backups.
+pub const BACKUPS: Table<backup::Backups> = Table::new(0x90, "backups");
+/// The last restore.
+pub const RESTORATION: Table<backup::Restoration> = Table::new(0x91, "restoration");
+
+/// Schedules by name.
+pub const SCHEDULES: Table<schedules::Schedule> = Table::new(0x98, "schedules");
+/// Schedules by (the civil time at which they have something to start, name).
+pub const SCHEDULES_DUE: Table<Present> = Table::new(0x99, "schedules_due");
+/// The number of schedules.
+pub const SCHEDULE_TOTALS: Table<schedules::Totals> = Table::new(0x9A, "schedule_totals");
+
 /// Tag and name of every table, in order of tags.
 pub const ALL: &[(u8, &str)] = &[
     META.entry(),
@@ -343,6 +355,11 @@ pub const ALL: &[(u8, &str)] = &[
     SECRETS_OF_TOOLS.entry(),
     EGRESS_POLICY.entry(),
     EGRESS_PROXIES.entry(),
+    BACKUPS.entry(),
+    RESTORATION.entry(),
+    SCHEDULES.entry(),
+    SCHEDULES_DUE.entry(),
+    SCHEDULE_TOTALS.entry(),
 ];
 
 // Tags rise strictly: no two tables share one.

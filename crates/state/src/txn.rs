@@ -20,6 +20,8 @@ use crate::tables::{Key, Present, Table};
 /// What happened, before it gets its place in the journal.
 #[derive(Debug)]
 pub(crate) struct Draft {
+    /// The actor of a nested transaction, where it is not the entry's.
+    pub(crate) actor: Option<String>,
     pub(crate) action: &'static str,
     pub(crate) subject: String,
     pub(crate) detail: BTreeMap<String, String>,
@@ -81,10 +83,28 @@ impl<'a> Txn<'a> {
             .map(|(name, value)| (name.to_owned(), cut(value, limits::DETAIL_VALUE)))
             .collect();
         self.drafts.push(Draft {
+            actor: None,
             action,
             subject: cut(subject.to_string(), limits::DETAIL_VALUE),
             detail,
         });
+    }
+
+    /// Runs `body` as `actor`, and keeps what it wrote and said only if it succeeds.
+    pub(crate) fn nested<T, E>(
+        &mut self,
+        actor: &Actor,
+        body: impl FnOnce(&mut Txn<'_>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let mut inner = Txn::new(self, self.index, self.now, actor, self.request_id);
+        let done = body(&mut inner)?;
+        let Txn { writes, drafts, .. } = inner;
+        self.writes.extend(writes);
+        for mut draft in drafts {
+            draft.actor.get_or_insert_with(|| actor.to_string());
+            self.drafts.push(draft);
+        }
+        Ok(done)
     }
 
     /// Whether anything happened so far.

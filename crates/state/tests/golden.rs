@@ -8,6 +8,8 @@
 mod approvals;
 #[path = "golden/authorities.rs"]
 mod authorities;
+#[path = "golden/backup.rs"]
+mod backup;
 #[path = "golden/egress.rs"]
 mod egress;
 #[path = "golden/fleet.rs"]
@@ -26,6 +28,8 @@ mod policy;
 mod records;
 #[path = "golden/replies.rs"]
 mod replies;
+#[path = "golden/schedules.rs"]
+mod schedules;
 #[path = "golden/vault.rs"]
 mod vault;
 
@@ -83,6 +87,8 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::records(&mut all);
     approvals::commands(&mut all);
     approvals::shapes(&mut all);
+    backup::samples(&mut all);
+    schedules::samples(&mut all);
     egress::samples(&mut all);
     fleet::records(&mut all);
     fleet::commands(&mut all);

@@ -10,6 +10,7 @@ mod kit;
 
 mod allowlist;
 mod attacks;
+mod backup;
 mod bans;
 mod company;
 mod counted;
@@ -22,6 +23,7 @@ mod leases;
 mod limits;
 mod props;
 mod requests;
+mod schedules;
 mod scripts;
 mod vault;
 mod workers;

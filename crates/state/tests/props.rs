@@ -62,6 +62,9 @@ fn play(steps: &[Step]) -> World {
         if let Some((actor, command)) = history::vaults::command(&mut world, step) {
             world.run(actor, command);
         }
+        if steps.len().is_multiple_of(8) {
+            crate::kit::schedules::step(&mut world, step.kind);
+        }
         let (actor, command) = command(&mut world, step);
         let request_id = id_at(world.at, (3 << 40) + world.index);
         let envelope = Envelope::new(request_id, actor, command);
@@ -260,7 +263,9 @@ fn histories_reach_every_command_and_every_end() {
             .new_tree(&mut runner)
             .unwrap()
             .current();
-        let world = play(&steps);
+        let mut world = play(&steps);
+        // Any state can be restored, and keeps its invariants.
+        crate::kit::backup::restore_and_go_on(&mut world);
         for (name, count) in world.effective {
             *seen.entry(name.to_owned()).or_default() += count;
         }

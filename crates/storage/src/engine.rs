@@ -4,12 +4,13 @@
 //! disk.
 
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::batch::Batch;
-use crate::error::Result;
+use crate::error::{EngineError, Result};
 
 /// The key spaces of an engine. They share one write-ahead log, so one batch may span them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -80,6 +81,18 @@ pub trait Engine: Snapshot {
     /// # Errors
     /// `Poisoned` after an earlier failure.
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>>;
+
+    /// Writes a copy of the present to the new folder `dir`, which opens like any data folder.
+    ///
+    /// # Errors
+    /// `Io` and `Full`, after which the engine goes on. An engine without files has no such copy.
+    fn checkpoint(&self, dir: &Path) -> Result<()> {
+        Err(EngineError::Io {
+            folder: dir.to_owned(),
+            during: "writing a checkpoint",
+            cause: "this engine has no files".to_owned(),
+        })
+    }
 
     /// Gives back disk space of `from..to` at once instead of some day. A hint that may do nothing.
     ///

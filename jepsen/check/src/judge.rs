@@ -10,7 +10,7 @@ use crate::context::{Context, Facts};
 use crate::history::{History, Problem, Process};
 use crate::resolve::Canonical;
 use crate::verdict::{Check, Verdict};
-use crate::{dispatch, failover, journal, lease, membership, pairing, registry, revocation, watch};
+use crate::{dispatch, failover, journal, lease, membership, pairing, recover, registry, revocation, watch};
 
 /// Why a history has no verdict: that is a failure of the harness.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,6 +61,11 @@ const MODULES: &[Module] = &[
         check: failover::check,
     },
     Module {
+        name: "recover",
+        functions: recover::FUNCTIONS,
+        check: |history, _| recover::check(history),
+    },
+    Module {
         name: "lease",
         functions: &["accept", "renew", "start"],
         check: |history, context| lease::check(history, &context.facts.setting),
@@ -87,7 +92,11 @@ const MODULES: &[Module] = &[
 /// The workloads that can be judged.
 #[must_use]
 pub fn names() -> Vec<&'static str> {
-    MODULES.iter().map(|module| module.name).chain(["mix"]).collect()
+    MODULES
+        .iter()
+        .map(|module| module.name)
+        .chain(["replace", "upgrade", "mix"])
+        .collect()
 }
 
 /// Judges the history of a workload.

@@ -22,6 +22,7 @@ pub mod lease;
 pub mod linear;
 pub mod membership;
 pub mod pairing;
+pub mod recover;
 pub mod registry;
 pub mod resolve;
 pub mod revocation;

@@ -64,6 +64,9 @@ pub struct Course {
     pub faults: Vec<Done>,
     /// Why the replicas did not come to agree; nothing when they did.
     pub diverged: Option<String>,
+    /// What the workload's procedure saw, or the step at which it failed.
+    #[serde(default)]
+    pub procedure: Option<Result<String, String>>,
     /// Whether it was broken off.
     pub broken_off: bool,
     /// The longest time by which the harness itself was late, in milliseconds.
@@ -107,7 +110,8 @@ pub async fn conduct(
     }
     pause(run, run.settings.quiet()).await;
     run.enter(Phase::Faults);
-    let faults = strike(run, asked, plan).await;
+    let procedure = run.stop.run_until_cancelled(workload.procedure(run));
+    let (faults, procedure) = tokio::join!(strike(run, asked, plan), procedure);
     run.enter(Phase::After);
     pause(run, run.settings.quiet()).await;
     run.enter(Phase::Final);
@@ -115,6 +119,9 @@ pub async fn conduct(
 
     let mut course = Course {
         faults,
+        procedure: procedure
+            .flatten()
+            .map(|done| done.map_err(|error| format!("{error:#}"))),
         ..Course::default()
     };
     if run.stop.is_cancelled() {

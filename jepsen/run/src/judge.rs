@@ -110,6 +110,7 @@ fn checks(kept: &Kept, history: &History) -> Vec<Check> {
     let mut checks = workload_checks(kept, history);
     checks.push(leaders_are_elected(history));
     checks.push(no_crash(kept));
+    checks.extend(procedure(kept, history));
     checks.push(converges(kept, history));
     checks.extend(ends_on_disk_errors(kept, history));
     let kinds: Vec<&str> = kept.floors.iter().map(String::as_str).collect();
@@ -216,6 +217,25 @@ fn leaders_are_elected(history: &History) -> Check {
         }
     }
     Check::of("cluster.leaders-are-elected", violations).fact("leaders", first.len())
+}
+
+/// Each step of the workload's procedure did what the manual says.
+fn procedure(kept: &Kept, history: &History) -> Option<Check> {
+    let name = "cluster.procedure";
+    Some(match kept.course.procedure.clone()? {
+        Ok(seen) => Check::of(name, Vec::new()).fact("seen", seen),
+        Err(what) => {
+            let time = history.events.last().map_or(0, |event| event.time);
+            Check::of(
+                name,
+                vec![Violation {
+                    what,
+                    time,
+                    events: Vec::new(),
+                }],
+            )
+        }
+    })
 }
 
 /// No process ends but by a fault that may end it.

@@ -406,6 +406,9 @@ impl Cluster {
             }
             // Nobody's disk goes back in time here.
             let unfit = replica.unfit().borrow().clone();
+            if let Some(why @ Unfit::Diverged { .. }) = &unfit {
+                return self.problem(format!("replica.same-state: r{id} takes no part: {why}"));
+            }
             if let Some(why) = unfit.filter(|why| *why != Unfit::Removed) {
                 return self.problem(format!("replica.fit: r{id} takes no part: {why}"));
             }

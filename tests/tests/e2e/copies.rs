@@ -36,6 +36,11 @@ pub(crate) async fn an_old_copy_takes_no_part(cluster: &mut Cluster) {
     let status = cluster.palyra(&["cluster", "status", "-o", "json"]).ok();
     assert_eq!(status.field("failures_tolerated"), 0, "{}", status.out);
 
+    // An old database in the newest folder is recognised before anybody is asked.
+    fs::copy(format!("{newest}/started"), format!("{folder}/started")).unwrap();
+    let refused = run(cluster, 3);
+    assert!(refused.err.contains("is an old copy"), "{}", refused.err);
+
     fs::remove_dir_all(&folder).unwrap();
     fs::rename(&newest, &folder).unwrap();
     cluster.start_replica(3);

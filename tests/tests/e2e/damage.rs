@@ -125,6 +125,16 @@ impl SmallDisk {
         while ballast.write_all(&[7; 4096]).is_ok() {}
     }
 
+    /// Fills it but for so many MiB.
+    fn leave(&self, mib: u64) {
+        let found = nix::sys::statvfs::statvfs(&self.0).unwrap();
+        let mut ballast = std::fs::File::create_new(self.0.join("ballast")).unwrap();
+        let block = vec![7; 1 << 20];
+        for _ in mib..(found.blocks_available() * found.fragment_size()) >> 20 {
+            ballast.write_all(&block).unwrap();
+        }
+    }
+
     fn free(&self) {
         std::fs::remove_file(self.0.join("ballast")).unwrap();
     }
@@ -136,12 +146,47 @@ impl Drop for SmallDisk {
     }
 }
 
+/// Waits until replica 3 has the condition, or has it no more.
+async fn condition(cluster: &Cluster, name: &str, holds: bool) {
+    cluster
+        .becomes(name, |status| {
+            let mut third = status
+                .replicas
+                .iter()
+                .filter(|replica| replica.id == 3 && replica.reachable);
+            third.any(|replica| replica.conditions.iter().any(|condition| condition == name) == holds)
+        })
+        .await;
+}
+
+/// Replica 3 warns, then takes no new work and reads on, and takes work again when there is room.
+async fn fills_up(cluster: &Cluster, disk: &SmallDisk, device_id: &str) {
+    disk.leave(30);
+    condition(cluster, "DiskLow", true).await;
+    disk.free();
+    disk.leave(9);
+    condition(cluster, "DiskFull", true).await;
+    let third = cluster.node_addr(3);
+    palyra_tests::cluster::eventually("a refusal of new work", async || {
+        let refused = cluster.palyra(&["--endpoint", &third, "--timeout", "1s", "pairing", "code"]);
+        refused.err.contains("E1512").then_some(())
+    })
+    .await;
+    cluster.palyra(&["--endpoint", &third, "node", "ls"]).ok();
+    disk.free();
+    condition(cluster, "DiskFull", false).await;
+    assert_eq!(
+        invoke(cluster, 3, request(device_id, "echo", "1")).await.state,
+        "succeeded"
+    );
+}
+
 pub(crate) async fn a_full_disk_stops_one_replica(cluster: &mut Cluster) {
     let folder = PathBuf::from(cluster.folder(3));
     let aside = cluster.path().join("r3-aside");
     cluster.terminate(3);
     std::fs::rename(&folder, &aside).unwrap();
-    let Some(disk) = SmallDisk::mount(&folder, "128m") else {
+    let Some(disk) = SmallDisk::mount(&folder, "256m") else {
         println!("  left out: a small disk needs the right to mount");
         std::fs::remove_dir(&folder).unwrap();
         std::fs::rename(&aside, &folder).unwrap();
@@ -152,6 +197,7 @@ pub(crate) async fn a_full_disk_stops_one_replica(cluster: &mut Cluster) {
     cluster.start_replica(3);
     caught_up(cluster).await;
     let (_dir, device_id, _agent) = working_node(cluster, "cramped").await;
+    fills_up(cluster, &disk, &device_id).await;
     disk.fill();
     let payload = format!("\"{}\"", "x".repeat(100 * 1024));
     let ended = loop {

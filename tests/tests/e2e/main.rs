@@ -24,6 +24,7 @@ mod operations;
 mod pairing;
 mod policy;
 mod quic;
+mod replace;
 mod revocation;
 mod sandboxes;
 mod selections;
@@ -303,6 +304,9 @@ const TESTS: &[Test] = &[
     }),
     ("a_removed_replica_is_told_so", |c| {
         Box::pin(copies::a_removed_replica_is_told_so(c))
+    }),
+    ("a_replica_that_differs_is_replaced", |c| {
+        Box::pin(replace::a_replica_that_differs_is_replaced(c))
     }),
     ("a_folder_from_the_future_is_refused", |c| {
         Box::pin(damage::a_folder_from_the_future_is_refused(c))

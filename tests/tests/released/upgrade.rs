@@ -59,6 +59,11 @@ pub(crate) fn one_by_one(_: &Release, relics: &mut Relics) {
     let recovered = recover_admin(relics, 1);
     assert_eq!(recovered.code, 0, "{}", recovered.err);
 
+    new.until(&["cluster", "upgrade", "status"], |status| {
+        status["step"] == "done"
+    });
+    no_way_back(relics);
+
     // The node's turn.
     node.stop();
     let node = new.agent("node", "node", &["--capabilities", &capabilities]);
@@ -72,6 +77,24 @@ pub(crate) fn one_by_one(_: &Release, relics: &mut Relics) {
     ]);
     assert_eq!(job["result"]["still"], "here");
     node.stop();
+    a_new_replica_agrees(relics, &new);
+}
+
+/// A new replica applies the release's entries by today's rules. With another hash it would count as diverged.
+fn a_new_replica_agrees(relics: &mut Relics, operator: &Hands) {
+    let minted = operator.ask(&["cluster", "join-token", "--name", "r4"]);
+    let mut palyrad = relics.hands(Build::Today);
+    palyrad.program = relics.program(Build::Today, "palyrad");
+    let token = format!("--token={}", minted["token"].as_str().unwrap());
+    let folder = format!("--data-dir={}", text(&relics.dir.join("r4")));
+    palyrad
+        .say(&["join", &token, &folder, "--name=r4", "--base-port=7470"])
+        .ok();
+    relics.start(4, Build::Today);
+    let status = operator.until(&["cluster", "status"], |status| {
+        status["voters"] == 4 && each(status, "applied_index").len() == 1
+    });
+    assert_eq!(each(&status, "state_hash").len(), 1, "{status:#}");
 }
 
 /// Each note that a job has surely written is in the file once, and none that nobody was told of.
@@ -143,9 +166,15 @@ fn upgrade(relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<
     work();
     let mut old = BTreeSet::from([1, 2, 3]);
     while !old.is_empty() {
-        let status = operator.until(&["cluster", "status"], |status| status["leader_id"] != 0);
-        let leader = status["leader_id"].as_u64().unwrap();
-        let next = old.iter().copied().find(|id| *id != leader).unwrap_or(leader);
+        let named = |status: &Value| {
+            old.iter()
+                .copied()
+                .find(|id| status["replica"] == format!("r{id}"))
+        };
+        let status = operator.until(&["cluster", "upgrade", "status"], |status| {
+            status["step"] == "upgrade" && named(status).is_some()
+        });
+        let next = named(&status).unwrap();
         replace(relics, operator, next, Build::Today, &mut work);
         if old.len() == 3 {
             // The way back is open until all are of today.
@@ -156,6 +185,17 @@ fn upgrade(relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<
         old.remove(&next);
     }
     ended
+}
+
+/// The release refuses a folder at the raised level, and today's build goes on with it.
+fn no_way_back(relics: &mut Relics) {
+    relics.stop(1);
+    let mut palyrad = relics.hands(Build::Released);
+    palyrad.program = relics.program(Build::Released, "palyrad");
+    let refused = palyrad.say(&["run", "--config", &text(&relics.dir.join("r1/palyrad.toml"))]);
+    assert_eq!(refused.code, 5, "{}", refused.err);
+    assert!(refused.err.contains("E9104"), "{}", refused.err);
+    relics.start(1, Build::Today);
 }
 
 /// Asks the replica, which is of today, to let an admin in.

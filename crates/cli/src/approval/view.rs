@@ -82,6 +82,17 @@ impl From<ApprovalInfo> for ApprovalView {
 }
 
 impl ApprovalView {
+    fn about(&self) -> (&'static str, String) {
+        match self.subject.as_str() {
+            "pairing" => ("pairing", self.subject_id.clone()),
+            "schedule" => (
+                "covers",
+                "every run of its schedule, until that changes".to_owned(),
+            ),
+            _ => ("grant", self.subject_id.clone()),
+        }
+    }
+
     /// Whether somebody has to decide it.
     pub(crate) fn waits(&self) -> bool {
         self.state == PENDING
@@ -138,14 +149,7 @@ impl ApprovalView {
             ("by", self.requested_by.clone()),
             ("tool", self.tool.clone()),
             ("session", self.session.clone()),
-            (
-                if self.subject == "pairing" {
-                    "pairing"
-                } else {
-                    "grant"
-                },
-                self.subject_id.clone(),
-            ),
+            self.about(),
             ("since", self.requested_at.told(now)),
             (
                 "expires",
@@ -192,14 +196,7 @@ impl ApprovalView {
             ("state", self.state.clone()),
             ("asked", self.title.clone()),
             ("scope", covers),
-            (
-                if self.subject == "pairing" {
-                    "pairing"
-                } else {
-                    "grant"
-                },
-                self.subject_id.clone(),
-            ),
+            self.about(),
             ("next", next),
         ]
     }

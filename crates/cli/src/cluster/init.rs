@@ -127,7 +127,7 @@ fn forget(home: &Path, context: &str) {
     let _ = Contexts::remove(home, context);
 }
 
-fn refuse_existing(data_dir: &Path) -> Result {
+pub(crate) fn refuse_existing(data_dir: &Path) -> Result {
     let stranger = match fs::read_dir(data_dir) {
         // Some file systems are born with a folder for what a repair finds.
         Ok(entries) => entries
@@ -153,7 +153,7 @@ fn refuse_existing(data_dir: &Path) -> Result {
     ))
 }
 
-fn refuse_context(home: &Path, name: &str) -> Result {
+pub(crate) fn refuse_context(home: &Path, name: &str) -> Result {
     if !Contexts::load(home)?.contexts.contains_key(name) {
         return Ok(());
     }

@@ -8,6 +8,8 @@ use palyra_client::wall_ms;
 use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use serde::Serialize;
 
+use super::quorum::advice;
+use crate::backup::schedule;
 use crate::failure::Result;
 use crate::output::table::{Column, Style, column, draw, facts, text, wide};
 use crate::output::time::{Moment, span};
@@ -37,6 +39,9 @@ struct StatusView {
     fleet: FleetView,
     replicas: Vec<ReplicaView>,
     warnings: Vec<String>,
+    backups: Option<serde_json::Value>,
+    #[serde(skip)]
+    backup_ages: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -86,6 +91,12 @@ struct ReplicaView {
     max_staleness_ms: u64,
     draining: bool,
     attaches_waiting: u64,
+    feature_level: u32,
+    diverged_index: u64,
+    disk_free_bytes: u64,
+    disk_bytes: u64,
+    disk_sync_us: u64,
+    conditions: Vec<String>,
 }
 
 impl From<ReplicaStatus> for ReplicaView {
@@ -114,6 +125,12 @@ impl From<ReplicaStatus> for ReplicaView {
             max_staleness_ms: replica.max_staleness_ms,
             draining: replica.draining,
             attaches_waiting: replica.attaches_waiting,
+            feature_level: replica.feature_level,
+            diverged_index: replica.diverged_index,
+            disk_free_bytes: replica.disk_free_bytes,
+            disk_bytes: replica.disk_bytes,
+            disk_sync_us: replica.disk_sync_us,
+            conditions: replica.conditions,
         }
     }
 }
@@ -131,6 +148,10 @@ impl From<StatusResponse> for StatusView {
             replica.lag = head.saturating_sub(replica.applied_index);
         }
         StatusView {
+            backups: answer.backups.as_ref().map(schedule::to_json),
+            backup_ages: answer
+                .backups
+                .map_or_else(String::new, |known| schedule::summary(&known, wall_ms())),
             cluster_id: answer.cluster_id,
             trust_domain: answer.trust_domain,
             leader_id: answer.leader_id,
@@ -175,6 +196,7 @@ impl Record for ReplicaView {
         wide("CERTIFICATE"),
         wide("STALE AFTER"),
         wide("WAITING"),
+        wide("CONDITIONS"),
     ];
 
     fn key(&self) -> String {
@@ -213,6 +235,7 @@ impl Record for ReplicaView {
             self.certificate_not_after.told(now_ms),
             known(span(self.max_staleness_ms)),
             known(self.attaches_waiting.to_string()),
+            self.conditions.join(","),
         ]
     }
 }
@@ -220,7 +243,7 @@ impl Record for ReplicaView {
 impl StatusView {
     /// What a watch compares: not the numbers that move all the time.
     fn shape(&self) -> impl PartialEq + use<> {
-        let replicas: Vec<(u64, String, String, bool, u64)> = self
+        let replicas: Vec<_> = self
             .replicas
             .iter()
             .map(|replica| {
@@ -230,6 +253,7 @@ impl StatusView {
                     replica.role.clone(),
                     replica.reachable,
                     replica.sessions,
+                    replica.conditions.clone(),
                 )
             })
             .collect();
@@ -256,8 +280,15 @@ impl StatusView {
             ("cluster", format!("{} ({})", self.cluster_id, self.trust_domain)),
             ("leader", leader),
             ("voters", format!("{}; {tolerates}", self.voters)),
-            ("versions", self.versions()),
+            ("advice", advice(self.voters)),
+            (
+                "versions",
+                format!("{}; feature level {}", self.versions(), self.feature_level),
+            ),
+            ("state", self.state()),
+            ("disks", self.disks()),
             ("clocks", self.clocks()),
+            ("backup", self.backup_ages.clone()),
             (
                 "fleet",
                 format!(
@@ -290,6 +321,44 @@ impl StatusView {
         each.join(", ")
     }
 
+    /// The verdict on the state hashes. Replicas at different indexes compare theirs among themselves.
+    fn state(&self) -> String {
+        let diverged = self.shown().filter(|replica| replica.role == "diverged");
+        let names: Vec<&str> = diverged.map(|replica| replica.name.as_str()).collect();
+        if !names.is_empty() {
+            return format!("diverged on {}", names.join(", "));
+        }
+        let answering = || self.shown().filter(|replica| replica.reachable);
+        let Some(newest) = answering().max_by_key(|replica| replica.applied_index) else {
+            return String::new();
+        };
+        let index = newest.applied_index;
+        let level = || answering().filter(|replica| replica.applied_index == index);
+        match level().count() {
+            1 => format!("index {index}"),
+            count if level().all(|replica| replica.state_hash == newest.state_hash) => {
+                format!("index {index}; one hash on {count} replicas")
+            }
+            _ => format!("index {index}; hashes differ"),
+        }
+    }
+
+    /// The fullest and the slowest disk.
+    fn disks(&self) -> String {
+        let known = || self.shown().filter(|replica| replica.disk_bytes > 0);
+        let fullest = known().min_by_key(|replica| replica.disk_free_bytes);
+        let room = fullest.map(|replica| match replica.disk_free_bytes >> 20 {
+            mib @ 0..10_240 => format!("least room {mib} MiB ({})", replica.name),
+            mib => format!("least room {} GiB ({})", mib >> 10, replica.name),
+        });
+        let slowest = known().max_by_key(|replica| replica.disk_sync_us);
+        let speed = slowest.filter(|replica| replica.disk_sync_us > 0).map(|replica| {
+            let time = span(replica.disk_sync_us.div_ceil(1_000));
+            format!("; slowest syncs {time} ({})", replica.name)
+        });
+        room.into_iter().chain(speed).collect()
+    }
+
     /// How far the clocks are apart.
     fn clocks(&self) -> String {
         let skews = self
@@ -308,10 +377,10 @@ impl StatusView {
     /// What somebody should look at.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = self.warnings.clone();
-        for replica in self.shown() {
+        for replica in self.shown().filter(|replica| replica.diverged_index == 0) {
             if !replica.reachable {
                 warnings.push(format!(
-                    "replica {} ({}) cannot be reached",
+                    "replica {0} ({1}) cannot be reached; if it is lost: palyra cluster replace {1}",
                     replica.id, replica.name
                 ));
             } else if replica.contact_age_ms > replica.max_staleness_ms.max(ALONE_MS) {
@@ -334,6 +403,7 @@ impl StatusView {
             let other = self.shown().find(|other| {
                 other.reachable
                     && other.id > replica.id
+                    && other.diverged_index.max(replica.diverged_index) == 0
                     && other.applied_index == replica.applied_index
                     && !other.state_hash.is_empty()
                     && other.state_hash != replica.state_hash

@@ -19,7 +19,7 @@ pub(crate) struct Able {
     /// The admin's name.
     pub(crate) name: String,
     issued_at: u64,
-    not_after: u64,
+    pub(crate) not_after: u64,
 }
 
 /// The longest-lived certificate of each admin that has one.

@@ -82,7 +82,12 @@ pub(crate) fn rfc3339(moment: Moment) -> Option<String> {
 /// Reads a moment that has passed: `2h` ago, `yesterday`, `today`, `now`, `14:30` of today, a day, a day with a time,
 /// or RFC 3339. What names no zone is in the zone of whoever typed it; a day is its beginning.
 pub(crate) fn parse_moment(text: &str) -> Result<Moment, String> {
-    parse_in(text, &Timestamp::now().to_zoned_datetime(zone()))
+    parse_in_zone(text, &zone())
+}
+
+/// [`parse_moment`] in another zone than the user's.
+pub(crate) fn parse_in_zone(text: &str, zone: &TimeZone) -> Result<Moment, String> {
+    parse_in(text.trim(), &Timestamp::now().to_zoned_datetime(zone.clone()))
 }
 
 fn parse_in(text: &str, now: &ZonedDateTime) -> Result<Moment, String> {

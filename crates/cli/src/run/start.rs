@@ -264,14 +264,14 @@ async fn interrupt() {
 }
 
 /// The labels that a worker's node must have: runs take no more than names with a value each.
-fn labels(selector: &Selector) -> Result<BTreeMap<String, String>> {
+pub(crate) fn labels(selector: &Selector) -> Result<BTreeMap<String, String>> {
     selector.as_labels().ok_or_else(|| {
         let message = format!("a run cannot ask for a worker with {selector}");
         Failure::usage(message, "name each label with its value: -l role=web,site=brno")
     })
 }
 
-fn params(given: Option<&str>) -> Result<Vec<u8>> {
+pub(crate) fn params(given: Option<&str>) -> Result<Vec<u8>> {
     // No JSON begins with `@` or is `-`: what is meant is never in doubt.
     let (text, origin) = match given {
         None => return Ok(b"{}".to_vec()),
@@ -293,7 +293,7 @@ fn params(given: Option<&str>) -> Result<Vec<u8>> {
     }
 }
 
-fn scope(given: &[(String, String)]) -> Result<Option<WorkspaceScope>> {
+pub(crate) fn scope(given: &[(String, String)]) -> Result<Option<WorkspaceScope>> {
     if given.is_empty() {
         return Ok(None);
     }
@@ -312,7 +312,7 @@ fn scope(given: &[(String, String)]) -> Result<Option<WorkspaceScope>> {
     Ok(Some(scope))
 }
 
-fn limits(given: &[(String, String)]) -> Result<Option<Limits>> {
+pub(crate) fn limits(given: &[(String, String)]) -> Result<Option<Limits>> {
     if given.is_empty() {
         return Ok(None);
     }

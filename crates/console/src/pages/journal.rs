@@ -100,7 +100,7 @@ fn entry_row(found: &ListRowsResponse, entry: &Entry) -> Row {
     ]
 }
 
-fn who(found: &ListRowsResponse, entry: &Entry) -> Span {
+pub(super) fn who(found: &ListRowsResponse, entry: &Entry) -> Span {
     let device = entry
         .actor
         .strip_prefix("node/")
@@ -108,7 +108,7 @@ fn who(found: &ListRowsResponse, entry: &Entry) -> Span {
     device.map_or_else(|| actor(&entry.actor), text)
 }
 
-fn subject(found: &ListRowsResponse, entry: &Entry) -> Span {
+pub(super) fn subject(found: &ListRowsResponse, entry: &Entry) -> Span {
     let id = &entry.subject;
     let name = ["capability", "tool", "device_name"]
         .iter()
@@ -128,7 +128,7 @@ fn subject(found: &ListRowsResponse, entry: &Entry) -> Span {
     }
 }
 
-fn place(cursor: Option<Cursor>) -> String {
+pub(super) fn place(cursor: Option<Cursor>) -> String {
     cursor.map_or_else(String::new, |cursor| {
         format!("{}.{}", cursor.index, cursor.ordinal)
     })

@@ -23,7 +23,8 @@ pub fn chain(chain: Vec<Vec<u8>>) -> Vec<bytes::Bytes> {
     chain.into_iter().map(Into::into).collect()
 }
 
-pub(crate) fn cursor(cursor: Cursor) -> journal::Cursor {
+/// A cursor as the wire has it.
+pub fn cursor(cursor: Cursor) -> journal::Cursor {
     journal::Cursor {
         index: cursor.index,
         ordinal: cursor.ordinal,

@@ -198,6 +198,8 @@ pub enum Refusal {
         /// Those of them that answer.
         alive: u64,
     },
+    /// This replica's disk has too little room for new work.
+    DiskFull,
     /// The session is over.
     SessionEnded {
         /// Why, as in its goodbye.
@@ -241,6 +243,7 @@ impl Refusal {
             Refusal::WrongFetchToken => "E1026",
             Refusal::WrongJoinProof => "E1030",
             Refusal::WouldLoseMajority { .. } => "E1031",
+            Refusal::DiskFull => "E1512",
             Refusal::Signing { .. } => "E1032",
             Refusal::SessionEnded { .. } => "E1040",
             Refusal::Protocol { .. } => "E1041",
@@ -262,6 +265,7 @@ impl Refusal {
             Refusal::NotYetValid { .. } | Refusal::OtherCluster { .. } | Refusal::NoToken => {
                 Class::Unauthenticated
             }
+            Refusal::DiskFull => Class::Exhausted,
             Refusal::NotFound { .. } => Class::NotFound,
             Refusal::Ambiguous { .. } | Refusal::ShownOnce { .. } => Class::Conflict,
             Refusal::UnknownExchange | Refusal::UnknownNonce => Class::Expired,
@@ -281,7 +285,7 @@ impl Refusal {
         match self {
             Refusal::Feed(refusal) => refusal.is_retryable(),
             Refusal::Session(refusal) => refusal.pace().is_some(),
-            _ => false,
+            other => *other == Refusal::DiskFull,
         }
     }
 
@@ -326,6 +330,7 @@ impl Refusal {
                  repeat with --force"
                     .to_owned()
             }
+            Refusal::DiskFull => "free some space there; palyra cluster status shows all disks".to_owned(),
             Refusal::SessionEnded { .. } => "connect again, to any replica".to_owned(),
             Refusal::Protocol { .. } => {
                 "attach first, then send one message at a time; update the agent".to_owned()
@@ -341,17 +346,21 @@ impl Refusal {
 fn verb(kind: &str) -> &str {
     match kind {
         "dispatch" => "job",
+        "replica" => "cluster",
         "pairing request" | "pairing code" => "pairing",
         other => other,
     }
 }
 
 fn without(f: &mut fmt::Formatter<'_>, replica_id: u64, voters_left: u64, alive: u64) -> fmt::Result {
-    write!(f, "without replica {replica_id} ")?;
+    write!(f, "without replica {replica_id}, ")?;
     if alive <= voters_left / 2 {
         write!(f, "{alive} of {voters_left} voters answer, which is no majority")
     } else {
-        write!(f, "there are {voters_left} voters, and none may fail then")
+        write!(
+            f,
+            "{alive} of {voters_left} voters answer, and none may fail then"
+        )
     }
 }
 
@@ -419,6 +428,7 @@ impl fmt::Display for Refusal {
                 voters_left,
                 alive,
             } => without(f, *replica_id, *voters_left, *alive),
+            Refusal::DiskFull => f.write_str("this replica's disk is nearly full, so it takes no new work"),
             Refusal::SessionEnded { code } => write!(f, "the session is over: {code}"),
             Refusal::Protocol { cause } => f.write_str(cause),
             Refusal::Signing { cause } => write!(f, "this replica cannot sign the certificate: {cause}"),

@@ -90,6 +90,7 @@ impl Found {
 
 /// The searches of one replica.
 pub(crate) struct Lists {
+    pub(crate) searcher: std::sync::OnceLock<super::searcher::Searcher>,
     directory: Arc<Mutex<Directory>>,
     turns: Arc<Semaphore>,
 }
@@ -97,6 +98,7 @@ pub(crate) struct Lists {
 impl Default for Lists {
     fn default() -> Lists {
         Lists {
+            searcher: Default::default(),
             directory: Arc::default(),
             turns: Arc::new(Semaphore::new(SEARCHES)),
         }

@@ -31,6 +31,8 @@ pub(crate) enum Call {
     LastUses(AskLastUses),
     #[prost(message, tag = "65")]
     Kek(AskKek),
+    #[prost(message, tag = "75")]
+    Report(AskReport),
 }
 
 /// Has everything up to `index` been carried out, and is no connection of `subject` left? Waits for it.
@@ -123,6 +125,8 @@ pub(crate) enum Answer {
     LastUses(LastUses),
     #[prost(message, tag = "65")]
     Kek(KekText),
+    #[prost(message, tag = "75")]
+    Report(Box<palyra_proto::debug::v1::ReplicaReport>),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -201,6 +205,12 @@ pub(crate) struct OwnStatus {
     pub(crate) disk_free_bytes: u64,
     #[prost(uint64, tag = "52")]
     pub(crate) disk_bytes: u64,
+    #[prost(uint64, tag = "70")]
+    pub(crate) diverged_index: u64,
+    #[prost(uint64, tag = "71")]
+    pub(crate) disk_sync_us: u64,
+    #[prost(string, repeated, tag = "72")]
+    pub(crate) conditions: Vec<String>,
 }
 
 impl From<Result<(), Error>> for HandedOver {
@@ -224,6 +234,24 @@ pub(crate) struct AskLastUses {
 pub(crate) struct LastUses {
     #[prost(uint64, repeated, tag = "1")]
     pub(crate) at_ms: Vec<u64>,
+}
+
+/// Asks for a replica's vital signs, and for the parts of its report that are named.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct AskReport {
+    #[prost(bool, tag = "1")]
+    pub(crate) links: bool,
+    #[prost(bool, tag = "2")]
+    pub(crate) metrics: bool,
+    #[prost(bool, tag = "3")]
+    pub(crate) log: bool,
+    /// The log level that `actor` sets first, for `ttl_ms`; an empty one means the configured level.
+    #[prost(string, optional, tag = "4")]
+    pub(crate) level: Option<String>,
+    #[prost(uint64, tag = "5")]
+    pub(crate) ttl_ms: u64,
+    #[prost(string, tag = "6")]
+    pub(crate) actor: String,
 }
 
 /// Asks for the key encryption key with this id.

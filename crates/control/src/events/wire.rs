@@ -64,7 +64,7 @@ pub fn event(event: Event, cluster_id: String) -> wire::StreamEventsResponse {
 }
 
 /// A row; one that is shown in part has no hash, and may have no request id.
-pub(crate) fn row(row: Row) -> wire::Row {
+pub fn row(row: Row) -> wire::Row {
     let whole = row.hash != Digest::ZERO;
     let hash = |digest: Digest| {
         if whole {

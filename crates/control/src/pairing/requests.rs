@@ -295,10 +295,7 @@ fn request_info(view: &dyn Read, record: Request, now: u64) -> wire::RequestInfo
 }
 
 /// An issued certificate as a command brings it.
-pub(crate) fn new_certificate(
-    issued: &palyra_pki::IssuedCert,
-    authority: u64,
-) -> Result<NewCertificate, Error> {
+pub fn new_certificate(issued: &palyra_pki::IssuedCert, authority: u64) -> Result<NewCertificate, Error> {
     let serial = decode_hex(&issued.serial)
         .ok_or_else(|| Error::Internal(format!("serial {:?} is not hexadecimal", issued.serial)))?;
     Ok(NewCertificate {

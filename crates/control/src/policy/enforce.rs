@@ -10,7 +10,7 @@ use palyra_policy::{Action, Decision};
 use palyra_state::dispatch::Submit;
 use palyra_state::leases::{self, StartRun};
 use palyra_state::policy::{self, Permit, Principal, Resource, Verdict};
-use palyra_state::{Actor, Code, Command, Id, Read, fleet, limits};
+use palyra_state::{Actor, Code, Command, Id, Read, fleet, limits, schedules};
 
 use crate::base::error::Error;
 use crate::components::evaluator::{Evaluator, Usage};
@@ -53,6 +53,16 @@ impl Governed for StartRun {
     }
 }
 
+impl Governed for schedules::Set {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        match &mut self.spec.target {
+            Some(schedules::Target::Job(job)) => job.judge(view, evaluator, principal),
+            Some(schedules::Target::Run(run)) => run.judge(view, evaluator, principal),
+            None => {}
+        }
+    }
+}
+
 /// A run without a worker to judge may wait: it gets no lease without a permit.
 fn verdict(evaluator: &Evaluator, usage: Usage, found: Option<(Resource, Decision)>) -> Box<Verdict> {
     let (node, decision) = found.unzip();
@@ -72,7 +82,7 @@ fn verdict(evaluator: &Evaluator, usage: Usage, found: Option<(Resource, Decisio
 
 impl Control {
     /// Runs `body` on a blocking thread, with a view and the policy of that view.
-    pub(super) async fn evaluate<T: Send + 'static>(
+    pub(crate) async fn evaluate<T: Send + 'static>(
         &self,
         body: impl FnOnce(&dyn Read, &Evaluator) -> T + Send + 'static,
     ) -> T {

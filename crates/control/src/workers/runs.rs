@@ -23,6 +23,45 @@ use crate::base::selector::device_name;
 use crate::components::lists::{Query, kinds};
 use crate::control::{Control, bounded_wait};
 
+/// The command of a request.
+pub(crate) fn start_of(request: wire::StartRequest, run_id: Id) -> Result<StartRun, Error> {
+    if request.params.len() > limits::RUN_PARAMS {
+        return Err(Reject::new(
+            Code::PayloadTooLarge,
+            [&request.params.len(), &limits::RUN_PARAMS],
+        )
+        .into());
+    }
+    if !request.params.is_empty() {
+        crate::base::json::check("params", &request.params)?;
+    }
+    let effect = match request.effect.as_str() {
+        "" => Effect::Once,
+        text => Effect::parse(text)
+            .ok_or_else(|| bad_word("effect", text, "use once or idempotent".to_owned()))?,
+    };
+    let min_evidence = Evidence::parse(&request.min_evidence).ok_or_else(|| {
+        let next = "use self-reported, supervisor or hardware".to_owned();
+        bad_word("min_evidence", &request.min_evidence, next)
+    })?;
+
+    Ok(StartRun {
+        run_id,
+        tool: request.tool,
+        params: request.params,
+        inputs: request.inputs.map(convert::manifest).transpose()?,
+        scope: request.scope.map(convert::scope_of),
+        limits: request.limits.map(convert::limits_of),
+        effect: effect as i32,
+        max_attempts: request.max_attempts,
+        ttl_ms: request.ttl_ms,
+        timeout_ms: request.timeout_ms,
+        min_evidence: min_evidence as i32,
+        labels: request.labels,
+        verdict: None,
+    })
+}
+
 impl Control {
     /// Starts the run of a grant. The caller has been admitted as operator.
     ///
@@ -35,41 +74,8 @@ impl Control {
         request: wire::StartRequest,
     ) -> Result<wire::StartResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
-        if request.params.len() > limits::RUN_PARAMS {
-            return Err(Reject::new(
-                Code::PayloadTooLarge,
-                [&request.params.len(), &limits::RUN_PARAMS],
-            )
-            .into());
-        }
-        if !request.params.is_empty() {
-            crate::base::json::check("params", &request.params)?;
-        }
-        let effect = match request.effect.as_str() {
-            "" => Effect::Once,
-            text => Effect::parse(text)
-                .ok_or_else(|| bad_word("effect", text, "use once or idempotent".to_owned()))?,
-        };
-        let min_evidence = Evidence::parse(&request.min_evidence).ok_or_else(|| {
-            let next = "use self-reported, supervisor or hardware".to_owned();
-            bad_word("min_evidence", &request.min_evidence, next)
-        })?;
         let run_id = selector::parse_id("run_id", &request.run_id)?;
-        let command = StartRun {
-            run_id,
-            tool: request.tool,
-            params: request.params,
-            inputs: request.inputs.map(convert::manifest).transpose()?,
-            scope: request.scope.map(convert::scope_of),
-            limits: request.limits.map(convert::limits_of),
-            effect: effect as i32,
-            max_attempts: request.max_attempts,
-            ttl_ms: request.ttl_ms,
-            timeout_ms: request.timeout_ms,
-            min_evidence: min_evidence as i32,
-            labels: request.labels,
-            verdict: None,
-        };
+        let command = start_of(request, run_id)?;
         let written = self.propose_governed(request_id, caller.actor(), command).await?;
         let Reply::RunStarted(started) = written.reply else {
             return Err(self.odd_reply("leases.start_run"));

@@ -220,6 +220,7 @@ async fn recover(
         counter,
     };
     let mut request = RecoverRequest {
+        chain: Vec::new(),
         device_id: device_id.clone(),
         certificate_sha256: machine.peer().fingerprint.to_vec().into(),
         csr: csr.into(),

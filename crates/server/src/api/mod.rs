@@ -38,7 +38,7 @@ use guesses::Guesses;
 use json::{Forms, Wrong};
 use problem::Problem;
 
-pub(crate) use serve::listen;
+pub(crate) use serve::{check, listen};
 
 /// What all calls share.
 struct Api {
@@ -83,7 +83,7 @@ fn router(
         by_rpc.insert(call.rpc.to_string(), Arc::clone(&call));
         let (path, filter) = (call.path.clone(), MethodFilter::try_from(call.method.clone())?);
         let handler = move |State(api): State<Arc<Api>>, request: Request| async move {
-            api.answer(&call, request).await
+            crate::observe::continuing(request, |request| api.answer(&call, request)).await
         };
         router = router.route(&path, on(filter, handler));
     }

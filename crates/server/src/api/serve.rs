@@ -31,14 +31,15 @@ const KEEPALIVE: Duration = Duration::from_secs(20);
 /// Streams that one connection may have open: a page holds a few.
 const STREAMS: u32 = 128;
 
-/// The listener of the API, which lets anybody in: a request says who sends it.
-pub(crate) fn listen(
+/// Checks the files that `[http]` and `[oidc]` name.
+pub(crate) fn check(config: &Config, tls: &Tls) -> Result<(), Failure> {
+    read_files(config, tls).map(drop)
+}
+
+fn read_files(
     config: &Config,
     tls: &Tls,
-    socket: TcpListener,
-    control: &Control,
-    stop: &Stop,
-) -> Result<impl Future<Output = anyhow::Result<()>> + use<>, Failure> {
+) -> Result<(Arc<rustls::ServerConfig>, Option<super::oidc::Provider>), Failure> {
     let files = config.http.certificate.clone().zip(config.http.key.clone());
     let files = files.map(|(certificate, key)| Files { certificate, key });
     let shown = certificate::config(&tls.identity, files)
@@ -49,6 +50,18 @@ pub(crate) fn listen(
         .map(super::oidc::Provider::new)
         .transpose()
         .map_err(|error| Failure::new(Code::Usage, format!("[oidc]: {error:#}")))?;
+    Ok((shown, provider))
+}
+
+/// The listener of the API, which lets anybody in: a request says who sends it.
+pub(crate) fn listen(
+    config: &Config,
+    tls: &Tls,
+    socket: TcpListener,
+    control: &Control,
+    stop: &Stop,
+) -> Result<impl Future<Output = anyhow::Result<()>> + use<>, Failure> {
+    let (shown, provider) = read_files(config, tls)?;
     let router = super::router(
         control.clone(),
         config.limits.message.get(),
@@ -60,6 +73,7 @@ pub(crate) fn listen(
     let admit = Arc::new(|_: &Arc<Peer>| Ok(Box::pin(std::future::pending()) as Closed));
     let limits = ports::limits(config);
     let listener = Listener::new("http", socket, limits, handshake, admit, stop.clone());
+    listener.follow(config, ports::limits);
     let stop = stop.gently.clone();
     Ok(async move {
         serve(listener, router, stop).await;

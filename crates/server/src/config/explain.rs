@@ -52,7 +52,7 @@ fn key_at(text: &str, line: usize) -> Option<String> {
 }
 
 /// serde's sentence about an unknown field, shortened to the nearest one that exists.
-fn problem(message: &str) -> String {
+pub(super) fn problem(message: &str) -> String {
     let Some(rest) = message.strip_prefix("unknown field `") else {
         return message.to_owned();
     };

@@ -6,11 +6,13 @@
 //! has bounds.
 
 mod addresses;
+mod environment;
 mod explain;
 mod http;
 mod oidc;
 mod quantity;
 mod quic;
+mod reload;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use palyra_pki::{TrustDomain, identity, layout};
 use serde::Deserialize;
 
 pub(crate) use addresses::{Addresses, resolve};
+pub(crate) use environment::Environment;
 use http::HttpSection;
 pub(crate) use oidc::{OidcSection, https_url};
 use quantity::{Count, Size, Span};
@@ -27,6 +30,9 @@ use quic::QuicSection;
 
 /// A configuration file is at most this many bytes.
 const MAX_FILE: u64 = 256 * 1024;
+
+/// Every key with its default, commented out.
+pub(crate) const DEFAULTS: &str = include_str!("../../../../packaging/palyrad.toml");
 
 /// The whole file.
 #[derive(Clone, Debug, Deserialize)]
@@ -72,6 +78,9 @@ pub(crate) struct Config {
     /// All replicas were restored from copies; said on the command line.
     #[serde(skip)]
     pub(crate) restored: bool,
+    /// The parts of the replica that follow a reload.
+    #[serde(skip)]
+    pub(crate) hooks: reload::Hooks,
 }
 
 /// Who this replica is; written by `palyra cluster init` and `palyrad join`.
@@ -84,11 +93,20 @@ pub(crate) struct ReplicaSection {
     pub(crate) name: String,
     /// The cluster that it belongs to.
     pub(crate) cluster_id: String,
+    /// The id that a restore gave that cluster.
+    pub(crate) restored_as: Option<String>,
     /// The cluster's trust domain.
     pub(crate) trust_domain: String,
     /// Where its files are, relative to the configuration file; that file's folder when absent.
     #[serde(default = "here")]
     pub(crate) data_dir: PathBuf,
+}
+
+impl ReplicaSection {
+    /// The id of the Raft group.
+    pub(crate) fn present_id(&self) -> &str {
+        self.restored_as.as_ref().unwrap_or(&self.cluster_id)
+    }
 }
 
 /// The source of the key encryption key.
@@ -349,7 +367,7 @@ pub(crate) struct ConfigError(pub(crate) String);
 type Problem = (&'static str, String);
 
 impl Config {
-    /// Reads and checks a file.
+    /// Reads and checks a file, with the keys that the environment overrides.
     pub(crate) fn load(path: &Path) -> Result<Config, ConfigError> {
         let refuse = |error: std::io::Error| {
             let next = match error.kind() {
@@ -363,15 +381,23 @@ impl Config {
             ))
         };
         let text = std::fs::File::open(path).and_then(|file| palyra_host::text::read_from(file, MAX_FILE));
-        Self::parse(&text.map_err(refuse)?, path)
+        Self::parse_in(&Environment::of_process()?, &text.map_err(refuse)?, path)
     }
 
     /// Checks the text of the file at `path`, which messages name and `data_dir` is relative to.
     pub(crate) fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
-        let mut config: Config =
-            toml::from_str(text).map_err(|error| ConfigError(explain::explain(&error, text, path)))?;
+        Self::parse_in(&Environment::default(), text, path)
+    }
+
+    fn parse_in(environment: &Environment, text: &str, path: &Path) -> Result<Config, ConfigError> {
+        let mut config = environment
+            .over(text)
+            .map_err(|error| ConfigError(explain::explain(&error, text, path)))?;
         let checked = config.read_addresses().and_then(|()| config.check());
         checked.map_err(|(key, problem)| {
+            if let Some((_, variable)) = environment.keys().find(|(set, _)| set == key) {
+                return ConfigError(format!("{variable}: {key}: {problem}"));
+            }
             let line = explain::line_of(text, key).map_or_else(String::new, |line| format!(":{line}"));
             ConfigError(format!("{}{line}: {key}: {problem}", path.display()))
         })?;

@@ -133,6 +133,7 @@ impl EnrolService for Gateway {
             node_nonce: recover.node_nonce,
             server_nonce: recover.server_nonce,
             signature: recover.signature,
+            chain: recover.chain,
         };
         let recovered = self
             .control

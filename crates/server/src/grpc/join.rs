@@ -35,6 +35,11 @@ impl JoinService for Gateway {
         Ok(Response::new(wire::JoinResponse {
             cluster_id: self.control.cluster_id().to_string(),
             trust_domain: self.control.trust_domain().to_string(),
+            restored_as: self
+                .control
+                .restored_as()
+                .map(|id| id.to_string())
+                .unwrap_or_default(),
             replica_id: joined.replica_id,
             root_certificate: joined.root_certificate.into(),
             authority_certificate: joined.authority_certificate.into(),

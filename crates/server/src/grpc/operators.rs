@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::service_fn;
 
 use super::{ANSWER, Encoded, connection, identity};
+use crate::observe::CallMeter;
 use crate::status;
 
 /// A handler that takes and returns encoded messages.
@@ -38,7 +39,16 @@ pub(super) fn routes(control: Control, largest: usize) -> Routes {
     let mut router = Routes::default().into_axum_router();
     for (path, call) in all.0 {
         let (call, control) = (Arc::new(call), control.clone());
-        let service = service_fn(move |request| serve(Arc::clone(&call), control.clone(), largest, request));
+        let meter = CallMeter::of(path);
+        let service = service_fn(move |request: axum::extract::Request| {
+            let measurement = meter.begin(request.headers());
+            measurement.around(Box::pin(serve(
+                Arc::clone(&call),
+                control.clone(),
+                largest,
+                request,
+            )))
+        });
         router = router.route_service(path, service);
     }
     router.into()

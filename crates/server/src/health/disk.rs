@@ -7,16 +7,20 @@
 //!
 //! Invariant: who judges waits for no disk, no task and no log, since any of them may be what hangs.
 
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, SyncSender};
 use std::time::Duration;
 
+use palyra_control::DiskReport;
+use palyra_pki::layout;
 use palyra_storage::{Calls, Engine, Monitor};
 use tokio::sync::watch;
 
 use crate::exit::{Code, Failure};
+use crate::metered::Meter;
 
 /// Pause between two looks.
 const LOOK: Duration = Duration::from_secs(1);
@@ -28,6 +32,13 @@ const PATIENCE: u32 = 30;
 const COMPACTING: u32 = 600;
 /// How long the process may take to end, beyond the stop of the replica, before it is aborted.
 const LAST_STEPS: Duration = Duration::from_secs(10);
+/// Writes to an exhausted disk after which the replica ends. They go into room that the database has set aside, so a
+/// quiet replica reads on, and a busy one stops in order before a write fails.
+const LAST_WRITES: u64 = 256;
+/// Looks over which the time of syncs is averaged.
+const SYNC_WINDOW: usize = 30;
+/// Fewer syncs than this say nothing of a disk's speed.
+const SYNC_SAMPLES: u64 = 5;
 
 /// What is known of the disk.
 #[derive(Debug, Default)]
@@ -38,6 +49,7 @@ pub(crate) struct Disk {
     background_errors: AtomicU64,
     free_bytes: AtomicU64,
     bytes: AtomicU64,
+    sync_us: AtomicU64,
 }
 
 impl Disk {
@@ -57,12 +69,24 @@ impl Disk {
         self.stalled.load(Ordering::Relaxed)
     }
 
-    /// Free bytes and all bytes of the file system.
-    pub(crate) fn room(&self) -> (u64, u64) {
-        (
-            self.free_bytes.load(Ordering::Relaxed),
-            self.bytes.load(Ordering::Relaxed),
-        )
+    /// Room and speed, as they were measured last.
+    pub(crate) fn report(&self) -> DiskReport {
+        DiskReport {
+            available_bytes: self.free_bytes.load(Ordering::Relaxed),
+            size_bytes: self.bytes.load(Ordering::Relaxed),
+            sync_us: self.sync_us.load(Ordering::Relaxed),
+            is_stalled: self.trouble().is_some(),
+        }
+    }
+
+    /// The database is what grows, and may have a file system of its own.
+    fn measure_room(&self, dir: &Path) {
+        if let Ok(found) = nix::sys::statvfs::statvfs(&dir.join(layout::DB)) {
+            let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
+            self.free_bytes
+                .store(bytes(found.blocks_available()), Ordering::Relaxed);
+            self.bytes.store(bytes(found.blocks()), Ordering::Relaxed);
+        }
     }
 
     /// Flushes and compactions that failed since the start.
@@ -75,6 +99,8 @@ impl Disk {
 pub(crate) struct OpenDatabase {
     /// What tells of it.
     pub(crate) monitor: Monitor,
+    /// The meter counts its syncs and their time.
+    pub(crate) meter: Arc<Meter>,
     /// What the replica uses.
     pub(crate) engine: Arc<dyn Engine>,
 }
@@ -91,6 +117,7 @@ pub(crate) fn watch_over(
     fail: watch::Sender<Option<Failure>>,
     stop: Duration,
 ) -> anyhow::Result<Watch> {
+    disk.measure_room(dir);
     let (watch, stopped) = mpsc::channel();
     let (ask, asked) = mpsc::sync_channel(1);
     let database = Arc::new(database);
@@ -103,6 +130,8 @@ pub(crate) fn watch_over(
         let (database, disk, dir) = judge;
         if let Some(failure) = wait_for_the_end(&database.monitor, &disk, &dir, &stopped, &ask) {
             fail.send_modify(|first| _ = first.get_or_insert(failure));
+            // Closing the database would wait for a disk that hangs; on any other it is closed in order.
+            let _held = disk.trouble().is_some().then_some((database, ask));
             std::thread::sleep(stop + LAST_STEPS);
             std::process::abort();
         }
@@ -132,10 +161,16 @@ fn wait_for_the_end(
             syncs: monitor.syncs(),
             is_write_stopped: disk.is_write_stopped.load(Ordering::Relaxed),
             has_failed: disk.background_errors() > 0,
+            is_exhausted: disk.report().is_exhausted(),
         };
         disk.stalled.store(judge.look(seen), Ordering::Relaxed);
         // One that still waits for the disk is not asked again.
         let _ = ask.try_send(());
+        if judge.exhausted_writes >= LAST_WRITES {
+            let (dir, left) = (dir.display(), disk.report().available_bytes >> 10);
+            let message = format!("{dir}: almost no space is left ({left} KiB); free some (`df -h {dir}`)");
+            return Some(Failure::new(Code::Disk, message));
+        }
         if judge.is_over() {
             let what = disk.trouble().unwrap_or_default();
             let next = format!("`df -h {}` and `dmesg` show more", dir.display());
@@ -149,14 +184,20 @@ fn wait_for_the_end(
 /// Asks the database, and logs what changes. Both may wait for the disk.
 fn tell(database: &OpenDatabase, disk: &Disk, dir: &Path, asked: &Receiver<()>) {
     let mut told = None;
+    let (mut syncs, mut conditions) = (Syncs::default(), Vec::new());
     while asked.recv().is_ok() {
-        if let Ok(found) = nix::sys::statvfs::statvfs(dir) {
-            disk.free_bytes.store(
-                found.blocks_available() * found.fragment_size(),
-                Ordering::Relaxed,
+        disk.measure_room(dir);
+        let mean = syncs.mean_us(database.meter.syncs(), database.meter.sync_us());
+        disk.sync_us.store(mean, Ordering::Relaxed);
+        let report = disk.report();
+        if conditions != report.conditions() {
+            conditions = report.conditions();
+            tracing::warn!(
+                ?conditions,
+                report.available_bytes,
+                report.sync_us,
+                "the disk's conditions changed"
             );
-            disk.bytes
-                .store(found.blocks() * found.fragment_size(), Ordering::Relaxed);
         }
         let stopped = database.monitor.is_write_stopped();
         disk.is_write_stopped.store(stopped, Ordering::Relaxed);
@@ -178,6 +219,23 @@ fn tell(database: &OpenDatabase, disk: &Disk, dir: &Path, asked: &Receiver<()>) 
     }
 }
 
+/// The meter's count and time of syncs at the last looks.
+#[derive(Debug, Default)]
+struct Syncs(VecDeque<(u64, u64)>);
+
+impl Syncs {
+    /// Takes the meter's totals, and returns the mean time of a sync in the window; 0 when there were too few.
+    fn mean_us(&mut self, count: u64, total_us: u64) -> u64 {
+        self.0.truncate(SYNC_WINDOW);
+        let (first_count, first_us) = self.0.back().copied().unwrap_or((count, total_us));
+        self.0.push_front((count, total_us));
+        match count - first_count {
+            0..SYNC_SAMPLES => 0,
+            syncs => (total_us - first_us) / syncs,
+        }
+    }
+}
+
 /// What one look shows.
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
@@ -185,12 +243,15 @@ struct Seen {
     syncs: Calls,
     is_write_stopped: bool,
     has_failed: bool,
+    is_exhausted: bool,
 }
 
 /// Counts looks, not seconds: a process that was frozen for an hour has not waited for its disk.
 #[derive(Debug, Default)]
 struct Judge {
     last: Seen,
+    /// Writes since the disk was first seen exhausted.
+    exhausted_writes: u64,
     stalled: u32,
 }
 
@@ -198,6 +259,10 @@ impl Judge {
     /// For how many looks nothing has got through.
     fn look(&mut self, seen: Seen) -> u32 {
         let last = std::mem::replace(&mut self.last, seen);
+        self.exhausted_writes = match last.is_exhausted && seen.is_exhausted {
+            true => self.exhausted_writes + (seen.writes.ended - last.writes.ended),
+            false => 0,
+        };
         let hangs = |before: Calls, now: Calls| before.begun > before.ended && now.ended == before.ended;
         let is_stopped = seen.is_write_stopped && seen.writes.ended == last.writes.ended;
         let is_stalled = is_stopped || hangs(last.writes, seen.writes) || hangs(last.syncs, seen.syncs);
@@ -258,6 +323,32 @@ mod tests {
             ..compacts
         };
         assert_eq!(ends_after(full), Some(PATIENCE));
+    }
+
+    #[test]
+    fn slow_syncs_count_while_they_are_recent() {
+        let mut syncs = Syncs::default();
+        let slow: Vec<u64> = (0..7).map(|count| syncs.mean_us(count, count * 300)).collect();
+        assert_eq!(slow, [0, 0, 0, 0, 0, 300, 300]);
+        let fast: Vec<u64> = (1..=30)
+            .map(|more| syncs.mean_us(6 + more, 1_800 + more))
+            .collect();
+        assert_eq!(fast[28..], [10, 1]);
+    }
+
+    #[test]
+    fn only_writes_to_an_exhausted_disk_lead_to_the_end() {
+        let mut judge = Judge::default();
+        let looks = [(900, true), (900, true), (950, true), (990, true), (999, false)];
+        let counted = looks.map(|(writes, is_exhausted)| {
+            judge.look(Seen {
+                writes: calls(writes, writes),
+                is_exhausted,
+                ..Seen::default()
+            });
+            judge.exhausted_writes
+        });
+        assert_eq!(counted, [0, 0, 50, 90, 0]);
     }
 
     #[test]

@@ -196,7 +196,7 @@ impl NodePlane {
             };
             let endpoints = if news { control.endpoints() } else { Vec::new() };
             wire::NodeEventsResponse {
-                event: Some(events_wire::event(event, control.cluster_id().to_string())),
+                event: Some(events_wire::event(event, control.present_id().to_string())),
                 endpoints: convert::node_endpoints(endpoints),
             }
         }))

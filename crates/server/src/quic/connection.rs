@@ -30,7 +30,7 @@ pub(super) async fn serve(shared: Arc<Shared>, incoming: Incoming, handshake: Ha
         Meter::count(&shared.meter.refused);
         return;
     };
-    let peer = match identity(&connection) {
+    let (peer, leaf) = match identity(&connection) {
         Ok(peer) => peer,
         Err(error) => {
             tracing::debug!(listener = "quic", %source, error, "certificate refused");
@@ -49,6 +49,13 @@ pub(super) async fn serve(shared: Arc<Shared>, incoming: Incoming, handshake: Ha
             return;
         }
     };
+    if let Err(error) = Box::pin(shared.control.readmit(&peer, &leaf)).await {
+        return connection.close(
+            Close::Busy.code(),
+            format!("{}: {error}", error.code()).as_bytes(),
+        );
+    }
+    drop(leaf);
     Meter::count(&shared.meter.accepted);
     let _open = Open::new(&shared.meter);
     stay(&shared, &connection, source, peer, slot).await;
@@ -75,12 +82,15 @@ async fn shake_hands(shared: &Shared, incoming: Incoming) -> Option<Connection> 
     }
 }
 
-fn identity(connection: &Connection) -> Result<PeerIdentity, String> {
+fn identity(connection: &Connection) -> Result<(PeerIdentity, Vec<u8>), String> {
     let shown = connection.peer_identity();
     let chain = shown.and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
     let leaf = chain.as_deref().and_then(|chain| chain.first());
     let leaf = leaf.ok_or("no certificate was shown")?;
-    PeerIdentity::from_der(leaf).map_err(|error| error.to_string())
+    Ok((
+        PeerIdentity::from_der(leaf).map_err(|error| error.to_string())?,
+        leaf.to_vec(),
+    ))
 }
 
 /// From the admission to the end.

@@ -170,6 +170,8 @@ pub(crate) fn serve(
         stop: stop.clone(),
         refused: Throttle::default(),
     });
+    let slots = Arc::clone(&shared.slots);
+    config.on_reload(move |config| slots.set_limits(Limits::of(config)));
     Ok(async move {
         run(endpoint, shared).await;
         Ok(())

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use palyra_control::network_of;
 use palyra_quic::Fault;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::Limits;
@@ -26,13 +25,13 @@ pub(super) enum Verdict {
 
 /// The connections of a listener.
 pub(super) struct Slots {
-    limits: Limits,
-    connections: Arc<Semaphore>,
+    limits: Mutex<Limits>,
     taken: Mutex<Taken>,
 }
 
 #[derive(Default)]
 struct Taken {
+    connections: usize,
     handshakes: usize,
     by_source: HashMap<IpAddr, Mine>,
     by_identity: HashMap<String, VecDeque<(u64, CancellationToken)>>,
@@ -49,10 +48,18 @@ struct Mine {
 impl Slots {
     pub(super) fn new(limits: Limits) -> Arc<Slots> {
         Arc::new(Slots {
-            limits,
-            connections: Arc::new(Semaphore::new(limits.connections)),
+            limits: Mutex::new(limits),
             taken: Mutex::default(),
         })
+    }
+
+    /// Sets the bounds for new connections; open ones stay.
+    pub(super) fn set_limits(&self, limits: Limits) {
+        *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
+    }
+
+    fn limits(&self) -> Limits {
+        *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, Taken> {
@@ -62,16 +69,17 @@ impl Slots {
     /// Decides about a first datagram.
     pub(super) fn knock(self: &Arc<Self>, source: IpAddr, is_proved: bool) -> Verdict {
         let source = network_of(source);
+        let limits = self.limits();
         let mut taken = self.lock();
-        if taken.handshakes >= self.limits.handshakes {
+        if taken.handshakes >= limits.handshakes {
             return Verdict::Full("limits.handshakes are under way");
         }
-        if taken.handshakes >= self.limits.retry_above && !is_proved {
+        if taken.handshakes >= limits.retry_above && !is_proved {
             return Verdict::Prove;
         }
         let mine = taken.by_source.get(&source).map_or(0, |mine| mine.handshakes);
         // A quarter is left to others, or one source that never finishes a handshake shuts everybody out.
-        if mine >= self.limits.handshakes - self.limits.handshakes / 4 {
+        if mine >= limits.handshakes - limits.handshakes / 4 {
             return Verdict::Full("the source has three quarters of limits.handshakes under way");
         }
         taken.handshakes += 1;
@@ -93,14 +101,16 @@ impl Handshake {
     /// The handshake is done: a place for the connection.
     pub(super) fn done(self) -> Result<Slot, Fault> {
         let slots = &self.slots;
-        let permit = Arc::clone(&slots.connections).try_acquire_owned();
-        let permit = permit.map_err(|_| Fault::TooManyConnections { of: "this replica" })?;
         let mut taken = slots.lock();
+        if taken.connections >= slots.limits().connections {
+            return Err(Fault::TooManyConnections { of: "this replica" });
+        }
         let mine = taken.by_source.entry(self.source).or_default();
-        if mine.connections >= slots.limits.per_source {
+        if mine.connections >= slots.limits().per_source {
             return Err(Fault::TooManyConnections { of: "this source" });
         }
         mine.connections += 1;
+        taken.connections += 1;
         taken.next += 1;
         let id = taken.next;
         drop(taken);
@@ -110,7 +120,6 @@ impl Handshake {
             identity: None,
             id,
             replaced: CancellationToken::new(),
-            _permit: permit,
         })
     }
 }
@@ -141,7 +150,6 @@ pub(super) struct Slot {
     identity: Option<String>,
     id: u64,
     replaced: CancellationToken,
-    _permit: OwnedSemaphorePermit,
 }
 
 impl Slot {
@@ -152,7 +160,7 @@ impl Slot {
         let mut taken = self.slots.lock();
         let same = taken.by_identity.entry(identity.clone()).or_default();
         same.push_back((self.id, self.replaced.clone()));
-        if same.len() > self.slots.limits.per_identity
+        if same.len() > self.slots.limits().per_identity
             && let Some((_, oldest)) = same.pop_front()
         {
             oldest.cancel();
@@ -170,6 +178,7 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut taken = self.slots.lock();
+        taken.connections -= 1;
         if let Some(mine) = taken.by_source.get_mut(&self.source) {
             mine.connections -= 1;
         }
@@ -215,6 +224,23 @@ mod tests {
             Verdict::Prove => panic!("it was proved"),
             Verdict::Full(why) => panic!("{why}"),
         }
+    }
+
+    #[test]
+    fn new_limits_count_the_connections_that_are_open() {
+        let slots = slots();
+        let connect = || match slots.knock(HERE, true) {
+            Verdict::Enter(handshake) => handshake.done().ok(),
+            _ => None,
+        };
+        let open = connect().unwrap();
+        slots.set_limits(Limits {
+            connections: 1,
+            ..slots.limits()
+        });
+        assert!(connect().is_none());
+        drop(open);
+        assert!(connect().is_some());
     }
 
     #[test]

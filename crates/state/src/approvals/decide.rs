@@ -105,6 +105,9 @@ pub(super) fn check_four_eyes(txn: &Txn<'_>, found: &Approval) -> Result<(), Rej
 pub(super) fn decide(txn: &mut Txn<'_>, command: &Decide) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let found = waiting(txn, command.approval_id)?;
+    if found.subject() == Subject::Schedule {
+        return super::schedules::decide(txn, found, command).map(|()| Reply::done());
+    }
     if found.subject() != Subject::Grant {
         return Err(Reject::new(Code::ApprovalOfPairing, [&found.id]));
     }
@@ -224,7 +227,7 @@ pub(super) fn withdraw(txn: &mut Txn<'_>, command: &Withdraw) -> Result<Reply, R
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let id = command.approval_id;
     let found = approval(txn, id).ok_or_else(|| Reject::new(Code::NoSuchApproval, [&id]))?;
-    if found.subject() != Subject::Grant {
+    if found.subject() == Subject::Pairing {
         return Err(Reject::new(Code::ApprovalOfPairing, [&id]));
     }
     match (found.state(), approval_status(&found, txn.now)) {

@@ -28,11 +28,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, 
             [name, &limits::GRANTS_LIVE, &what],
         ));
     }
-    forget(txn);
-    if super::totals(txn).grants >= limits::APPROVALS {
-        let what = "grants are kept because they are pending or active";
-        return Err(Reject::new(Code::TooManyApprovals, [&limits::APPROVALS, &what]));
-    }
+    make_room(txn)?;
     let mut new = Grant {
         id: command.grant_id,
         run_id: command.run_id,
@@ -59,6 +55,15 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, 
         approval_id: new.approval_id,
         expires_at: new.expires_at,
     }))
+}
+
+pub(super) fn make_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
+    forget(txn);
+    if super::totals(txn).grants >= limits::APPROVALS {
+        let what = "grants are kept because they are pending or active";
+        return Err(Reject::new(Code::TooManyApprovals, [&limits::APPROVALS, &what]));
+    }
+    Ok(())
 }
 
 /// How long the grant may be used.
@@ -165,7 +170,7 @@ fn ask(txn: &mut Txn<'_>, new: &Grant, command: &CreateGrant) -> Result<(), Reje
     Ok(())
 }
 
-fn say_created(txn: &mut Txn<'_>, new: &Grant) {
+pub(super) fn say_created(txn: &mut Txn<'_>, new: &Grant) {
     txn.emit(
         "grant.created",
         new.id,
@@ -221,7 +226,10 @@ pub(crate) fn use_grant(txn: &mut Txn<'_>, run_id: Id, tool: &str, operator: &st
 fn let_go_of_approval(txn: &mut Txn<'_>, over: &Grant) {
     let now = txn.now;
     let of_this_alone = |known: &Approval| {
-        known.state() == ApprovalState::Allowed && known.valid_until == 0 && known.over_at > now
+        known.state() == ApprovalState::Allowed
+            && known.valid_until == 0
+            && known.subject() == Subject::Grant
+            && known.over_at > now
     };
     if let Some(known) = approval(txn, over.approval_id).filter(of_this_alone) {
         let free = Approval {

@@ -74,7 +74,7 @@ pub(super) fn put_grant(txn: &mut Txn<'_>, before: Option<&Grant>, after: &Grant
 pub(crate) fn approval_due(it: &Approval) -> Option<(u64, Id)> {
     if it.state() == ApprovalState::Pending {
         // That of a pairing ends with its request, which has an end of its own.
-        (it.subject() == Subject::Grant).then_some((it.expires_at, it.id))
+        (it.subject() != Subject::Pairing).then_some((it.expires_at, it.id))
     } else {
         it.standing.then_some((it.valid_until, it.id))
     }

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::access::{self, Role};
 use crate::actor::Actor;
+use crate::backup::Restore;
 use crate::identity::{self, CertificateKind};
 use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
@@ -111,6 +112,50 @@ fn check_genesis(command: &Genesis) -> Result<(), Reject> {
         ));
     }
     Ok(())
+}
+
+/// Replaces all replicas by the one of a restore, which is of this release.
+pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -> Result<(), Reject> {
+    check_replica_name(&restore.replica_name)?;
+    check_addresses(&restore.addresses)?;
+    for mut lost in replicas(txn) {
+        if lost.status() != ReplicaStatus::Removed {
+            set_removed(txn, &mut lost);
+        }
+    }
+    let id = born.next_replica_id;
+    born.next_replica_id += 1;
+    born.feature_level = limits::FEATURE_LEVEL;
+    txn.put(&tables::CLUSTER, (), &born);
+    let new = Replica {
+        id,
+        name: restore.replica_name.clone(),
+        addresses: restore.addresses.clone(),
+        joined_at: txn.now,
+        feature_level: limits::FEATURE_LEVEL,
+        ..Replica::default()
+    };
+    txn.put(&tables::REPLICAS, id, &new);
+    let root = ca::ca(txn).issuing;
+    let admitted = AdmitReplica {
+        replica_id: id,
+        authority_cert_der: restore.authority_cert_der.clone(),
+        certificate: identity::NewCertificate {
+            authority: 0,
+            authority_number: root,
+            ..restore.replica_certificate.clone()
+        },
+        root,
+    };
+    admit(txn, &admitted)?;
+    set_status(
+        txn,
+        &SetReplicaStatus {
+            replica_id: id,
+            status: ReplicaStatus::Voter as i32,
+        },
+    )
+    .map(drop)
 }
 
 fn mint_token(txn: &mut Txn<'_>, command: &MintJoinToken) -> Result<Reply, Reject> {

@@ -41,6 +41,16 @@ pub(crate) fn on_gone(txn: &mut Txn<'_>, device_id: Id) -> u32 {
     count
 }
 
+/// Ends queued dispatches that must not run twice: the lost cluster may have run them. Bound ones are settled when
+/// their nodes attach.
+pub(crate) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
+    for found in super::by_state(txn, State::Queued, None, usize::MAX) {
+        if found.effect() == Effect::Once {
+            finish(txn, found, State::SessionLost, reason);
+        }
+    }
+}
+
 /// What an attach did to the open dispatches of its node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Moved {

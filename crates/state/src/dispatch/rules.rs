@@ -568,6 +568,9 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Ended) -> Dispatch {
             ("error", code.unwrap_or_default()),
         ],
     );
+    if !ended.schedule.is_empty() {
+        crate::schedules::on_end(txn, &ended.schedule, ended.id, how.state.as_str());
+    }
     ended
 }
 

@@ -193,6 +193,23 @@ pub(crate) fn record(
     Ok(fingerprint)
 }
 
+/// [`record`] for a certificate that a restore has lost. It may have expired: its key lets a node recover.
+pub(crate) fn record_lost(
+    txn: &mut Txn<'_>,
+    kind: CertificateKind,
+    subject: &str,
+    lost: &NewCertificate,
+) -> Result<(), Reject> {
+    let fingerprint = lost.fingerprint();
+    check_new(txn, lost, fingerprint, lost.not_before)?;
+    life::supersede_before(txn, kind, subject, txn.index, fingerprint);
+    let index = txn.index;
+    store(txn, kind, subject, (lost, fingerprint), |lost| {
+        lost.issued_index = index
+    })
+    .map(drop)
+}
+
 /// Records a certificate that takes the place of the holder's others when it is first used; see `life::note_use`.
 pub(super) fn record_unused(
     txn: &mut Txn<'_>,
@@ -217,7 +234,17 @@ fn insert(
     finish: impl FnOnce(&mut Certificate),
 ) -> Result<Fingerprint, Reject> {
     let fingerprint = new.fingerprint();
-    check_new(txn, new, fingerprint)?;
+    check_new(txn, new, fingerprint, txn.now)?;
+    store(txn, kind, subject, (new, fingerprint), finish)
+}
+
+fn store(
+    txn: &mut Txn<'_>,
+    kind: CertificateKind,
+    subject: &str,
+    (new, fingerprint): (&NewCertificate, Fingerprint),
+    finish: impl FnOnce(&mut Certificate),
+) -> Result<Fingerprint, Reject> {
     make_room(txn, kind, subject)?;
     let mut certificate = Certificate {
         fingerprint,
@@ -244,7 +271,7 @@ fn insert(
     Ok(fingerprint)
 }
 
-fn check_new(txn: &Txn<'_>, new: &NewCertificate, fingerprint: Fingerprint) -> Result<(), Reject> {
+fn check_new(txn: &Txn<'_>, new: &NewCertificate, fingerprint: Fingerprint, now: u64) -> Result<(), Reject> {
     let bad = |cause: &str| Err(Reject::new(Code::BadCertificate, [&cause]));
     if new.der.is_empty() || new.der.len() > limits::CERTIFICATE_MAX {
         return bad("its DER is empty or too large");
@@ -252,7 +279,7 @@ fn check_new(txn: &Txn<'_>, new: &NewCertificate, fingerprint: Fingerprint) -> R
     if new.serial.is_empty() || new.serial.len() > 32 || new.spki.is_zero() {
         return bad("it has no serial number or no key");
     }
-    if new.not_before >= new.not_after || new.not_after <= txn.now {
+    if new.not_before >= new.not_after || new.not_after <= now {
         return bad("it is not valid now");
     }
     let signed_by_member =

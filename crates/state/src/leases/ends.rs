@@ -65,6 +65,9 @@ pub(super) fn end_run(txn: &mut Txn<'_>, before: &Run, mut run: Run, ended: Ende
             ("why", ended.why),
         ],
     );
+    if !run.schedule.is_empty() {
+        crate::schedules::on_end(txn, &run.schedule, run.id, run.state().as_str());
+    }
 }
 
 fn number(value: u64) -> String {

@@ -318,6 +318,9 @@ pub struct Run {
     /// The secrets that its grant allows.
     #[prost(message, repeated, tag = "50")]
     pub secrets: Vec<crate::vault::Usage>,
+    /// The schedule that started it; empty for others.
+    #[prost(string, tag = "60")]
+    pub schedule: String,
 }
 
 /// A file that arrives, or has arrived.

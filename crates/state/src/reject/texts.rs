@@ -451,6 +451,14 @@ pub enum Code {
     NoEgress = 1343,
     /// The egress policy is at version …, not ….
     EgressPolicyChanged = 1344,
+    /// There is no schedule ….
+    NoSuchSchedule = 1700,
+    /// There is a schedule … already.
+    ScheduleExists = 1701,
+    /// Schedule … acts with the rights of ….
+    ScheduleForeign = 1702,
+    /// Schedule … cannot start this: ….
+    ScheduleCannotStart = 1703,
 }
 
 impl Code {

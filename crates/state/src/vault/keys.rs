@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::ids::{Digest, Id};
 use crate::read::Read;
-use crate::{ca, cluster, pairing, tables};
+use crate::{backup, ca, cluster, pairing, tables};
 
 /// The cluster's KEKs.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -128,7 +128,7 @@ pub struct Resealed {
     #[prost(bytes = "bytes", tag = "2")]
     pub after: Bytes,
     /// The record that holds it.
-    #[prost(oneof = "Place", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "Place", tags = "3, 4, 5, 6, 7, 8")]
     pub place: Option<Place>,
 }
 
@@ -150,6 +150,9 @@ pub enum Place {
     /// [`Keks::seed_sealed`].
     #[prost(message, tag = "7")]
     Seed(()),
+    /// The secret key of the store that backups go to.
+    #[prost(message, tag = "8")]
+    StoreKey(()),
 }
 
 /// The cluster's KEKs.
@@ -162,6 +165,11 @@ pub fn keks(r: &dyn Read) -> Keks {
 #[must_use]
 pub fn sealed(r: &dyn Read) -> Vec<(Place, Bytes)> {
     let mut all = vec![(Place::Seed(()), keks(r).seed_sealed)];
+    all.extend(
+        backup::backups(r)
+            .schedule
+            .map(|schedule| (Place::StoreKey(()), schedule.s3_secret_sealed)),
+    );
     for root in ca::roots(r) {
         all.push((Place::Root(root.number), root.key_sealed));
     }

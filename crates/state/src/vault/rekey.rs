@@ -147,6 +147,12 @@ pub(super) fn reseal(txn: &mut Txn<'_>, command: &Reseal) -> Result<(), Reject> 
             Some(Place::Secret(name)) => swap(txn, &tables::SECRETS, name.as_str(), blob, |it| {
                 it.versions.iter_mut().map(|one| &mut one.key_sealed).collect()
             }),
+            Some(Place::StoreKey(())) => swap(txn, &tables::BACKUPS, (), blob, |it| {
+                it.schedule
+                    .iter_mut()
+                    .map(|one| &mut one.s3_secret_sealed)
+                    .collect()
+            }),
             Some(Place::Seed(())) => swap(txn, &KEKS, (), blob, |it| vec![&mut it.seed_sealed]),
             None => false,
         });

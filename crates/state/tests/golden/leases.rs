@@ -156,6 +156,7 @@ pub(super) fn commands() -> Vec<Command> {
 
 fn run() -> Run {
     Run {
+        schedule: String::new(),
         id: id(1),
         tool: text("build"),
         grant_id: id(2),

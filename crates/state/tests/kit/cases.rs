@@ -40,6 +40,8 @@ pub(crate) fn case(mut world: World, name: &str) -> Case {
     for line in before {
         if *line == "given nothing" {
             world = World::new();
+        } else if *line == "given a restore" {
+            crate::kit::backup::restore(&mut world, true);
         } else if let Some(made) = line.strip_prefix("given ") {
             lease_script::given(&mut world, made);
         } else if let Some(step) = line.strip_prefix('+') {

@@ -13,11 +13,13 @@ use palyra_state::{
 };
 
 pub mod attack;
+pub mod backup;
 pub mod commands;
 pub mod egress;
 pub mod fleet;
 pub mod large;
 pub mod policy;
+pub mod schedules;
 pub mod workers;
 
 /// When every test begins.

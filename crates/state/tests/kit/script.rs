@@ -155,6 +155,8 @@ fn command_of(args: &mut Args<'_>, name: &str) -> Command {
         "leases" => lease_script::command(args, name),
         "policy" => policy_script::command(args, name),
         "vault" => vault_script::command(args, name),
+        "backup" => kit::backup::command(args.world, name, &args.text("device")),
+        "schedules" => kit::schedules::command(args.world, name, "node-0002"),
         "egress" => egress_script::command(args, name),
         "fleet" => fleet_script::command(args, name),
         _ => panic!("no such domain: {name}"),

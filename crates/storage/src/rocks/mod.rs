@@ -172,6 +172,10 @@ impl Engine for RocksEngine {
         Ok(Arc::new(Pinned::new(self.folder.clone())))
     }
 
+    fn checkpoint(&self, dir: &Path) -> Result<()> {
+        RocksEngine::checkpoint(self, dir)
+    }
+
     fn reclaim(&self, family: Family, from: &[u8], to: &[u8]) -> Result<()> {
         if from >= to {
             return Ok(());

@@ -53,11 +53,36 @@ impl Cluster {
         Ok(())
     }
 
+    /// Makes a cluster of one new replica from the survivor's folder, and starts it. No replica may run.
+    pub(crate) async fn recover(&self, survivor: u64) -> Result<()> {
+        let (former, id) = (self.replicas(), self.next_id());
+        self.enlist(id).await?;
+        for old in former {
+            self.strike_out(old)?;
+        }
+        let (from, to, name) = (self.folder(survivor), self.folder(id), format!("r{id}"));
+        let (host, port) = (self.host(id), self.port(id, 0).to_string());
+        let what = ["cluster", "recover", text(&from)?, "--yes"];
+        let new = ["--data-dir", text(&to)?, "--name", &name];
+        let at = ["--listen-host", &host, "--advertise-host", &host];
+        self.palyra(&[&what[..], &new, &at, &["--base-port", &port]].concat())
+            .await?;
+        let given = self.given_id(id)?;
+        ensure!(given == id, "the recovery gave {name} the id {given}");
+        self.configure(id)?;
+        self.start(id).await
+    }
+
     /// Has a replica join that was never a member, and starts it. Its id must be the one that the cluster gives next.
     ///
     /// # Errors
     /// When a step fails. One that joined and does not start is a member all the same.
     pub async fn join(&self, id: u64) -> Result<()> {
+        self.join_by(id, None).await
+    }
+
+    /// [`Cluster::join`], with the given token in place of a new one.
+    pub(crate) async fn join_by(&self, id: u64, token: Option<&str>) -> Result<()> {
         let name = format!("r{id}");
         let members: Vec<u64> = self.replicas();
         self.enlist(id).await?;
@@ -67,7 +92,10 @@ impl Cluster {
             ..Default::default()
         };
         let joined = async {
-            let token = client.mint_join_token(request).await?.token;
+            let token = match token {
+                Some(token) => token.to_owned(),
+                None => client.mint_join_token(request).await?.token,
+            };
             self.join_with(id, &name, &token).await?;
             self.configure(id)?;
             let given = self.given_id(id)?;
@@ -313,7 +341,7 @@ impl Cluster {
         self.run(&program, &[], arguments).await
     }
 
-    async fn run(&self, program: &Path, prefix: &[String], arguments: &[&str]) -> Result<String> {
+    pub(crate) async fn run(&self, program: &Path, prefix: &[String], arguments: &[&str]) -> Result<String> {
         let mut command = prefixed(program, prefix);
         command
             .args(arguments)

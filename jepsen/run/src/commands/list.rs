@@ -19,7 +19,10 @@ pub fn main(args: &ListArgs) -> Result<u8> {
         Listed::Workloads => workloads::kinds()
             .iter()
             .map(|kind| {
-                let does = format!("{}; usual nemeses: {}", kind.does, kind.usual.join(","));
+                let does = match kind.usual {
+                    [] => kind.does.to_owned(),
+                    usual => format!("{}; usual nemeses: {}", kind.does, usual.join(",")),
+                };
                 (kind.name.to_owned(), does)
             })
             .collect(),

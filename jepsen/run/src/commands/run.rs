@@ -40,6 +40,7 @@ pub fn main(args: &RunArgs) -> Result<u8> {
     };
     nemesis::parse(&settings.nemeses, |_| true).map_err(usage)?;
     Programs::find(settings.binary.as_deref()).map_err(usage)?;
+    first_programs(&settings, workload.as_ref()).map_err(usage)?;
     if inside::here().is_none() {
         if let Some(why) = reduced {
             eprintln!("jepsen: reduced: {why}");
@@ -52,6 +53,15 @@ pub fn main(args: &RunArgs) -> Result<u8> {
     // Tasks that still wait for something end with the process.
     runtime.shutdown_background();
     Ok(results.exit_code())
+}
+
+/// The programs that the cluster is born with.
+fn first_programs(settings: &Settings, workload: &dyn Workload) -> Result<Programs> {
+    if !workload.begins_old() {
+        return Programs::find(settings.binary.as_deref());
+    }
+    let missing = "this workload begins with an earlier release: --old-binary DIR";
+    Programs::find(Some(settings.old_binary.as_deref().context(missing)?))
 }
 
 fn usage(error: anyhow::Error) -> anyhow::Error {
@@ -134,7 +144,7 @@ async fn whole(
     let stop = inside::asked_to_stop();
     let name = args.name.as_deref().unwrap_or(&settings.workload);
     let folder = store::make(&args.store, name, settings.seed)?;
-    let programs = Programs::find(settings.binary.as_deref())?;
+    let programs = first_programs(&settings, workload.as_ref())?;
     let mut abilities = equipment::abilities(ground, &settings);
     let medium = medium(ground, &settings, &folder, &mut abilities)?;
     equipment::scene(&mut abilities, &settings, workload.hosts());

@@ -41,7 +41,7 @@ pub(super) const KIND: Kind = Kind {
         "cpu",
         "memory",
     ],
-    make: || Box::new(Failover::default()),
+    make: || Box::new(Failover::named("pulse")),
 };
 
 /// Machines that pulse.
@@ -50,7 +50,9 @@ const MACHINES: u64 = 3;
 const CALL: Duration = Duration::from_millis(2_500);
 
 #[derive(Default)]
-struct Failover {
+pub(super) struct Failover {
+    /// The name of a pulse in the history, which decides its checker.
+    f: &'static str,
     ready: OnceCell<Ready>,
     /// The last pulse's number.
     last: AtomicU64,
@@ -72,6 +74,15 @@ struct Pulse {
     device: String,
     door: Door,
     process: Process,
+}
+
+impl Failover {
+    pub(super) fn named(f: &'static str) -> Failover {
+        Failover {
+            f,
+            ..Failover::default()
+        }
+    }
 }
 
 #[async_trait]
@@ -110,7 +121,7 @@ impl Workload for Failover {
             tokio::select! {
                 _ = due.tick() => {
                     let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-                    pulses.spawn(pulse(ready.next(run, &mut chance, number)));
+                    pulses.spawn(pulse(self.f, ready.next(run, &mut chance, number)));
                 }
                 Some(ended) = pulses.join_next(), if !pulses.is_empty() => {
                     lock(&ready.idle).push(ended.context("a pulse panicked")?);
@@ -156,7 +167,7 @@ impl Ready {
 }
 
 /// One try at one replica. Answers the process, which is free again.
-async fn pulse(mut pulse: Pulse) -> Process {
+async fn pulse(f: &str, mut pulse: Pulse) -> Process {
     let asked = json!({"number": pulse.number});
     let request = new_ulid();
     let register = RegisterRequest {
@@ -170,7 +181,7 @@ async fn pulse(mut pulse: Pulse) -> Process {
     let node = format!("r{}", pulse.at);
     let call = pulse
         .process
-        .invoke("pulse", asked.clone(), Some(&node), Some(&request));
+        .invoke(f, asked.clone(), Some(&node), Some(&request));
     let answer = pulse
         .door
         .call(CALL, |channel| async move {

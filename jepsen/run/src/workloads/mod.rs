@@ -18,6 +18,8 @@ mod membership;
 mod mix;
 mod operator;
 mod pairing;
+mod procedures;
+mod recover;
 mod registry;
 mod revocation;
 mod session;
@@ -69,6 +71,17 @@ pub trait Workload: Send + Sync {
     /// What one client does, while [`Run::is_loading`]. Numbers are from 0 to below the concurrency.
     async fn client(&self, run: &Arc<Run>, number: u64) -> Result<()>;
 
+    /// Whether the cluster is born with the programs of `--old-binary`.
+    fn begins_old(&self) -> bool {
+        false
+    }
+
+    /// An operator's procedure, done once in the phase of faults, which lasts until it is over. It returns what it
+    /// saw; its error is a violation.
+    async fn procedure(&self, _: &Arc<Run>) -> Option<Result<String>> {
+        None
+    }
+
     /// The last reads, when everything is whole again: what each replica has.
     async fn finish(&self, run: &Arc<Run>) -> Result<()>;
 
@@ -107,6 +120,9 @@ pub fn kinds() -> Vec<Kind> {
         watch::KIND,
         membership::KIND,
         failover::KIND,
+        procedures::REPLACE,
+        procedures::UPGRADE,
+        recover::KIND,
         mix::KIND,
     ]
 }

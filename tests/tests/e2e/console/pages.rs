@@ -115,6 +115,9 @@ pub(crate) fn hostile_text_stays_text_without_javascript() {
     desk.hands.ask(&["node", "rename", "a", MARKUP]);
 
     let shown = "\"'><i id=injected>&amp;\\u{202e}שלום";
+    desk.hands.ask(&["search", "injected"]);
+    desk.open(1, "search?text=injected");
+    desk.browser.sees("#s-list", "<i id=injected>");
     desk.browser.emulate(390, "light");
     desk.open(1, &format!("jobs/{}", job["id"].as_str().unwrap()));
     desk.browser.sees("#s-result", shown);

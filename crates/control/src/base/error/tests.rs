@@ -44,15 +44,14 @@ fn all() -> Vec<Error> {
         Refusal::WrongFetchToken,
         Refusal::ShownOnce { what: text() },
         Refusal::WrongJoinProof,
+        Refusal::DiskFull,
         Refusal::WouldLoseMajority {
             replica_id: 1,
             voters_left: 2,
             alive: 2,
         },
         Refusal::SessionEnded { code: "silent" },
-        Refusal::Protocol {
-            cause: "a second attach",
-        },
+        Refusal::Protocol { cause: "twice" },
         Refusal::Signing { cause: text() },
         Refusal::Feed(FeedRefusal::NotYet {
             cursor: text(),

@@ -154,7 +154,7 @@ fn names(view: &dyn Read, field: &'static str, given: &[String]) -> Result<BTree
     Ok(all)
 }
 
-fn cursor(text: &str) -> Result<Option<Cursor>, Error> {
+pub(crate) fn cursor(text: &str) -> Result<Option<Cursor>, Error> {
     let (index, ordinal) = text.split_once('.').unwrap_or((text, "0"));
     match (index.parse(), ordinal.parse()) {
         (Ok(index), Ok(ordinal)) => Ok(Some(Cursor { index, ordinal })),

@@ -1,0 +1,130 @@
+# Alert rules for Prometheus. They expect one scrape job for each cluster, with `palyra` in its name: docs/monitoring.md.
+groups:
+  - name: palyra
+    rules:
+      - alert: PalyraReplicaDown
+        expr: up{job=~".*palyra.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} does not answer.
+          runbook: docs/alerts/PalyraReplicaDown.md
+      - alert: PalyraNoLeader
+        expr: palyra_has_leader == 0 or palyra_quorum_age_milliseconds > 30000
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.instance }} has no leader with a quorum.
+          runbook: docs/alerts/PalyraNoLeader.md
+      - alert: PalyraNotReady
+        expr: palyra_ready == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} serves no nodes.
+          runbook: docs/alerts/PalyraNotReady.md
+      - alert: PalyraLeaderFlapping
+        expr: increase(palyra_leader_changes_total[15m]) > 4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees frequent elections.
+          runbook: docs/alerts/PalyraLeaderFlapping.md
+      - alert: PalyraReplicaLagging
+        expr: palyra_raft_applied_index < on (job, namespace) group_left max by (job, namespace) (palyra_raft_applied_index offset 2m)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} is more than two minutes behind.
+          runbook: docs/alerts/PalyraReplicaLagging.md
+      - alert: PalyraStateDiverged
+        expr: palyra_state_diverged == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.instance }} has another state than its peers.
+          runbook: docs/alerts/PalyraStateDiverged.md
+      - alert: PalyraCallsFailing
+        expr: |
+          sum without (grpc_service, grpc_method, grpc_code) (rate(grpc_server_handled_total{grpc_service=~"palyra.*",grpc_code=~"Unknown|DeadlineExceeded|Internal|Unavailable"}[5m]))
+          / sum without (grpc_service, grpc_method, grpc_code) (rate(grpc_server_handled_total{grpc_service=~"palyra.*"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} fails more than 5% of its calls.
+          runbook: docs/alerts/PalyraCallsFailing.md
+      - alert: PalyraDiskSlow
+        expr: histogram_quantile(0.99, rate(palyra_disk_fsync_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} has a slow disk.
+          runbook: docs/alerts/PalyraDiskSlow.md
+      - alert: PalyraDiskFailing
+        expr: palyra_disk_stalled_seconds > 3 or increase(palyra_disk_background_errors_total[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.instance }} has a disk that hangs or fails.
+          runbook: docs/alerts/PalyraDiskFailing.md
+      - alert: PalyraDiskFilling
+        expr: palyra_disk_available_bytes / palyra_disk_size_bytes < 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} has less than 10% of its disk free.
+          runbook: docs/alerts/PalyraDiskFilling.md
+      - alert: PalyraOpenFilesHigh
+        expr: process_open_fds / process_max_fds > 0.8 and palyra_ready
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} is near its limit of open files.
+          runbook: docs/alerts/PalyraOpenFilesHigh.md
+      - alert: PalyraClockSkew
+        expr: abs(palyra_time_seconds - timestamp(palyra_time_seconds)) > 10
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} has a clock that is off.
+          runbook: docs/alerts/PalyraClockSkew.md
+      - alert: PalyraCertificateNotRenewed
+        expr: palyra_certificate_expiry_timestamp_seconds{certificate="replica"} - time() < ignoring (certificate) palyra_certificate_lifetime_seconds / 4
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} has not renewed its certificate.
+          runbook: docs/alerts/PalyraCertificateNotRenewed.md
+      - alert: PalyraAuthorityExpiring
+        expr: palyra_certificate_expiry_timestamp_seconds{certificate=~"authority|root"} - time() < 30 * 86400
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.instance }} has an authority or root that ends within 30 days.
+          runbook: docs/alerts/PalyraAuthorityExpiring.md
+      - alert: PalyraAdminAccessEnding
+        expr: palyra_admin_access_seconds < 7 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} says that the last certificate of an admin ends within 7 days.
+          runbook: docs/alerts/PalyraAdminAccessEnding.md
+      - alert: PalyraNodesOffline
+        expr: palyra_nodes_offline / (palyra_nodes_offline + palyra_nodes_online) > 0.25
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees more than a quarter of the nodes offline.
+          runbook: docs/alerts/PalyraNodesOffline.md
+      - alert: PalyraBackupOverdue
+        expr: time() - palyra_backup_last_success_timestamp_seconds > 2 * (palyra_backup_interval_seconds > 0)
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} knows no backup of the last two intervals.
+          runbook: docs/alerts/PalyraBackupOverdue.md
+      - alert: PalyraBackupUntested
+        expr: palyra_backup_last_success_timestamp_seconds - palyra_backup_last_trial_timestamp_seconds > 30 * 86400
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} knows no trial restore of a recent backup.
+          runbook: docs/alerts/PalyraBackupUntested.md

@@ -1,0 +1,241 @@
+# For `promtool test rules`: each alert fires for the instance `bad`, and not for `good`.
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'up{job="palyra",instance="good"}', values: 1+0x90}
+    alert_rule_test:
+      - alertname: PalyraReplicaDown
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad does not answer.
+              runbook: docs/alerts/PalyraReplicaDown.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_has_leader{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_has_leader{job="palyra",instance="good"}', values: 1+0x90}
+      - {series: 'palyra_quorum_age_milliseconds{job="palyra",instance="bad"}', values: 0+60000x90}
+      - {series: 'palyra_quorum_age_milliseconds{job="palyra",instance="good"}', values: 90+0x90}
+    alert_rule_test:
+      - alertname: PalyraNoLeader
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad has no leader with a quorum.
+              runbook: docs/alerts/PalyraNoLeader.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_ready{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'palyra_ready{job="palyra",instance="good"}', values: 1+0x58 0 0 1}
+    alert_rule_test:
+      - alertname: PalyraNotReady
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad serves no nodes.
+              runbook: docs/alerts/PalyraNotReady.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_leader_changes_total{job="palyra",instance="bad"}', values: 0+1x90}
+      - {series: 'palyra_leader_changes_total{job="palyra",instance="good"}', values: 0+0x50 3+0x40}
+    alert_rule_test:
+      - alertname: PalyraLeaderFlapping
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees frequent elections.
+              runbook: docs/alerts/PalyraLeaderFlapping.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_raft_applied_index{job="palyra",instance="bad"}', values: 5+0x90}
+      - {series: 'palyra_raft_applied_index{job="palyra",instance="good"}', values: 0+100x90}
+    alert_rule_test:
+      - alertname: PalyraReplicaLagging
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad is more than two minutes behind.
+              runbook: docs/alerts/PalyraReplicaLagging.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_state_diverged{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_state_diverged{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraStateDiverged
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad has another state than its peers.
+              runbook: docs/alerts/PalyraStateDiverged.md
+  - interval: 1m
+    input_series:
+      - {series: 'grpc_server_handled_total{job="palyra",instance="bad",grpc_service="palyra.a",grpc_code="Unavailable"}', values: 0+10x90}
+      - {series: 'grpc_server_handled_total{job="palyra",instance="good",grpc_service="palyra.a",grpc_code="Unavailable"}', values: 0+1x90}
+      - {series: 'grpc_server_handled_total{job="palyra",instance="bad",grpc_service="palyra.a",grpc_code="NotFound"}', values: 0+90x90}
+      - {series: 'grpc_server_handled_total{job="palyra",instance="good",grpc_service="palyra.a",grpc_code="NotFound"}', values: 0+90x90}
+    alert_rule_test:
+      - alertname: PalyraCallsFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad fails more than 5% of its calls.
+              runbook: docs/alerts/PalyraCallsFailing.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_disk_fsync_duration_seconds_bucket{job="palyra",instance="bad",le="0.25"}', values: 0+90x90}
+      - {series: 'palyra_disk_fsync_duration_seconds_bucket{job="palyra",instance="good",le="0.25"}', values: 0+100x90}
+      - {series: 'palyra_disk_fsync_duration_seconds_bucket{job="palyra",instance="bad",le="0.5"}', values: 0+100x90}
+      - {series: 'palyra_disk_fsync_duration_seconds_bucket{job="palyra",instance="good",le="0.5"}', values: 0+100x90}
+      - {series: 'palyra_disk_fsync_duration_seconds_bucket{job="palyra",instance="bad",le="+Inf"}', values: 0+100x90}
+      - {series: 'palyra_disk_fsync_duration_seconds_bucket{job="palyra",instance="good",le="+Inf"}', values: 0+100x90}
+    alert_rule_test:
+      - alertname: PalyraDiskSlow
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad has a slow disk.
+              runbook: docs/alerts/PalyraDiskSlow.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_disk_background_errors_total{job="palyra",instance="bad"}', values: 0+0x55 1+0x30}
+      - {series: 'palyra_disk_background_errors_total{job="palyra",instance="good"}', values: 1+0x90}
+    alert_rule_test:
+      - alertname: PalyraDiskFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad has a disk that hangs or fails.
+              runbook: docs/alerts/PalyraDiskFailing.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_disk_available_bytes{job="palyra",instance="bad"}', values: 9+0x90}
+      - {series: 'palyra_disk_available_bytes{job="palyra",instance="good"}', values: 11+0x90}
+      - {series: 'palyra_disk_size_bytes{job="palyra",instance="bad"}', values: 100+0x90}
+      - {series: 'palyra_disk_size_bytes{job="palyra",instance="good"}', values: 100+0x90}
+    alert_rule_test:
+      - alertname: PalyraDiskFilling
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad has less than 10% of its disk free.
+              runbook: docs/alerts/PalyraDiskFilling.md
+  - interval: 1m
+    input_series:
+      - {series: 'process_open_fds{job="palyra",instance="bad"}', values: 900+0x90}
+      - {series: 'process_open_fds{job="palyra",instance="good"}', values: 700+0x90}
+      - {series: 'process_max_fds{job="palyra",instance="bad"}', values: 1024+0x90}
+      - {series: 'process_max_fds{job="palyra",instance="good"}', values: 1024+0x90}
+      - {series: 'palyra_ready{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_ready{job="palyra",instance="good"}', values: 1+0x90}
+    alert_rule_test:
+      - alertname: PalyraOpenFilesHigh
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad is near its limit of open files.
+              runbook: docs/alerts/PalyraOpenFilesHigh.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_time_seconds{job="palyra",instance="bad"}', values: 30+60x90}
+      - {series: 'palyra_time_seconds{job="palyra",instance="good"}', values: 1+60x90}
+    alert_rule_test:
+      - alertname: PalyraClockSkew
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad has a clock that is off.
+              runbook: docs/alerts/PalyraClockSkew.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_certificate_expiry_timestamp_seconds{job="palyra",instance="bad",certificate="replica"}', values: 20000+0x90}
+      - {series: 'palyra_certificate_expiry_timestamp_seconds{job="palyra",instance="good",certificate="replica"}', values: 50000+0x90}
+      - {series: 'palyra_certificate_lifetime_seconds{job="palyra",instance="bad"}', values: 86400+0x90}
+      - {series: 'palyra_certificate_lifetime_seconds{job="palyra",instance="good"}', values: 86400+0x90}
+    alert_rule_test:
+      - alertname: PalyraCertificateNotRenewed
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad has not renewed its certificate.
+              runbook: docs/alerts/PalyraCertificateNotRenewed.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_certificate_expiry_timestamp_seconds{job="palyra",instance="bad",certificate="root"}', values: 2000000+0x90}
+      - {series: 'palyra_certificate_expiry_timestamp_seconds{job="palyra",instance="good",certificate="root"}', values: 3000000+0x90}
+    alert_rule_test:
+      - alertname: PalyraAuthorityExpiring
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: palyra, instance: bad, certificate: root}
+            exp_annotations:
+              summary: Replica bad has an authority or root that ends within 30 days.
+              runbook: docs/alerts/PalyraAuthorityExpiring.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_admin_access_seconds{job="palyra",instance="bad"}', values: 500000+0x90}
+      - {series: 'palyra_admin_access_seconds{job="palyra",instance="good"}', values: 700000+0x90}
+    alert_rule_test:
+      - alertname: PalyraAdminAccessEnding
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad says that the last certificate of an admin ends within 7 days.
+              runbook: docs/alerts/PalyraAdminAccessEnding.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_nodes_offline{job="palyra",instance="bad"}', values: 30+0x90}
+      - {series: 'palyra_nodes_offline{job="palyra",instance="good"}', values: 0+0x90}
+      - {series: 'palyra_nodes_online{job="palyra",instance="bad"}', values: 70+0x90}
+      - {series: 'palyra_nodes_online{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraNodesOffline
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees more than a quarter of the nodes offline.
+              runbook: docs/alerts/PalyraNodesOffline.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="good"}', values: 0+0x90}
+      - {series: 'palyra_backup_interval_seconds{job="palyra",instance="bad"}', values: 600+0x90}
+      - {series: 'palyra_backup_interval_seconds{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraBackupOverdue
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad knows no backup of the last two intervals.
+              runbook: docs/alerts/PalyraBackupOverdue.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="bad"}', values: 3000000+0x90}
+      - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="good"}', values: 3000000+0x90}
+      - {series: 'palyra_backup_last_trial_timestamp_seconds{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'palyra_backup_last_trial_timestamp_seconds{job="palyra",instance="good"}', values: 2000000+0x90}
+    alert_rule_test:
+      - alertname: PalyraBackupUntested
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad knows no trial restore of a recent backup.
+              runbook: docs/alerts/PalyraBackupUntested.md

@@ -1,0 +1,297 @@
+//! Writing and reading a backup, one chunk at a time.
+//!
+//! Invariants: the key depends on the whole header and a chunk's nonce is its number, so no chunk opens in another file
+//! or place; the signature covers every byte before it; no part is written outside of the given folder.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::digest::{Context, SHA256};
+use palyra_pki::{Kek, Keyring, Root, backup, layout, sha256};
+
+use crate::manifest::{Manifest, Part};
+
+/// The format that this release writes.
+pub const FORMAT: u8 = 1;
+const MAGIC: &[u8; 14] = b"palyra backup\n";
+/// Bytes of a part in one chunk, which stays in the processor's cache between cipher and hash.
+pub(crate) const CHUNK: u64 = 256 * 1024;
+const TAG: usize = 16;
+/// The signature's length, the signature, and zeros.
+const TRAILER: usize = 73;
+/// Room for 20,000 parts: a terabyte of tables.
+const MANIFEST_MAX: usize = 1 << 20;
+
+/// Why a backup cannot be read. Each text follows the file's name.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// It begins otherwise.
+    #[error("is no Palyra backup")]
+    Foreign,
+    /// A later release wrote it.
+    #[error("has format {0}, and this release reads {FORMAT}")]
+    Future(u8),
+    /// Its bytes are not those that were written.
+    #[error("is damaged: {0}")]
+    Damaged(&'static str),
+    /// None of the given keys has this id.
+    #[error("is sealed under the key {0}, which the key file does not hold")]
+    WrongKey(String),
+    /// The operating system refuses.
+    #[error("cannot be read or unpacked: {0}")]
+    Io(io::Error),
+}
+
+impl Error {
+    /// What to do about it.
+    #[must_use]
+    pub fn next(&self) -> &'static str {
+        match self {
+            Error::Foreign => {
+                "name a file of `palyra backup save`, and decompress it first if you compressed it"
+            }
+            Error::Future(_) => "use the release that wrote it, or a later one",
+            Error::Damaged(_) => "copy it again, or take an older backup",
+            Error::WrongKey(_) => "give the key that the cluster had then: --kek FILE",
+            Error::Io(_) => "check the path, its owner, and the room on the disk",
+        }
+    }
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Error {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => Error::Damaged("it is cut off"),
+            _ => Error::Io(error),
+        }
+    }
+}
+
+fn key_of(kek: &Kek, header: &[u8]) -> io::Result<LessSafeKey> {
+    let key = kek.derive(&[MAGIC.as_slice(), &sha256(header)].concat());
+    UnboundKey::new(&AES_256_GCM, key.as_slice())
+        .map(LessSafeKey::new)
+        .map_err(io::Error::other)
+}
+
+fn next_nonce(count: &mut u64) -> Nonce {
+    let mut nonce = [0; 12];
+    nonce[4..].copy_from_slice(&count.to_be_bytes());
+    *count += 1;
+    Nonce::assume_unique_for_key(nonce)
+}
+
+/// The plain lengths of a part's chunks.
+fn chunks(part: &Part) -> impl Iterator<Item = usize> {
+    (0..part.size.div_ceil(CHUNK)).map(|number| CHUNK.min(part.size - number * CHUNK) as usize)
+}
+
+fn size_of(header: &[u8], parts: &[Part]) -> u64 {
+    let sealed = parts
+        .iter()
+        .map(|part| part.size.saturating_add(part.size.div_ceil(CHUNK) * TAG as u64));
+    sealed.fold((header.len() + TRAILER) as u64, u64::saturating_add)
+}
+
+/// A backup that is about to be written.
+#[derive(Debug)]
+pub struct Writer {
+    header: Vec<u8>,
+    parts: Vec<Part>,
+}
+
+impl Writer {
+    /// Encodes the header.
+    ///
+    /// # Errors
+    /// The manifest is larger than a reader accepts.
+    pub fn new(manifest: &Manifest) -> io::Result<Writer> {
+        let json = serde_json::to_vec(manifest)?;
+        if json.len() > MANIFEST_MAX {
+            return Err(io::Error::other("the database has too many files for one backup"));
+        }
+        Ok(Writer {
+            header: [
+                MAGIC.as_slice(),
+                &[FORMAT],
+                &(json.len() as u32).to_be_bytes(),
+                &json,
+            ]
+            .concat(),
+            parts: manifest.parts.clone(),
+        })
+    }
+
+    /// Bytes of the whole file.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        size_of(&self.header, &self.parts)
+    }
+
+    /// Reads the parts from `dir`, and hands the file to `put` in pieces.
+    ///
+    /// # Errors
+    /// Those of reading, and of `put`.
+    pub fn write(
+        self,
+        dir: &Path,
+        kek: &Kek,
+        root: &Root,
+        put: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (key, mut count, mut hash) = (key_of(kek, &self.header)?, 0, Context::new(&SHA256));
+        hash.update(&self.header);
+        put(self.header)?;
+        for part in &self.parts {
+            let mut file = File::open(dir.join(&part.name))?;
+            for length in chunks(part) {
+                let mut chunk = vec![0; length + TAG];
+                let (plain, end) = chunk.split_at_mut(length);
+                file.read_exact(plain)?;
+                let tag = key.seal_in_place_separate_tag(next_nonce(&mut count), Aad::empty(), plain);
+                end.copy_from_slice(tag.map_err(io::Error::other)?.as_ref());
+                hash.update(&chunk);
+                put(chunk)?;
+            }
+        }
+        let mut trailer = backup::sign(root, hash.finish().as_ref()).map_err(io::Error::other)?;
+        trailer.insert(0, trailer.len() as u8);
+        trailer.resize(TRAILER, 0);
+        put(trailer)
+    }
+}
+
+/// A backup whose header was read, and nothing of which is verified yet.
+pub struct Reader<'a> {
+    source: Box<dyn Read + 'a>,
+    header: Vec<u8>,
+    manifest: Manifest,
+}
+
+impl<'a> Reader<'a> {
+    /// Reads the header.
+    ///
+    /// # Errors
+    /// Any but [`Error::WrongKey`].
+    pub fn new(mut source: impl Read + 'a) -> Result<Reader<'a>, Error> {
+        let mut header = Vec::new();
+        source
+            .by_ref()
+            .take(MAGIC.len() as u64 + 5)
+            .read_to_end(&mut header)?;
+        let Some(&[format, a, b, c, d]) = header.strip_prefix(MAGIC) else {
+            return Err(Error::Foreign);
+        };
+        if format != FORMAT {
+            return Err(Error::Future(format));
+        }
+        let mut json = vec![0; (u32::from_be_bytes([a, b, c, d]) as usize).min(MANIFEST_MAX)];
+        source.read_exact(&mut json)?;
+        let is_plain =
+            |part: &Part| !part.name.is_empty() && !part.name.starts_with('.') && !part.name.contains('/');
+        let manifest = serde_json::from_slice::<Manifest>(&json)
+            .ok()
+            .filter(|manifest| manifest.parts.iter().all(is_plain))
+            .ok_or(Error::Damaged("its manifest cannot be read"))?;
+        header.extend(json);
+        Ok(Reader {
+            source: Box::new(source),
+            header,
+            manifest,
+        })
+    }
+
+    /// What the file says of itself.
+    #[must_use]
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    /// Bytes that the whole file has by its manifest.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        size_of(&self.header, &self.manifest.parts)
+    }
+
+    /// Checks that the manifest's root has signed every byte, and returns that root (DER). `read` hears of each chunk.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Io`].
+    pub fn verify(self, read: &mut dyn FnMut(usize)) -> Result<Vec<u8>, Error> {
+        self.read_all(None, read)
+    }
+
+    /// Verifies the file while it writes the parts into the empty folder `dir`, and syncs them.
+    ///
+    /// # Errors
+    /// [`Error::WrongKey`], and as [`Reader::verify`]. The caller removes what was written.
+    pub fn unpack(self, keys: &Keyring, dir: &Path, read: &mut dyn FnMut(usize)) -> Result<(), Error> {
+        let id = &self.manifest.kek_id;
+        let key = key_of(
+            keys.get(id).ok_or_else(|| Error::WrongKey(id.clone()))?,
+            &self.header,
+        )?;
+        // A part is synced while the next is decrypted.
+        let (written, unsynced) = std::sync::mpsc::sync_channel::<File>(16);
+        let syncing = std::thread::spawn(move || unsynced.iter().try_for_each(|file| file.sync_all()));
+        let unpacked = self.read_all(Some(Unpacking { key, dir, written }), read);
+        syncing
+            .join()
+            .map_err(|_| io::Error::other("the parts were not synced"))??;
+        unpacked?;
+        Ok(File::open(dir)?.sync_all()?)
+    }
+
+    fn read_all(
+        mut self,
+        into: Option<Unpacking<'_>>,
+        read: &mut dyn FnMut(usize),
+    ) -> Result<Vec<u8>, Error> {
+        let (mut count, mut hash) = (0, Context::new(&SHA256));
+        hash.update(&self.header);
+        let mut buffer = vec![0; CHUNK as usize + TAG];
+        for part in &self.manifest.parts {
+            let mut file = into
+                .as_ref()
+                .map(|into| File::create_new(into.dir.join(&part.name)))
+                .transpose()?;
+            for length in chunks(part) {
+                let chunk = &mut buffer[..length + TAG];
+                self.source.read_exact(chunk)?;
+                hash.update(chunk);
+                read(chunk.len());
+                if let (Some(into), Some(file)) = (&into, &mut file) {
+                    let plain = into
+                        .key
+                        .open_in_place(next_nonce(&mut count), Aad::empty(), chunk);
+                    file.write_all(plain.map_err(|_| Error::Damaged("bytes of it were changed"))?)?;
+                }
+            }
+            if let (Some(into), Some(file)) = (&into, file) {
+                into.written.send(file).map_err(io::Error::other)?;
+            }
+        }
+        let mut trailer = [0; TRAILER];
+        self.source.read_exact(&mut trailer)?;
+        if self.source.read(&mut [0])? != 0 {
+            return Err(Error::Damaged("bytes follow its end"));
+        }
+        let (signature, padding) = trailer[1..]
+            .split_at_checked(trailer[0].into())
+            .unwrap_or_default();
+        let root = layout::certificates_from_pem(&self.manifest.root).and_then(|mut roots| roots.pop());
+        root.filter(|root| {
+            padding.iter().all(|byte| *byte == 0)
+                && backup::is_signed(root, hash.finish().as_ref(), signature)
+        })
+        .ok_or(Error::Damaged("its signature does not hold"))
+    }
+}
+
+struct Unpacking<'a> {
+    key: LessSafeKey,
+    dir: &'a Path,
+    written: std::sync::mpsc::SyncSender<File>,
+}

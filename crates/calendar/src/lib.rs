@@ -1,0 +1,206 @@
+//! The slots of a rhythm in a time zone, as milliseconds since the Unix epoch.
+//!
+//! What never lives here: a clock. The state machine never calls this, because zone data differs between releases.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+#[cfg(test)]
+mod tests;
+
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::{Timestamp, ZonedDateTime};
+
+/// Milliseconds that `@every` may name: ten seconds to a year.
+const EVERY: std::ops::RangeInclusive<u128> = 10_000..=366 * 86_400_000;
+/// Bytes of an expression: enough to list every minute and hour.
+const TEXT_MAX: usize = 512;
+/// Missed slots of a cron expression that are counted: a week of minutes.
+const COUNTED: u64 = 10_080;
+
+/// The zone of this name in any letter case, from the data of this release. An empty name is UTC.
+///
+/// # Errors
+/// A sentence.
+pub fn zone(name: &str) -> Result<TimeZone, String> {
+    match name.trim() {
+        "" => Ok(TimeZone::UTC),
+        name => TimeZoneDatabase::bundled()
+            .get(&name.replace(' ', "_"))
+            .ok()
+            .filter(|zone| !zone.is_unknown())
+            .ok_or_else(|| "the time zone is unknown: write UTC, or one like Europe/Prague".to_owned()),
+    }
+}
+
+/// When a schedule is due.
+#[derive(Clone, Debug)]
+pub struct Rhythm {
+    text: String,
+    zone: TimeZone,
+    kind: Kind,
+}
+
+#[derive(Clone, Debug)]
+enum Kind {
+    Cron(Box<Cron>),
+    /// The multiples of so many milliseconds.
+    Every(u64),
+}
+
+impl Rhythm {
+    /// Reads five fields of cron, a word such as `@daily`, or `@every 10m`. `CRON_TZ=ZONE` may stand in front.
+    ///
+    /// # Errors
+    /// A sentence that names the cause.
+    pub fn parse(text: &str, zone_name: &str) -> Result<Rhythm, String> {
+        if text.len() > TEXT_MAX {
+            return Err(format!("the rhythm has more than {TEXT_MAX} bytes"));
+        }
+        let text = text.trim_start_matches('\u{feff}').to_lowercase();
+        let (mut words, mut own): (Vec<_>, _) = (text.split_whitespace().collect(), zone(zone_name)?);
+        if let Some(("cron_tz" | "tz", name)) = words.first().and_then(|word| word.split_once('=')) {
+            let named = zone(name)?;
+            if !zone_name.trim().is_empty() && named.iana_name() != own.iana_name() {
+                return Err("two time zones are named".to_owned());
+            }
+            own = named;
+            words.remove(0);
+        }
+        let kind = match words.as_slice() {
+            ["@every" | "every", span @ ..] => {
+                match palyra_host::duration::parse(&span.concat())?.as_millis() {
+                    ms if EVERY.contains(&ms) => Kind::Every(ms as u64),
+                    _ => return Err("an interval lies between 10s and 366d".to_owned()),
+                }
+            }
+            [word] if word.starts_with('@') => cron(word)?,
+            [_, _, _, _, _] => cron(&words.join(" "))?,
+            _ => {
+                return Err(format!(
+                    "cron has five fields (minute, hour, day, month, weekday), not {}",
+                    words.len()
+                ));
+            }
+        };
+        let rhythm = Rhythm {
+            text: words.join(" "),
+            zone: own,
+            kind,
+        };
+        rhythm
+            .next_after(0)
+            .map(|_| rhythm)
+            .ok_or_else(|| "no day ever matches it".to_owned())
+    }
+
+    /// The expression, in lower case and without a zone.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// The time zone.
+    #[must_use]
+    pub fn zone(&self) -> &TimeZone {
+        &self.zone
+    }
+
+    /// The zone's name as its database spells it.
+    #[must_use]
+    pub fn zone_name(&self) -> &str {
+        self.zone.iana_name().unwrap_or("UTC")
+    }
+
+    /// A moment in the rhythm's zone.
+    #[must_use]
+    pub fn local(&self, ms: u64) -> Option<ZonedDateTime> {
+        Some(
+            Timestamp::from_millisecond(ms.try_into().ok()?)
+                .ok()?
+                .to_zoned_datetime(self.zone.clone()),
+        )
+    }
+
+    /// The first slot after a moment.
+    #[must_use]
+    pub fn next_after(&self, ms: u64) -> Option<u64> {
+        match &self.kind {
+            Kind::Every(span) => (ms / span + 1).checked_mul(*span),
+            Kind::Cron(cron) => millis(
+                &cron
+                    .find_next_occurrence(&self.local(ms - ms % 1_000)?, false)
+                    .ok()?,
+            ),
+        }
+    }
+
+    /// All slots after a moment.
+    pub fn after(&self, ms: u64) -> impl Iterator<Item = u64> {
+        std::iter::successors(self.next_after(ms), |slot| self.next_after(*slot))
+    }
+
+    /// The newest slot that is due at `now`, and how many lie before it from the due slot `first` on.
+    #[must_use]
+    pub fn newest(&self, first: u64, now: u64) -> (u64, u64) {
+        let cron = match &self.kind {
+            Kind::Every(span) => return (now - now % span, (now - first) / span),
+            Kind::Cron(cron) => cron,
+        };
+        let walked = self
+            .after(first)
+            .take_while(|slot| *slot <= now)
+            .zip(1..=COUNTED)
+            .last();
+        let last = || {
+            millis(
+                &cron
+                    .find_previous_occurrence(&self.local(now - now % 1_000)?, true)
+                    .ok()?,
+            )
+        };
+        match walked.unwrap_or((first, 0)) {
+            (slot, COUNTED) => (last().unwrap_or(slot), COUNTED),
+            walked => walked,
+        }
+    }
+
+    /// What a change of the clocks does to a slot, if anything.
+    #[must_use]
+    pub fn oddity(&self, slot: u64) -> Option<&'static str> {
+        let (Kind::Cron(cron), Some(at)) = (&self.kind, self.local(slot)) else {
+            return None;
+        };
+        let reading = at.datetime().to_zoned_datetime(TimeZone::UTC).ok()?;
+        if !cron.is_time_matching(&reading).ok()? {
+            return Some("moved: the clocks skip its time");
+        }
+        let both = self.zone.to_ambiguous_timestamp(at.datetime());
+        match both.is_ambiguous() {
+            false => None,
+            true if both.earlier().ok()? == at.timestamp() => Some("this time comes twice: the first"),
+            true => Some("this time comes twice: the second"),
+        }
+    }
+}
+
+fn cron(text: &str) -> Result<Kind, String> {
+    if !text.is_ascii() {
+        return Err("cron is written in ASCII: look for a typographic dash or quote".to_owned());
+    }
+    // The default rule would run `0 1,13 * * *` twice in the night that repeats an hour.
+    let parser = CronParser::builder()
+        .seconds(Seconds::Disallowed)
+        .year(Year::Disallowed)
+        .sloppy_ranges(true)
+        .fixed_time_rule(FixedTimeRule::NoWildcard);
+    parser
+        .build()
+        .parse(text)
+        .map(|cron| Kind::Cron(Box::new(cron)))
+        .map_err(|error| error.to_string())
+}
+
+fn millis(at: &ZonedDateTime) -> Option<u64> {
+    at.timestamp().as_millisecond().try_into().ok()
+}

@@ -1,0 +1,195 @@
+//! `palyra backup restore`, and what it shares with `palyra cluster recover`: the new cluster's options and report.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use palyra_backup::offline::{Request, Restored, Target};
+use palyra_client::Class;
+use palyra_client::context::{Adding, Contexts, check_name};
+use palyra_pki::{Credential, layout};
+use serde_json::json;
+
+use super::file::{self, contents_text, place_text};
+use super::offline;
+use crate::cluster::init::{refuse_context, refuse_existing};
+use crate::failure::{Failure, Result};
+use crate::output::table::facts;
+use crate::session::{Global, parse_host};
+
+/// What is restored.
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    /// The backup
+    file: PathBuf,
+    /// The key that the cluster had then; - for standard input
+    #[arg(long, value_name = "FILE")]
+    kek: PathBuf,
+    #[command(flatten)]
+    new: NewCluster,
+}
+
+/// What is made.
+#[derive(Debug, Args)]
+pub(crate) struct NewCluster {
+    /// The folder of the new cluster's first replica; must not exist, or be empty
+    #[arg(long, value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Say what would come back and what is lost, and make nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// What the replica is called
+    #[arg(long)]
+    name: Option<String>,
+    /// Address to listen on
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    listen_host: Option<String>,
+    /// Host that others reach it at; nodes look for it where a lost replica was
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    advertise_host: Option<String>,
+    /// First of its six ports
+    #[arg(long, value_name = "PORT")]
+    base_port: Option<u16>,
+    /// The name of a new admin, whose context is made; without it `restored`
+    #[arg(long, value_name = "NAME")]
+    operator: Option<String>,
+    /// Refuse certificates that were renewed in the time that is lost
+    #[arg(long)]
+    no_readmit: bool,
+}
+
+pub(super) fn run(global: &Global, restore: &Restore) -> Result {
+    if restore.new.data_dir.is_none() && !restore.new.dry_run {
+        return Err(Failure::usage(
+            "the new cluster has no folder",
+            "add --data-dir DIR, or --dry-run",
+        ));
+    }
+    let target = restore.new.target(global)?;
+    file::open(&restore.file)?;
+    let request = Request::Restore {
+        file: restore.file.clone(),
+        kek: offline::read_kek(&restore.kek)?,
+        target: target.clone(),
+    };
+    let restored: Restored = offline::ask(&request)?;
+    let lost = "every change after that, revocations too: repeat them".to_owned();
+    report(global, &target, restored, lost, None)
+}
+
+impl NewCluster {
+    /// Refuses a folder or context that is taken before any work is done.
+    pub(super) fn target(&self, global: &Global) -> Result<Target> {
+        let data_dir = self
+            .data_dir
+            .as_ref()
+            .map(|dir| std::path::absolute(dir).map_err(|error| Failure::file("find", dir, &error)))
+            .transpose()?;
+        data_dir.as_deref().map_or(Ok(()), refuse_existing)?;
+        let data_dir = data_dir.filter(|_| !self.dry_run);
+        if let (Some(name), Some(_)) = (&global.context, &data_dir) {
+            check_name(name)?;
+            refuse_context(&Global::home()?, name)?;
+        }
+        Ok(Target {
+            data_dir,
+            name: self.name.clone(),
+            listen_host: self.listen_host.clone(),
+            advertise_host: self.advertise_host.clone(),
+            base_port: self.base_port,
+            operator: self.operator.clone(),
+            no_readmit: self.no_readmit,
+        })
+    }
+}
+
+/// Stores the new admin's context, and says what came back and what to type next.
+pub(super) fn report(
+    global: &Global,
+    target: &Target,
+    mut restored: Restored,
+    lost: String,
+    survey: Option<&palyra_backup::offline::Survey>,
+) -> Result {
+    let credential = zeroize::Zeroizing::new(std::mem::take(&mut restored.credential));
+    if !restored.former_endpoints.contains(&restored.endpoint) {
+        let former = restored.former_endpoints.join(", ");
+        restored
+            .notes
+            .push(format!("nodes come back once a replica is at one of {former}"));
+    }
+    let ended: Vec<_> = restored
+        .ended
+        .iter()
+        .map(|(kind, count)| format!("{} {count}", kind.replace('_', " ")))
+        .collect();
+    let mut lines = vec![
+        ("state of", place_text(restored.last_index, restored.last_at_ms)),
+        ("comes back", contents_text(restored.contents)),
+        ("lost", lost),
+        (
+            "ended",
+            format!("what may have been used or run since: {}", ended.join(", ")),
+        ),
+        (
+            "replica",
+            format!("{} at {}", restored.replica, restored.endpoint),
+        ),
+    ];
+    lines.extend(restored.notes.iter().map(|note| ("note", note.clone())));
+    let mut item = json!(restored);
+    item["dry_run"] = target.data_dir.is_none().into();
+    item["survey"] = json!(survey);
+    let Some(dir) = &target.data_dir else {
+        return global.out().plain(
+            &item,
+            &format!("{}\nThis was a dry run: nothing was made.\n", facts(&lines)),
+        );
+    };
+    let context = add_context(global, &restored, &credential).map_err(|failure| {
+        let message = format!(
+            "{} is ready, and its admin's context is not: {}",
+            dir.display(),
+            failure.words()
+        );
+        Failure::local(
+            Class::Precondition,
+            message,
+            "start it, and use a former context or palyrad admin-recover",
+        )
+    })?;
+    let config = dir.join(layout::CONFIG).display().to_string();
+    lines.push((
+        "cluster",
+        format!("{}, was {}", restored.cluster_id, restored.former_cluster_id),
+    ));
+    lines.push((
+        "context",
+        format!("{context}, as the new admin {}", restored.operator),
+    ));
+    let next = format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME\n");
+    (item["context"], item["config"]) = (context.into(), config.into());
+    global.out().plain(&item, &format!("{}\n{next}", facts(&lines)))
+}
+
+fn add_context(global: &Global, restored: &Restored, credential: &str) -> Result<String> {
+    let usual = || {
+        format!(
+            "palyra-{}",
+            crate::output::table::short_id(&restored.cluster_id).to_ascii_lowercase()
+        )
+    };
+    let name = global.context.clone().unwrap_or_else(usual);
+    let credential =
+        Credential::from_json(credential).map_err(|error| Failure::local(Class::Internal, error, ""))?;
+    Contexts::add(
+        &Global::home()?,
+        &name,
+        &credential,
+        Adding {
+            endpoints: None,
+            replace: false,
+            make_current: true,
+        },
+    )?;
+    Ok(name)
+}

@@ -1,0 +1,176 @@
+//! `palyra schedule`: jobs and runs that start by the clock.
+
+mod create;
+mod next;
+mod view;
+
+use clap::{Args, Subcommand};
+use palyra_client::Client;
+use palyra_proto::schedule::v1 as wire;
+
+use crate::failure::{Failure, Result};
+use crate::output::clock;
+use crate::pages::Limit;
+use crate::session::Global;
+use view::ScheduleView;
+
+/// What can be done with schedules.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Makes a schedule for a capability of a node, or for a tool
+    #[command(
+        after_help = "Example:\n  palyra schedule create ping --every 5m --node web-1 --capability echo\n  \
+        palyra schedule create report --cron @daily --zone Asia/Tokyo --tool csv-sum"
+    )]
+    Create(Box<create::Create>),
+    /// Lists schedules
+    #[command(
+        visible_alias = "list",
+        after_help = "Example:\n  palyra schedule ls --state paused"
+    )]
+    Ls {
+        /// Only those that are active, paused, unapproved or overdue
+        #[arg(long, visible_alias = "status")]
+        state: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Shows a schedule and its last slots
+    #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra schedule describe ping")]
+    Describe {
+        /// The schedule
+        name: String,
+    },
+    /// Shows the coming slots of a schedule, or without a cluster of an expression
+    #[command(after_help = "Example:\n  palyra schedule next ping\n  \
+        palyra schedule next '30 2 * * *' --zone Europe/Prague --after 2027-03-27")]
+    Next(next::Next),
+    /// Starts a schedule's work once, after any that is under way
+    #[command(after_help = "Example:\n  palyra schedule run ping")]
+    Run(Named),
+    /// Stops a schedule's slots; work under way goes on
+    #[command(after_help = "Example:\n  palyra schedule pause ping --reason maintenance")]
+    Pause(Named),
+    /// Goes on with the next slot in the future
+    #[command(after_help = "Example:\n  palyra schedule resume ping")]
+    Resume(Named),
+    /// Runs slots that were skipped or paused, one after the other
+    #[command(after_help = "Example:\n  palyra schedule backfill ping --from 2h")]
+    Backfill {
+        /// The schedule
+        name: String,
+        /// The first moment, in the schedule's zone: 2h, yesterday, 2026-12-24
+        #[arg(long, value_name = "TIME")]
+        from: String,
+        /// The last moment; without it now
+        #[arg(long, value_name = "TIME")]
+        to: Option<String>,
+    },
+    /// Deletes a schedule; work under way goes on
+    #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra schedule rm ping")]
+    Rm(Named),
+}
+
+/// A schedule, and why something is done to it.
+#[derive(Debug, Args)]
+pub(crate) struct Named {
+    /// The schedule
+    name: String,
+    /// Why; kept in the journal
+    #[arg(long)]
+    reason: Option<String>,
+}
+
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    if let Verb::Next(options) = &verb
+        && options.is_expression()
+    {
+        return next::show(global, options, None);
+    }
+    let session = global.open()?;
+    ask(global, &session.client, verb).await?;
+    session.close().await;
+    Ok(())
+}
+
+async fn ask(global: &Global, client: &Client, verb: Verb) -> Result {
+    let request = |it: Named| wire::ScheduleRequest {
+        request_id: global.request_id(),
+        name: it.name,
+        reason: it.reason.unwrap_or_default(),
+    };
+    let get = |name: &str| {
+        client.get_schedule(wire::GetScheduleRequest {
+            read: None,
+            name: name.to_owned(),
+        })
+    };
+    let change = match verb {
+        Verb::Ls { state, limit } => return list(global, client, state.unwrap_or_default(), limit).await,
+        Verb::Next(options) => return next::show(global, &options, get(&options.name).await?.schedule),
+        Verb::Describe { name } => {
+            let answer = get(&name).await?;
+            return ScheduleView::from(answer.schedule.unwrap_or_default())
+                .describe(global, answer.read.into());
+        }
+        Verb::Rm(named) => {
+            let name = named.name.clone();
+            let write = client.remove_schedule(request(named)).await?.write;
+            return global.out().one(
+                &serde_json::json!({ "name": name }),
+                write.into(),
+                &[("removed", name)],
+            );
+        }
+        Verb::Create(options) => {
+            client
+                .create_schedule(options.request(global.request_id())?)
+                .await?
+        }
+        Verb::Run(named) => client.run_schedule(request(named)).await?,
+        Verb::Pause(named) => client.pause_schedule(request(named)).await?,
+        Verb::Resume(named) => client.resume_schedule(request(named)).await?,
+        Verb::Backfill { name, from, to } => {
+            let zone = palyra_calendar::zone(&get(&name).await?.schedule.unwrap_or_default().zone)
+                .map_err(mistaken)?;
+            let moment = |text: String| {
+                clock::parse_in_zone(&text, &zone)
+                    .map(|at| at.0)
+                    .map_err(mistaken)
+            };
+            let (from_at_ms, to_at_ms) = (moment(from)?, to.map_or(Ok(0), moment)?);
+            client
+                .backfill_schedule(wire::BackfillScheduleRequest {
+                    request_id: global.request_id(),
+                    name,
+                    from_at_ms,
+                    to_at_ms,
+                })
+                .await?
+        }
+    };
+    ScheduleView::from(change.schedule.unwrap_or_default()).show(global, change.write.into())
+}
+
+fn mistaken(cause: String) -> Failure {
+    Failure::usage(cause, "palyra schedule next --help")
+}
+
+async fn list(global: &Global, client: &Client, state: String, limit: Limit) -> Result {
+    let fetch = async |page| {
+        let answer = client
+            .list_schedules(wire::ListSchedulesRequest {
+                read: None,
+                page: Some(page),
+                state: state.clone(),
+            })
+            .await?;
+        Ok((
+            answer.schedules.into_iter().map(ScheduleView::from).collect(),
+            answer.page,
+            answer.read.into(),
+        ))
+    };
+    let (items, source) = limit.all(fetch).await?;
+    global.out().list(&items, source)
+}

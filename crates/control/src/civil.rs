@@ -1,0 +1,74 @@
+//! Civil time: the median of the voters' wall clocks. The log's time may be hours away from it.
+//!
+//! Invariant: a minority of clocks that are ahead never makes it early.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use palyra_platform as platform;
+
+use crate::base::error::Error;
+use crate::components::peer_messages::{Answer, AskStatus, Call};
+use crate::control::Control;
+
+/// How long a voter may take to tell its clock: longer than an election timeout, which its network has to meet anyway.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Of two in the middle the earlier counts, because a late slot is better than an early one.
+fn median(mut clocks: Vec<u64>, voters: usize) -> Option<u64> {
+    clocks.sort_unstable();
+    // A majority of all voters has reached this time, so the silent ones count as behind.
+    clocks.len().checked_sub(voters / 2 + 1).map(|at| clocks[at])
+}
+
+impl Control {
+    /// Asks the voters for their clocks.
+    pub(crate) async fn measure_civil_time(&self) -> Result<u64, Error> {
+        let voters = self.replica().status().members.voters;
+        // Each reading is kept as its distance from this boot clock, so that answers of different age compare.
+        let offset_of = async |id| {
+            let wall_ms = if id == self.replica_id() {
+                platform::wall_ms()
+            } else {
+                match platform::timeout(PATIENCE, self.call_peer(id, Call::Status(AskStatus {}), PATIENCE))
+                    .await
+                {
+                    Ok(Ok(Answer::Status(status))) => status.wall_ms,
+                    _ => return None,
+                }
+            };
+            Some(wall_ms.saturating_sub(platform::boot_ms()))
+        };
+        let asked: Vec<_> = voters.iter().map(|id| offset_of(*id)).collect();
+        let offset = median(
+            join_all(asked).await.into_iter().flatten().collect(),
+            voters.len(),
+        );
+        let offset = offset.ok_or(Error::Unavailable { leader_hint: None })?;
+        self.liveness().civil_offset.store(offset, Ordering::Relaxed);
+        Ok(offset + platform::boot_ms())
+    }
+
+    /// The civil time by the last measurement, or this replica's clock before the first.
+    pub(crate) fn civil_estimate(&self) -> u64 {
+        match self.liveness().civil_offset.load(Ordering::Relaxed) {
+            0 => platform::wall_ms(),
+            offset => offset + platform::boot_ms(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::median;
+
+    #[test]
+    fn a_minority_of_clocks_makes_nothing_early() {
+        assert_eq!(median(vec![900, 10, 11], 3), Some(11));
+        assert_eq!(median(vec![1, 10, 11], 3), Some(10));
+        assert_eq!(median(vec![900, 10], 3), Some(10));
+        assert_eq!(median(vec![900, 901, 10], 5), Some(10));
+        assert_eq!(median(vec![900], 3), None);
+    }
+}

@@ -1,0 +1,108 @@
+//! The figures of a replica's disk, and the conditions that follow from them.
+//!
+//! Each threshold of room is a share of the file system with a cap, so that it suits small and large ones.
+
+use palyra_state::Command;
+
+const MIB: u64 = 1 << 20;
+/// A mean sync of this length takes more than half of the shortest election timeout.
+const SLOW_SYNC_US: u64 = 250_000;
+/// The commands that bring new work. All others go on, so that running work ends and access can be revoked.
+const NEW_WORK: [&str; 5] = [
+    "approvals.create_grant",
+    "dispatch.submit",
+    "leases.start_run",
+    "pairing.mint_code",
+    "vault.set_secret",
+];
+
+/// A disk as the server saw it last. The default is a disk of which nothing is known, and has no condition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskReport {
+    /// Bytes that the replica may still use.
+    pub available_bytes: u64,
+    /// The size of the file system.
+    pub size_bytes: u64,
+    /// The mean time of recent syncs in microseconds; 0 when there were too few.
+    pub sync_us: u64,
+    /// Whether a write has been waiting for seconds.
+    pub is_stalled: bool,
+}
+
+impl DiskReport {
+    fn is_below(&self, percent: u64, cap: u64) -> bool {
+        self.available_bytes < (self.size_bytes / 100 * percent).min(cap)
+    }
+
+    /// Whether the room left is that of the reserve, in which no new work is taken.
+    fn is_full(&self) -> bool {
+        self.is_below(5, 256 * MIB)
+    }
+
+    /// Whether the reserve is used up as well, so that the next flush of the database would fail.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        self.is_below(1, 32 * MIB)
+    }
+
+    /// The names of the conditions that hold.
+    #[must_use]
+    pub fn conditions(&self) -> Vec<&'static str> {
+        let all = [
+            ("DiskLow", self.is_below(15, 5 * 1024 * MIB) && !self.is_full()),
+            ("DiskFull", self.is_full()),
+            ("DiskSlow", self.sync_us >= SLOW_SYNC_US),
+            ("DiskStalled", self.is_stalled),
+        ];
+        all.into_iter()
+            .filter_map(|(name, holds)| holds.then_some(name))
+            .collect()
+    }
+
+    pub(crate) fn refuses(&self, command: &Command) -> bool {
+        self.is_full() && NEW_WORK.contains(&command.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn disk(available_mib: u64, size_mib: u64) -> DiskReport {
+        DiskReport {
+            available_bytes: available_mib * MIB,
+            size_bytes: size_mib * MIB,
+            ..DiskReport::default()
+        }
+    }
+
+    #[test]
+    fn thresholds_suit_small_and_large_disks() {
+        for (available, size, conditions, is_exhausted) in [
+            (0, 0, "", false),
+            (150, 1_000, "", false),
+            (149, 1_000, "DiskLow", false),
+            (49, 1_000, "DiskFull", false),
+            (9, 1_000, "DiskFull", true),
+            (6_000, 1_000_000, "", false),
+            (256, 1_000_000, "DiskLow", false),
+            (32, 1_000_000, "DiskFull", false),
+        ] {
+            let disk = disk(available, size);
+            assert_eq!(disk.conditions().concat(), conditions, "{disk:?}");
+            assert_eq!(disk.is_exhausted(), is_exhausted, "{disk:?}");
+        }
+        let slow = DiskReport {
+            sync_us: SLOW_SYNC_US,
+            ..disk(500, 1_000)
+        };
+        assert_eq!(slow.conditions(), ["DiskSlow"]);
+    }
+
+    #[test]
+    fn a_full_disk_refuses_new_work_and_no_revocation() {
+        let submit = palyra_state::dispatch::Submit::default().into();
+        assert!(disk(49, 1_000).refuses(&submit) && !disk(50, 1_000).refuses(&submit));
+        assert!(!disk(0, 1_000).refuses(&palyra_state::identity::RevokeDevice::default().into()));
+    }
+}

@@ -1,0 +1,76 @@
+//! Holders of certificates that a restore has lost get in again.
+//!
+//! What never lives here: who may (`palyra_state::backup`). Invariant: a certificate is proposed only after its chain
+//! was verified and the caller has proved its key.
+
+use bytes::Bytes;
+use palyra_pki::chain::{Usage, verify_chain};
+use palyra_pki::{IssuedCert, PeerIdentity, Role, credential};
+use palyra_state::backup::{self, Readmit};
+use palyra_state::identity::CertificateKind;
+use palyra_state::{Id, tables};
+
+use crate::admit::fingerprint;
+use crate::base::error::Error;
+use crate::control::Control;
+use crate::pairing::requests::new_certificate;
+
+impl Control {
+    /// Records the certificate (DER) of a verified caller, if a restore has lost it. Admission decides afterwards.
+    ///
+    /// # Errors
+    /// The cluster cannot decide now. The connection is then closed, because a refusal would end a node for good.
+    pub async fn readmit(&self, peer: &PeerIdentity, der: &[u8]) -> Result<(), Error> {
+        let kind = match peer.id.role() {
+            Role::Node => CertificateKind::Node,
+            Role::Operator => CertificateKind::Operator,
+            _ => return Ok(()),
+        };
+        if self.restored_as().is_none()
+            || self
+                .replica()
+                .look(|state| tables::CERTIFICATES.has(state, fingerprint(peer)))
+        {
+            return Ok(());
+        }
+        let shown = IssuedCert {
+            der: der.to_vec(),
+            fingerprint: peer.fingerprint,
+            serial: peer.serial.clone(),
+            not_before_ms: peer.not_before_ms,
+            not_after_ms: peer.not_after_ms,
+            spki_sha256: peer.spki_sha256,
+        };
+        let command = Readmit {
+            kind: kind.into(),
+            subject: peer.id.id().to_owned(),
+            certificate: new_certificate(&shown, 0)?,
+        };
+        if !backup::may_readmit(&self.replica().view(), &command) {
+            return Ok(());
+        }
+        match self.propose(self.fresh_id(), self.as_replica(), command).await {
+            Ok(written) => self.applied(written.receipt).await,
+            Err(Error::Rejected(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// [`Control::readmit`] for the chain of a node that has proved the key of its expired leaf.
+    pub(crate) async fn readmit_expired(&self, device_id: Id, chain: &[Bytes]) -> Result<(), Error> {
+        let chain = credential::to_rustls(&chain.iter().map(|der| der.to_vec()).collect::<Vec<_>>());
+        let Some(Ok(leaf)) = chain.first().map(|leaf| PeerIdentity::from_der(leaf)) else {
+            return Ok(());
+        };
+        match verify_chain(
+            &chain,
+            &self.trust_bundle()?,
+            Usage::Client,
+            &[Role::Node],
+            leaf.not_after_ms,
+        ) {
+            Ok(peer) if Id::parse(peer.id.id()) == Some(device_id) => self.readmit(&peer, &chain[0]).await,
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The calls about schedules. `loops/schedules.rs` starts their slots.
+
+mod info;
+
+use std::collections::BTreeSet;
+
+use palyra_calendar::Rhythm;
+use palyra_platform as platform;
+use palyra_proto::common::v1::PageInfo;
+use palyra_proto::schedule::v1 as wire;
+use palyra_state::schedules::{self, Overlap, Schedule, Spec, Target};
+use palyra_state::{Code, Command, Id, Read, Reject, limits};
+
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::pages::{next_page, page_size};
+use crate::control::{Control, Written};
+use crate::workers::runs::start_of;
+
+type Change = Result<wire::ScheduleChange, Error>;
+
+fn name_of(typed: &str) -> String {
+    typed.trim().to_lowercase()
+}
+
+fn known(view: &dyn Read, typed: &str) -> Result<Schedule, Error> {
+    let shown = format!(
+        "{:?}",
+        typed.chars().take(limits::SHORT_NAME_MAX).collect::<String>()
+    );
+    schedules::schedule(view, &name_of(typed))
+        .ok_or_else(|| Reject::new(Code::NoSuchSchedule, [&shown]).into())
+}
+
+/// The search for a day that never comes takes long, so it has a thread of its own.
+async fn rhythm_of(text: String, zone: String) -> Result<Rhythm, Error> {
+    let parsed = platform::blocking(move || Rhythm::parse(&text, &zone)).await;
+    parsed.map_err(|cause| {
+        Error::invalid(
+            "rhythm",
+            cause,
+            "try it: palyra schedule next '30 2 * * *' --zone UTC",
+        )
+    })
+}
+
+impl Control {
+    pub(crate) async fn create_schedule(
+        &self,
+        caller: &Caller,
+        request: wire::CreateScheduleRequest,
+    ) -> Change {
+        let request_id = self.request_id(&request.request_id)?;
+        let rhythm = rhythm_of(request.rhythm, request.zone).await?;
+        let overlap = match request
+            .overlap
+            .to_lowercase()
+            .replace(['-', '_', ' '], "")
+            .as_str()
+        {
+            "" | "forbid" => Overlap::Forbid,
+            "replace" => Overlap::Replace,
+            "queueone" => Overlap::QueueOne,
+            _ => {
+                return Err(Error::invalid(
+                    "overlap",
+                    "it is unknown",
+                    "use forbid, replace or queue-one",
+                ));
+            }
+        };
+        let target = match (request.job, request.run) {
+            (Some(job), None) => Target::Job(self.submit_of(&job).await?),
+            (None, Some(run)) => Target::Run(start_of(run, Id::ZERO)?),
+            _ => {
+                return Err(Error::invalid(
+                    "job",
+                    "a schedule has either a job or a run",
+                    "give one of them",
+                ));
+            }
+        };
+        let spec = Spec {
+            rhythm: rhythm.text().to_owned(),
+            zone: rhythm.zone_name().to_owned(),
+            overlap: overlap.into(),
+            start_within: if request.start_within_ms == 0 {
+                limits::HOUR
+            } else {
+                request.start_within_ms
+            },
+            pause_after: request.pause_after,
+            target: Some(target),
+        };
+        let (name, civil_at) = (name_of(&request.name), self.measure_civil_time().await?);
+        let set = schedules::Set {
+            name: name.clone(),
+            spec,
+            replace: request.replace,
+            civil_at,
+            next_at: rhythm.next_after(civil_at).unwrap_or(0),
+        };
+        let written = Box::pin(self.propose_governed(request_id, caller.actor(), set)).await?;
+        self.schedule_after(&name, written).await
+    }
+
+    async fn schedule_after(&self, name: &str, written: Written) -> Change {
+        self.applied(written.receipt).await?;
+        let view = self.replica().view();
+        Ok(wire::ScheduleChange {
+            schedule: known(&view, name).ok().map(|it| self.schedule_info(&view, it)),
+            write: Some(written.info),
+        })
+    }
+
+    async fn change_schedule(
+        &self,
+        caller: &Caller,
+        request_id: &str,
+        name: &str,
+        command: Command,
+    ) -> Change {
+        let written = self
+            .propose(self.request_id(request_id)?, caller.actor(), command)
+            .await?;
+        self.schedule_after(name, written).await
+    }
+
+    async fn with_rhythm(&self, name: &str) -> Result<(Schedule, Rhythm), Error> {
+        self.barrier().await?;
+        let it = known(&self.replica().view(), name)?;
+        let rhythm = rhythm_of(it.spec.rhythm.clone(), it.spec.zone.clone()).await?;
+        Ok((it, rhythm))
+    }
+
+    pub(crate) async fn run_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+        let command = schedules::Trigger {
+            name: name_of(&request.name),
+            reason: request.reason,
+            civil_at: self.measure_civil_time().await?,
+        };
+        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+            .await
+    }
+
+    pub(crate) async fn pause_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+        let command = schedules::Pause {
+            name: name_of(&request.name),
+            reason: request.reason,
+        };
+        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+            .await
+    }
+
+    pub(crate) async fn remove_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+        let command = schedules::Remove {
+            name: name_of(&request.name),
+            reason: request.reason,
+        };
+        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+            .await
+    }
+
+    pub(crate) async fn resume_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+        let (it, rhythm) = self.with_rhythm(&request.name).await?;
+        let civil_at = self.measure_civil_time().await?;
+        let command = schedules::Resume {
+            name: it.name,
+            reason: request.reason,
+            civil_at,
+            next_at: rhythm.next_after(civil_at).unwrap_or(0),
+        };
+        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+            .await
+    }
+
+    pub(crate) async fn backfill_schedule(
+        &self,
+        caller: &Caller,
+        request: wire::BackfillScheduleRequest,
+    ) -> Change {
+        let (it, rhythm) = self.with_rhythm(&request.name).await?;
+        let (from, to) = (
+            request.from_at_ms,
+            if request.to_at_ms == 0 {
+                u64::MAX
+            } else {
+                request.to_at_ms
+            },
+        );
+        let mut slots = BTreeSet::new();
+        for gap in &it.gaps {
+            let within = rhythm
+                .after(gap.from.max(from).saturating_sub(1))
+                .take_while(|slot| *slot <= gap.to.min(to));
+            // One more than the limit is enough for the refusal.
+            slots.extend(within.take(limits::SLOTS_WAITING + 1 - slots.len()));
+        }
+        let command = schedules::Backfill {
+            name: it.name,
+            slots: slots.into_iter().collect(),
+        };
+        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+            .await
+    }
+
+    pub(crate) async fn get_schedule(
+        &self,
+        _: &Caller,
+        request: wire::GetScheduleRequest,
+    ) -> Result<wire::GetScheduleResponse, Error> {
+        let (view, read) = self.read(request.read).await?;
+        Ok(wire::GetScheduleResponse {
+            schedule: Some(self.schedule_info(&view, known(&view, &request.name)?)),
+            read: Some(read),
+        })
+    }
+
+    /// A page holds those of its schedules that are in the state, so it may be short and have a successor.
+    pub(crate) async fn list_schedules(
+        &self,
+        _: &Caller,
+        request: wire::ListSchedulesRequest,
+    ) -> Result<wire::ListSchedulesResponse, Error> {
+        let state = name_of(&request.state);
+        if !["", "active", "paused", "unapproved", "overdue"].contains(&state.as_str()) {
+            return Err(Error::invalid(
+                "state",
+                "it is unknown",
+                "use active, paused, unapproved or overdue",
+            ));
+        }
+        let ((view, read), limit) = (self.read(request.read).await?, page_size(request.page.as_ref()));
+        let mut found = schedules::schedules(&view, &request.page.unwrap_or_default().after, limit + 1);
+        let next = next_page(&mut found, limit, |it| it.name.clone());
+        let brief = found.into_iter().map(|mut it| {
+            it.history = it.history.pop().into_iter().collect();
+            wire::ScheduleInfo {
+                input: String::new(),
+                ..self.schedule_info(&view, it)
+            }
+        });
+        Ok(wire::ListSchedulesResponse {
+            schedules: brief.filter(|it| state.is_empty() || it.state == state).collect(),
+            page: Some(PageInfo {
+                next,
+                ..PageInfo::default()
+            }),
+            read: Some(read),
+        })
+    }
+}

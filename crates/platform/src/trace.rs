@@ -1,0 +1,237 @@
+//! Spans of a request, and their W3C trace context. Sampling and export are the server's.
+//!
+//! Invariant: until [`install`] is called, a span costs one atomic load: it allocates nothing, and reads neither a
+//! clock nor a random number, so a simulation replays the same with and without these calls.
+
+use std::fmt;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use futures::future::BoxFuture;
+
+static SINK: OnceLock<Box<dyn Fn(Record) + Send + Sync>> = OnceLock::new();
+
+tokio::task_local! {
+    static CURRENT: Context;
+}
+
+/// Turns tracing on for this process. `sink` gets each span that ends, and must not block.
+pub fn install(sink: impl Fn(Record) + Send + Sync + 'static) {
+    SINK.get_or_init(|| Box::new(sink));
+}
+
+/// The content of a `traceparent` header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Context {
+    /// The trace.
+    pub trace_id: u128,
+    /// The parent span; 0 in front of a trace's first span.
+    pub span_id: u64,
+    /// Whether the parent is recorded.
+    pub sampled: bool,
+}
+
+impl Context {
+    /// Reads a `traceparent`. A later version may have more fields, which are ignored.
+    pub fn parse(text: &str) -> Option<Context> {
+        let mut fields = text.trim().split('-');
+        let mut hex = |digits: usize| {
+            let field = fields.next().filter(|field| field.len() == digits)?;
+            let is_hex = field
+                .bytes()
+                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+            u128::from_str_radix(field, 16).ok().filter(|_| is_hex)
+        };
+        let (version, trace_id, span_id, flags) = (hex(2)?, hex(32)?, hex(16)?, hex(2)?);
+        let known = version != 0xff && (version > 0 || fields.next().is_none());
+        (known && trace_id != 0 && span_id != 0).then_some(Context {
+            trace_id,
+            span_id: u64::try_from(span_id).ok()?,
+            sampled: flags & 1 == 1,
+        })
+    }
+}
+
+impl fmt::Display for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "00-{:032x}-{:016x}-{:02x}",
+            self.trace_id,
+            self.span_id,
+            u8::from(self.sampled)
+        )
+    }
+}
+
+/// A span's side of a call, numbered as in OTLP.
+#[derive(Clone, Copy, Debug)]
+pub enum Kind {
+    /// Work within a process.
+    Internal = 1,
+    /// Answers another process.
+    Server = 2,
+    /// Calls another process.
+    Client = 3,
+}
+
+/// The value of an attribute.
+#[derive(Clone, Debug)]
+pub enum Value {
+    /// A string.
+    Text(String),
+    /// An integer.
+    Number(u64),
+}
+
+/// A recorded span.
+#[derive(Clone, Debug)]
+pub struct Record {
+    /// What was done.
+    pub name: &'static str,
+    /// Its side.
+    pub kind: Kind,
+    /// Its trace and parent.
+    pub parent: Context,
+    /// Its own id.
+    pub id: u64,
+    /// Its start, since 1970.
+    pub start: Duration,
+    /// How long it took.
+    pub duration: Duration,
+    /// Its attributes.
+    pub attributes: Vec<(&'static str, Value)>,
+    /// Why it failed, if it did.
+    pub error: Option<String>,
+}
+
+/// A span that ends when it is dropped. The default one records nothing.
+#[derive(Debug, Default)]
+pub struct Span(Option<Box<(Record, Instant)>>);
+
+impl Span {
+    /// Begins a span that the caller has decided to record.
+    pub fn begin(name: &'static str, kind: Kind, parent: Context) -> Span {
+        let record = Record {
+            name,
+            kind,
+            parent,
+            id: crate::random_u64().max(1),
+            start: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            duration: Duration::ZERO,
+            attributes: Vec::new(),
+            error: None,
+        };
+        Span(Some(Box::new((record, Instant::now()))))
+    }
+
+    /// Begins a child of the span in whose [`Span::scope`] this runs, if there is one.
+    #[inline]
+    pub fn child(name: &'static str, kind: Kind) -> Span {
+        let parent = SINK.get().and_then(|_| CURRENT.try_with(|current| *current).ok());
+        parent.map_or_else(Span::default, |parent| Span::begin(name, kind, parent))
+    }
+
+    /// Begins a child of the span whose [`Span::traceparent`] another process has sent.
+    #[inline]
+    pub fn remote(name: &'static str, traceparent: &str) -> Span {
+        let parent = SINK.get().and_then(|_| Context::parse(traceparent));
+        parent.map_or_else(Span::default, |parent| Span::begin(name, Kind::Server, parent))
+    }
+
+    /// Whether this span goes to the sink.
+    #[inline]
+    pub fn is_recorded(&self) -> bool {
+        self.0.is_some()
+    }
+
+    #[inline]
+    fn context(&self) -> Option<Context> {
+        self.0.as_deref().map(|(record, _)| Context {
+            trace_id: record.parent.trace_id,
+            span_id: record.id,
+            sampled: true,
+        })
+    }
+
+    /// The header for a call made in this span; empty when the span is not recorded.
+    #[inline]
+    pub fn traceparent(&self) -> String {
+        self.context()
+            .map(|context| context.to_string())
+            .unwrap_or_default()
+    }
+
+    /// Makes this span the parent of those that `work` begins. Tasks that `work` spawns do not inherit it.
+    pub fn scope<'a, T: 'a>(&self, work: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
+        match self.context() {
+            Some(context) => Box::pin(CURRENT.scope(context, work)),
+            None => work,
+        }
+    }
+
+    /// Adds a string attribute.
+    pub fn text(&mut self, key: &'static str, value: impl fmt::Display) {
+        if let Some((record, _)) = self.0.as_deref_mut() {
+            record.attributes.push((key, Value::Text(value.to_string())));
+        }
+    }
+
+    /// Adds an integer attribute.
+    #[inline]
+    pub fn number(&mut self, key: &'static str, value: u64) {
+        if let Some((record, _)) = self.0.as_deref_mut() {
+            record.attributes.push((key, Value::Number(value)));
+        }
+    }
+
+    /// Marks the span as failed.
+    pub fn fail(&mut self, cause: impl fmt::Display) {
+        if let Some((record, _)) = self.0.as_deref_mut() {
+            record.error = Some(cause.to_string());
+        }
+    }
+}
+
+impl Drop for Span {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some(open) = self.0.take()
+            && let Some(sink) = SINK.get()
+        {
+            let (mut record, began) = *open;
+            record.duration = began.elapsed();
+            sink(record);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEADER: &str = "00-000000000000000000000000000000ab-00000000000000cd-01";
+
+    #[test]
+    fn only_a_well_formed_traceparent_is_read() {
+        let read = |text: &str| Context::parse(text).map(|context| context.to_string());
+        assert_eq!(read(HEADER).as_deref(), Some(HEADER));
+        assert_eq!(read(&format!("01{}-more", &HEADER[2..])).as_deref(), Some(HEADER));
+        for (from, to) in [
+            ("ab", "00"),
+            ("cd", "00"),
+            ("ab", "AB"),
+            ("00-", "ff-"),
+            ("-01", "-01-x"),
+            ("-01", "-+1"),
+        ] {
+            assert_eq!(read(&HEADER.replacen(from, to, 1)), None, "{to}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_recorded_or_passed_on_while_tracing_is_off() {
+        let span = Span::remote("call", HEADER);
+        assert!(!span.is_recorded() && span.traceparent().is_empty());
+    }
+}

@@ -1,0 +1,198 @@
+//! Raft's records in a database on which no replica runs: how far they go, and a new group on their state.
+//!
+//! The functions that write are for copies, which nobody opens unless they have returned.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+use palyra_proto::peer::v1 as wire;
+use palyra_state::{Position, Writes};
+use palyra_storage::{Batch, Engine, Family};
+
+use crate::codec;
+use crate::hot::Hot;
+use crate::inspect::Place;
+use crate::machine::apply_entry;
+use crate::meta::{self, Applied, Identity, OpenError};
+use crate::types::{Entry, Membership, StoredMembership};
+use crate::view::{Generation, Overlay, disk_key};
+
+/// A key above all of the log and of Raft's records.
+const END: [u8; 9] = [u8::MAX; 9];
+
+/// How far a replica has come.
+#[derive(Clone, Debug, Default)]
+pub struct Reach {
+    /// The last entry of its log. Raft elects by this order.
+    pub last: Place,
+    /// Time of the last command that is not applied; 0 when all are.
+    pub last_at_ms: u64,
+    /// Term and candidate of its vote.
+    pub vote: (u64, u64),
+    /// Each set of voters that may be in force: the applied ones, and those of later entries.
+    pub voters: Vec<BTreeSet<u64>>,
+    /// The highest index that another replica has reported as committed.
+    pub reported: u64,
+}
+
+/// Visits the entries that the state does not reflect.
+fn each_unapplied(
+    engine: &dyn Engine,
+    applied: &Applied,
+    visit: &mut dyn FnMut(Entry) -> Result<(), OpenError>,
+) -> Result<(), OpenError> {
+    let mut next = applied.last.map_or(0, |id| id.index + 1);
+    let from = next.to_be_bytes();
+    let mut one = |frame: &[u8]| {
+        let entry = codec::unseal_entry(&Bytes::copy_from_slice(frame))?;
+        if entry.log_id.index != next {
+            return Err(OpenError::Damaged(format!("log entry {next} is missing")));
+        }
+        next += 1;
+        visit(entry)
+    };
+    let mut outcome = Ok(());
+    engine.scan(Family::Log, &from, &END, &mut |_, frame| {
+        outcome = one(frame);
+        if outcome.is_ok() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    })?;
+    outcome
+}
+
+/// Reads how far the database's replica has come.
+///
+/// # Errors
+/// [`OpenError::Damaged`], [`OpenError::Storage`].
+pub fn reach(engine: &dyn Engine) -> Result<Reach, OpenError> {
+    let applied = meta::load_applied(engine)?;
+    let vote = meta::load_vote(engine)?
+        .map(|vote| codec::vote(&vote))
+        .unwrap_or_default();
+    let mut reach = Reach {
+        vote: (vote.term, vote.replica),
+        voters: applied.membership.membership().get_joint_config().clone(),
+        reported: meta::load_standings(engine)?
+            .values()
+            .map(|told| told.index)
+            .max()
+            .unwrap_or(0),
+        ..Reach::default()
+    };
+    let mut last = applied.last;
+    each_unapplied(engine, &applied, &mut |entry| {
+        last = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Membership(members) => reach.voters.extend_from_slice(members.get_joint_config()),
+            EntryPayload::Normal(command) => {
+                palyra_state::decode(&command.bytes)
+                    .map_err(|error| OpenError::Damaged(error.to_string()))?;
+                reach.last_at_ms = command.at_ms;
+            }
+            EntryPayload::Blank => {}
+        }
+        Ok(())
+    })?;
+    reach.last = crate::inspect::place(&codec::maybe_log_id(last.as_ref()).unwrap_or_default());
+    Ok(reach)
+}
+
+fn batch_of(writes: Writes, applied: &Applied) -> Batch {
+    let mut batch = Batch::new();
+    for (key, value) in writes {
+        let key = disk_key(applied.generation, &key);
+        match value {
+            Some(value) => batch.put(Family::State, key, value),
+            None => batch.delete(Family::State, key),
+        };
+    }
+    meta::put_applied(&mut batch, applied);
+    batch
+}
+
+/// Applies the whole log. A lost leader may have acknowledged entries that this replica did not know as committed.
+///
+/// # Errors
+/// As [`reach`].
+pub fn replay(engine: &dyn Engine) -> Result<(), OpenError> {
+    let mut applied = meta::load_applied(engine)?;
+    let mut hot = Hot::default();
+    each_unapplied(engine, &applied.clone(), &mut |entry| {
+        let base = Generation {
+            source: engine,
+            number: applied.generation,
+        };
+        let mut overlay = Overlay::new(base, std::mem::take(&mut hot));
+        apply_entry(&mut overlay, &mut applied, &mut Vec::new(), entry);
+        let writes;
+        (writes, hot) = overlay.into_writes();
+        Ok(engine.write(batch_of(writes, &applied))?)
+    })
+}
+
+/// Removes the log from a copy whose state is all that is wanted.
+///
+/// # Errors
+/// [`OpenError::Storage`].
+pub fn drop_log(engine: &dyn Engine) -> Result<(), OpenError> {
+    let mut batch = Batch::new();
+    batch.delete_range(Family::Log, Vec::new(), END.to_vec());
+    engine.write(batch)?;
+    engine.sync()?;
+    Ok(engine.reclaim(Family::Log, &[], &END)?)
+}
+
+/// Makes the database that of the only voter of a new group, whose first snapshot is the state after `writes`.
+///
+/// # Errors
+/// As [`reach`].
+pub fn refound(
+    engine: &dyn Engine,
+    identity: Identity,
+    at: Position,
+    writes: Writes,
+) -> Result<(), OpenError> {
+    let (term, replica) = (at.term, identity.replica_id);
+    let last = codec::to_log_id(&wire::LogId {
+        term,
+        replica,
+        index: at.index,
+    });
+    let members = Membership::new_with_defaults(vec![BTreeSet::from([replica])], []);
+    let applied = Applied {
+        last: Some(last),
+        membership: StoredMembership::new(Some(last), members),
+        generation: meta::load_applied(engine)?.generation,
+    };
+    // The end of all open work may be more than one batch holds.
+    let mut writes = writes.into_iter().peekable();
+    while writes.peek().is_some() {
+        engine.write(batch_of(writes.by_ref().take(256).collect(), &applied))?;
+    }
+    let mut batch = Batch::new();
+    batch.delete_range(Family::Log, Vec::new(), END.to_vec());
+    batch.delete_range(Family::Meta, Vec::new(), END.to_vec());
+    meta::put_vote(
+        &mut batch,
+        &codec::to_vote(&wire::Vote {
+            term,
+            replica,
+            ..Default::default()
+        }),
+    );
+    meta::put_committed(&mut batch, &last);
+    meta::put_purged(&mut batch, &last);
+    meta::put_snapshot(&mut batch, Some(&last));
+    meta::put_applied(&mut batch, &applied);
+    engine.write(batch)?;
+    engine.write(meta::identity_batch(
+        identity,
+        palyra_state::limits::FEATURE_LEVEL,
+    ))?;
+    Ok(engine.sync()?)
+}

@@ -1,0 +1,194 @@
+//! The index against journals that are written by hand.
+
+use std::time::Instant;
+
+use palyra_state::{Cursor, Digest, Id, MemRead, Row, Writes, meta, tables};
+
+use crate::{Index, Query};
+
+struct Fixture {
+    state: MemRead,
+    index: Index,
+    dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    fn new() -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        Fixture {
+            state: MemRead::new(),
+            index: Index::open(dir.path()).unwrap(),
+            dir,
+        }
+    }
+
+    fn put(&mut self, key: Vec<u8>, value: &impl prost::Message) {
+        self.state
+            .absorb(&Writes::from([(key, Some(value.encode_to_vec().into()))]));
+    }
+
+    /// Appends a row, and returns its subject.
+    fn say(&mut self, action: &str, name: &str, value: &str) -> Id {
+        let mut meta = meta(&self.state);
+        meta.journal_last.index += 1;
+        let hash = Digest::of(format!("{} {value}", meta.journal_last.index).as_bytes());
+        let id = Id::from_slice(&hash.to_bytes()[..16]).unwrap();
+        let row = Row {
+            index: meta.journal_last.index,
+            actor: "operator/ann".to_owned(),
+            action: action.to_owned(),
+            subject: id.to_string(),
+            detail: [(name.to_owned(), value.to_owned())].into(),
+            hash,
+            ..Row::default()
+        };
+        self.put(tables::JOURNAL.key((row.index, 0u32)), &row);
+        self.put(tables::META.key(()), &meta);
+        id
+    }
+
+    fn hits(&mut self, text: &str, is_viewer: bool, before: Option<u64>) -> Vec<crate::Hit> {
+        while !self.index.follow(&self.state).unwrap() {}
+        let before = before.map(|index| Cursor { index, ordinal: 0 });
+        self.index
+            .find(&self.state, &Query::parse(text).unwrap(), is_viewer, before, 50)
+            .unwrap()
+    }
+
+    fn find(&mut self, text: &str) -> Vec<u64> {
+        self.hits(text, false, None)
+            .iter()
+            .map(|hit| hit.row.index)
+            .collect()
+    }
+}
+
+#[test]
+fn words_phrases_and_beginnings_are_found_newest_first() {
+    let mut it = Fixture::new();
+    for reason in ["disk full in Plzeň", "full disk on web-1", "stolen OR lost"] {
+        it.say("node.cordoned", "reason", reason);
+    }
+    for (text, rows) in [
+        ("DISK full", &[2, 1][..]),
+        ("“disk full”", &[1]),
+        ("plzen", &[1]),
+        ("web-1", &[2]),
+        ("sto*", &[3]),
+        ("sto", &[]),
+        ("disk OR lost", &[]),
+        ("ann node.cordoned", &[3, 2, 1]),
+    ] {
+        assert_eq!(it.find(text), rows, "{text}");
+    }
+    assert_eq!(it.hits("disk", false, Some(2))[0].row.index, 1);
+    assert!(it.hits("disk", false, Some(1)).is_empty());
+}
+
+#[test]
+fn no_query_shows_a_viewer_what_is_hidden_or_is_taken_for_syntax() {
+    let mut it = Fixture::new();
+    it.say("pairing.attempt", "source", "secret");
+    assert_eq!(it.find("pairing secret"), [1]);
+    assert!(it.hits("pairing", true, None)[0].row.detail.is_empty());
+    let pieces = [
+        "\"", ")", "(", " OR ", " hidden:", "*", "\0", "^", " NOT ", "{", "'", "Ⅷ", " ",
+    ];
+    for number in 0..pieces.len().pow(3) {
+        let [a, b, c] = [0, 1, 2].map(|place| pieces[number / pieces.len().pow(place) % pieces.len()]);
+        assert!(
+            it.hits(&format!("pairing{a}{b}secret{c}"), true, None).is_empty(),
+            "{a}{b}{c}"
+        );
+    }
+}
+
+#[test]
+fn output_is_found_without_its_escapes() {
+    let mut it = Fixture::new();
+    let id = it.say("dispatch.finished", "state", "failed");
+    it.put(
+        tables::RESULTS.key(id),
+        &tables::Blob {
+            bytes: r#"{"said":"one\nfan stopped"}"#.into(),
+        },
+    );
+    it.put(
+        tables::LOG_TAILS.key(id),
+        &tables::Blob {
+            bytes: "\x1b[31mERROR\x1b[0m too hot".into(),
+        },
+    );
+    assert_eq!(it.hits("fan", true, None)[0].excerpt, "fan stopped");
+    assert_eq!(it.hits("error", true, None)[0].excerpt, "ERROR too hot");
+}
+
+#[test]
+fn trimmed_rows_and_those_of_another_journal_are_forgotten() {
+    let mut it = Fixture::new();
+    for _ in 0..2 {
+        it.say("node.cordoned", "reason", "early");
+    }
+    assert_eq!(it.find("early"), [2, 1]);
+    let mut trimmed = meta(&it.state);
+    (trimmed.journal_trimmed.index, trimmed.journal_first.index) = (1, 2);
+    it.put(tables::META.key(()), &trimmed);
+    it.say("node.cordoned", "reason", "early");
+    assert_eq!(it.find("early"), [3, 2]);
+    it.state = MemRead::new();
+    for _ in 0..3 {
+        it.say("node.cordoned", "reason", "other");
+    }
+    assert_eq!((it.find("early"), it.find("other")), (vec![], vec![3, 2, 1]));
+}
+
+/// Prints the figures of docs/search.md. PALYRA_SEARCH_ROWS sets the size.
+#[test]
+fn every_row_of_many_is_found() {
+    let (mut it, rows) = (
+        Fixture::new(),
+        std::env::var("PALYRA_SEARCH_ROWS").map_or(5_000, |rows| rows.parse().unwrap()),
+    );
+    let reason = |n: usize| {
+        format!(
+            "disk {} percent full on host{} at site{} since {n}",
+            n % 100,
+            n % 4_999,
+            n % 7
+        )
+    };
+    let ids: Vec<Id> = (0..rows)
+        .map(|n| it.say("node.cordoned", "reason", &reason(n)))
+        .collect();
+    let begun = Instant::now();
+    assert_eq!(it.find("disk").len(), 50);
+    let bytes: u64 = it
+        .dir
+        .path()
+        .read_dir()
+        .unwrap()
+        .map(|file| file.unwrap().metadata().unwrap().len())
+        .sum();
+    println!(
+        "{rows} rows: built in {:.1?}, {} MiB",
+        begun.elapsed(),
+        bytes >> 20
+    );
+    for kind in ["id", "frequent", "two words", "phrase", "beginning"] {
+        let timed = |n: usize| {
+            let text = match kind {
+                "id" => ids[n].to_string(),
+                "frequent" => "disk".to_owned(),
+                "two words" => format!("host{} site{}", n % 4_999, n % 7),
+                "phrase" => format!("\"disk {} percent\"", n % 100),
+                _ => format!("host{}*", n % 89 + 10),
+            };
+            let begun = Instant::now();
+            assert!(!it.find(&text).is_empty(), "{text}");
+            begun.elapsed()
+        };
+        let mut times: Vec<_> = (0..200).map(|n| n * 104_729 % rows).map(timed).collect();
+        times.sort();
+        println!("{kind}: median {:.1?}, p99 {:.1?}", times[100], times[197]);
+    }
+}

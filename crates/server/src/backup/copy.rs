@@ -1,0 +1,178 @@
+//! A database on which no replica runs: a checkpoint, an unpacked backup, or a surviving folder.
+
+use std::fs::{self, File};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+
+use palyra_backup::{Contents, Manifest, Reader, size_text};
+use palyra_pki::{Kek, KeyPair, Keyring, Purpose, Root, layout};
+use palyra_replica::View;
+use palyra_state::access::OperatorStatus;
+use palyra_state::cluster::Cluster;
+use palyra_state::{Id, access, ca, cluster, dispatch, journal, limits, nodes, vault};
+use palyra_storage::{Family, Options, RocksEngine, Snapshot as _};
+
+use crate::exit::{Code, Failure};
+use crate::files;
+use crate::startup::{engine_failure, open_failure};
+
+/// Bytes that a backup leaves free on a disk, which a replica may be using.
+const RESERVE: u64 = 256 << 20;
+
+/// A private folder that is removed when it is dropped.
+pub(super) struct Scratch(pub(super) PathBuf);
+
+impl Scratch {
+    pub(super) fn within(parent: &Path) -> Result<Scratch, Failure> {
+        let path = parent.join(format!(
+            "palyra-{}",
+            Id::from_bytes(palyra_platform::new_ulid_bytes())
+        ));
+        files::make_private_dir(&path)?;
+        Ok(Scratch(path))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Refuses to fill the disk of `dir` with `size` bytes.
+pub(super) fn check_room(dir: &Path, size: u64) -> Result<(), Failure> {
+    let free = nix::sys::statvfs::statvfs(dir)
+        .map_or(u64::MAX, |disk| disk.blocks_available() * disk.fragment_size());
+    let needed = size.saturating_add(RESERVE);
+    if free >= needed {
+        return Ok(());
+    }
+    let (dir, free, needed) = (dir.display(), size_text(free), size_text(needed));
+    Err(Failure::new(
+        Code::Disk,
+        format!("{dir} has {free} free, and {needed} are needed; free some space"),
+    ))
+}
+
+/// An open database.
+pub(super) struct Database(pub(super) RocksEngine);
+
+/// The keys of the cluster whose state a database holds.
+pub(super) struct Keys {
+    pub(super) kek: Kek,
+    pub(super) root: Root,
+}
+
+impl Database {
+    pub(super) fn open(db: &Path) -> Result<Database, Failure> {
+        RocksEngine::open(db, Options::default())
+            .map(Database)
+            .map_err(engine_failure)
+    }
+
+    /// Unpacks a backup into the new folder `db`, and compares its state with its manifest.
+    pub(super) fn unpack(
+        file: &Path,
+        ring: &Keyring,
+        db: &Path,
+        read: &mut dyn FnMut(usize),
+    ) -> Result<(Database, Manifest), Failure> {
+        let refused = |error: palyra_backup::Error| {
+            let code = match error {
+                palyra_backup::Error::Future(_) => Code::Unsupported,
+                palyra_backup::Error::WrongKey(_) => Code::Auth,
+                palyra_backup::Error::Io(_) => Code::Precondition,
+                _ => Code::BackupDamaged,
+            };
+            Failure::new(code, format!("{} {error}; {}", file.display(), error.next()))
+        };
+        let reader = File::open(file)
+            .map_err(Into::into)
+            .and_then(Reader::new)
+            .map_err(refused)?;
+        let manifest = reader.manifest().clone();
+        files::make_private_dir(db)?;
+        check_room(db, reader.size())?;
+        reader.unpack(ring, db, read).map_err(refused)?;
+        let database = Database::open(db)?;
+        let view = database.view()?;
+        if view.index() != manifest.index
+            || palyra_state::state_hash(&view).to_string() != manifest.state_hash
+        {
+            return Err(refused(palyra_backup::Error::Damaged(
+                "its state is not that of its manifest",
+            )));
+        }
+        Ok((database, manifest))
+    }
+
+    pub(super) fn view(&self) -> Result<View, Failure> {
+        View::of(&self.0).map_err(|error| open_failure(&error))
+    }
+
+    /// Reads every block of the state with its checksum, and follows the journal's chain.
+    pub(super) fn verify(&self) -> Result<(), Failure> {
+        self.0
+            .scan(Family::State, &[], &[u8::MAX; 8], &mut |_, _| {
+                ControlFlow::Continue(())
+            })
+            .map_err(engine_failure)?;
+        journal::verify_all(&self.view()?)
+            .map(drop)
+            .map_err(|broken| Failure::new(Code::Problems, format!("its journal is broken: {broken}")))
+    }
+}
+
+/// The cluster's record, if this release understands its state.
+pub(super) fn cluster_of(view: &View) -> Result<Cluster, Failure> {
+    let born =
+        cluster::cluster(view).ok_or_else(|| Failure::new(Code::Precondition, "it holds no state yet"))?;
+    let (level, known) = (born.feature_level, limits::FEATURE_LEVEL);
+    if level > known {
+        let message =
+            format!("its feature level is {level}, and this palyrad knows {known}; use a later release");
+        return Err(Failure::new(Code::Unsupported, message));
+    }
+    Ok(born)
+}
+
+/// Finds the KEK that seals, and opens the root that signs.
+pub(super) fn keys_of(view: &View, ring: &Keyring) -> Result<Keys, Failure> {
+    let (born, keks, mut ring) = (cluster_of(view)?, vault::keks(view), ring.clone());
+    ring.add_predecessors(&keks.predecessors);
+    let context = layout::root_context(&born.cluster_id.to_string());
+    let kek = match keks.current.as_str() {
+        "" => ring.keys().iter().find(|kek| {
+            kek.open(Purpose::RootKey, &context, &born.root_key_sealed)
+                .is_ok()
+        }),
+        id => ring.get(id),
+    };
+    let (Some(kek), Ok(key)) = (kek, ring.open(Purpose::RootKey, &context, &born.root_key_sealed)) else {
+        return Err(Failure::new(
+            Code::Auth,
+            "the cluster's current KEK is missing; put it into kek.next of the folder",
+        ));
+    };
+    let key = KeyPair::from_pkcs8(&key).map_err(anyhow::Error::from)?;
+    let root = Root::open(born.root_cert_der.to_vec(), key).map_err(anyhow::Error::from)?;
+    Ok(Keys {
+        kek: kek.clone(),
+        root,
+    })
+}
+
+pub(super) fn contents_of(view: &View) -> Contents {
+    let (trusted, registry, jobs) = (ca::ca(view).devices, nodes::totals(view), dispatch::totals(view));
+    let operators = access::operators(view).into_iter();
+    Contents {
+        devices: trusted,
+        revoked_devices: (registry.devices + registry.bans).saturating_sub(trusted),
+        operators: operators
+            .filter(|one| one.status() == OperatorStatus::Active)
+            .count() as u64,
+        secrets: vault::secrets(view).len() as u64,
+        jobs: jobs.open + jobs.finished,
+        journal_rows: palyra_state::meta(view).journal_rows,
+    }
+}

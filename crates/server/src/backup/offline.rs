@@ -1,0 +1,81 @@
+//! `palyrad offline`: the part of `palyra backup restore` and `palyra cluster recover` that needs the database.
+
+use std::io;
+use std::path::Path;
+
+use palyra_backup::Progress;
+use palyra_backup::offline::{Request, Restored, Target};
+use palyra_pki::{Keyring, layout};
+use serde_json::{Value, json};
+
+use super::copy::{Database, Scratch};
+use super::found::{Founded, NewFolder};
+use super::recovery;
+use crate::exit::{Code, Failure};
+
+/// Reads a request from standard input, and prints its answer or refusal.
+pub(crate) fn answer() -> Result<(), Failure> {
+    let request = serde_json::from_reader(io::stdin().lock()).map_err(|_| {
+        Failure::new(
+            Code::Usage,
+            "palyra and palyrad are of different releases; install both from one",
+        )
+    });
+    let answer = request.and_then(carry_out).map_err(Failure::into_refusal);
+    Ok(serde_json::to_writer(io::stdout(), &answer).map_err(anyhow::Error::from)?)
+}
+
+fn carry_out(request: Request) -> Result<Value, Failure> {
+    Ok(match request {
+        Request::Survey(folders) => json!(recovery::survey(&folders)?),
+        Request::Recover(survey, target) => json!(recovery::recover(&survey, &target)?),
+        Request::Restore { file, kek, target } => {
+            let ring = Keyring::from_text(&kek).map_err(|error| Failure::new(Code::Usage, error))?;
+            let mut progress = Progress::new(file.metadata().map_or(0, |found| found.len()));
+            let read = &mut |bytes| progress.add(bytes);
+            json!(match &target.data_dir {
+                Some(dir) => restore(&file, &ring, &target, dir, read)?,
+                None => trial(&file, &ring, &target, &std::env::temp_dir(), read)?,
+            })
+        }
+    })
+}
+
+fn source(file: &Path) -> String {
+    format!("backup {}", file.file_name().unwrap_or_default().display())
+}
+
+fn restore(
+    file: &Path,
+    ring: &Keyring,
+    target: &Target,
+    dir: &Path,
+    read: &mut dyn FnMut(usize),
+) -> Result<Restored, Failure> {
+    let folder = NewFolder::make(dir)?;
+    let (database, manifest) = Database::unpack(file, ring, &dir.join(layout::DB), read)?;
+    let founded = Founded::on(database, ring, target, None, source(file))?;
+    Ok(Restored {
+        last_at_ms: manifest.taken_at_ms,
+        ..folder.complete(founded)?
+    })
+}
+
+/// Restores a backup below `scratch`, reads all of it, and removes it again.
+pub(super) fn trial(
+    file: &Path,
+    ring: &Keyring,
+    target: &Target,
+    scratch: &Path,
+    read: &mut dyn FnMut(usize),
+) -> Result<Restored, Failure> {
+    let scratch = Scratch::within(scratch)?;
+    let (database, manifest) = Database::unpack(file, ring, &scratch.0, read)?;
+    database.verify()?;
+    Ok(Restored {
+        cluster_id: String::new(),
+        last_at_ms: manifest.taken_at_ms,
+        credential: String::new(),
+        ..Founded::on(database, ring, target, None, source(file))?.report
+    })
+}

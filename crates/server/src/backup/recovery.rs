@@ -1,0 +1,268 @@
+//! A new cluster from the folders that are left of one which has lost its majority.
+//!
+//! Invariants: the folders stay locked from the survey to the fence; they are fenced before the new folder can start;
+//! their logs and states are not changed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use palyra_backup::offline::{Folder, Restored, Survey, Target};
+use palyra_pki::{Keyring, layout};
+use palyra_replica::offline::{self, Reach};
+use palyra_state::cluster;
+
+use super::copy::{self, Database};
+use super::found::{Founded, NewFolder};
+use crate::config::Config;
+use crate::exit::{Code, Failure};
+use crate::files::{self, FolderLock};
+use crate::kek::KekStore;
+use crate::startup::{engine_failure, open_failure};
+
+/// The file in a folder that a recovery has replaced. It holds the new cluster's id.
+const FENCED: &str = "fenced";
+
+/// Refuses the folder of a cluster that was recovered.
+pub(crate) fn refuse_fenced(dir: &Path) -> Result<(), Failure> {
+    let path = dir.join(FENCED);
+    if !path.exists() {
+        return Ok(());
+    }
+    let successor = String::from_utf8_lossy(&files::read(&path)?).trim().to_owned();
+    let message = format!(
+        "{} is fenced: its cluster was recovered as {successor}; join that one with an empty folder",
+        dir.display()
+    );
+    Err(Failure::new(Code::Fenced, message))
+}
+
+/// A locked folder.
+struct Survivor {
+    shown: Folder,
+    config: Config,
+    usable: Option<Usable>,
+    _lock: FolderLock,
+}
+
+struct Usable {
+    database: Database,
+    reach: Reach,
+    names: BTreeMap<u64, String>,
+}
+
+impl Usable {
+    fn open(config: &Config, shown: &mut Folder) -> Result<Usable, Failure> {
+        let db = config.replica.data_dir.join(layout::DB);
+        if !db.join("CURRENT").exists() {
+            return Err(Failure::new(Code::Absent, "it has no database"));
+        }
+        let database = Database::open(&db)?;
+        database.verify()?;
+        let owner = palyra_replica::identity(&database.0).map_err(|error| open_failure(&error))?;
+        if let Some(index) = palyra_replica::diverged_at(&database.0).map_err(|error| open_failure(&error))? {
+            return Err(Failure::new(
+                Code::Diverged,
+                format!("its state differs from a majority's at index {index}"),
+            ));
+        }
+        let own = &config.replica;
+        if owner.is_none_or(|owner| {
+            owner.replica_id != own.id || owner.cluster_id.to_string() != own.present_id()
+        }) {
+            return Err(Failure::new(Code::Foreign, "its database is another replica's"));
+        }
+        let view = database.view()?;
+        copy::cluster_of(&view)?;
+        let reach = offline::reach(&database.0).map_err(|error| open_failure(&error))?;
+        let names = cluster::replicas(&view)
+            .into_iter()
+            .map(|one| (one.id, one.name))
+            .collect();
+        let usable = Usable {
+            database,
+            reach,
+            names,
+        };
+        let Reach {
+            last,
+            last_at_ms,
+            vote,
+            ..
+        } = usable.reach;
+        (shown.term, shown.last_index) = (last.term, last.index);
+        (shown.vote_term, shown.vote) = (vote.0, usable.name(vote.1));
+        shown.last_at_ms = last_at_ms.max(palyra_state::clock(&view));
+        shown.applied_index = view.index();
+        shown.state_hash = palyra_state::state_hash(&view).to_string();
+        Ok(usable)
+    }
+
+    fn name(&self, id: u64) -> String {
+        self.names.get(&id).cloned().unwrap_or_else(|| id.to_string())
+    }
+}
+
+/// Locks and reads the folders; the best comes first.
+fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
+    let mut all: Vec<Survivor> = Vec::new();
+    for path in paths.iter().collect::<BTreeSet<_>>() {
+        if !path.join(layout::CONFIG).exists() {
+            let message = format!(
+                "{} has no {}; name only folders of replicas",
+                path.display(),
+                layout::CONFIG
+            );
+            return Err(Failure::new(Code::Precondition, message));
+        }
+        let config = Config::load(&path.join(layout::CONFIG))?;
+        if let Some(other) = all
+            .iter()
+            .find(|one| one.config.replica.present_id() != config.replica.present_id())
+        {
+            let (one, other) = (path.display(), other.shown.path.display());
+            return Err(Failure::new(
+                Code::Foreign,
+                format!("{one} and {other} are of different clusters; name those of one"),
+            ));
+        }
+        let lock = FolderLock::claim(&config.replica.data_dir)?;
+        refuse_fenced(&config.replica.data_dir)?;
+        let mut shown = Folder {
+            path: path.clone(),
+            replica: config.replica.name.clone(),
+            ..Folder::default()
+        };
+        let usable = Usable::open(&config, &mut shown)
+            .map_err(|failure| shown.problem = cause_of(&failure))
+            .ok();
+        all.push(Survivor {
+            shown,
+            config,
+            usable,
+            _lock: lock,
+        });
+    }
+    all.sort_by_key(|one| Reverse(one.usable.as_ref().map(|usable| usable.reach.last)));
+    Ok(all)
+}
+
+/// The next step of a failure is for a cluster that still has its majority.
+fn cause_of(failure: &Failure) -> String {
+    failure
+        .to_string()
+        .split("; ")
+        .next()
+        .unwrap_or_default()
+        .to_owned()
+}
+
+fn best(all: &[Survivor]) -> Result<&Usable, Failure> {
+    all.first()
+        .and_then(|first| first.usable.as_ref())
+        .ok_or_else(|| {
+            let problems: Vec<_> = all
+                .iter()
+                .map(|one| format!("{}: {}", one.shown.replica, one.shown.problem))
+                .collect();
+            let message = format!(
+                "no folder can be used ({}); see palyra backup restore --help",
+                problems.join(". ")
+            );
+            Failure::new(Code::Damaged, message)
+        })
+}
+
+/// An acknowledged write is on a majority. Unless the missing voters are one, a survivor has it, and so has the best.
+fn judge(all: &[Survivor]) -> Result<Survey, Failure> {
+    let best = best(all)?;
+    let usable = || {
+        all.iter()
+            .filter_map(|one| Some((one.config.replica.id, one.usable.as_ref()?)))
+    };
+    let present: BTreeSet<u64> = usable().map(|(id, _)| id).collect();
+    let sets = || best.reach.voters.iter();
+    let missing: BTreeSet<_> = sets().flat_map(|voters| voters.difference(&present)).collect();
+    let reported = usable().map(|(_, one)| one.reach.reported).max().unwrap_or(0);
+    Ok(Survey {
+        cluster_id: all[0].config.replica.present_id().to_owned(),
+        folders: all.iter().map(|one| one.shown.clone()).collect(),
+        missing: missing.into_iter().map(|id| best.name(*id)).collect(),
+        has_majority: sets().all(|voters| voters.intersection(&present).count() > voters.len() / 2),
+        may_lose_writes: reported > best.reach.last.index
+            || sets().any(|voters| voters.difference(&present).count() > voters.len() / 2),
+        known_lost_entries: reported.saturating_sub(best.reach.last.index),
+    })
+}
+
+pub(super) fn survey(paths: &[PathBuf]) -> Result<Survey, Failure> {
+    judge(&open_all(paths)?)
+}
+
+/// Makes the new cluster, if the folders are still as the operator was told.
+pub(super) fn recover(told: &Survey, target: &Target) -> Result<Restored, Failure> {
+    let dir = target
+        .data_dir
+        .as_ref()
+        .ok_or_else(|| Failure::new(Code::Usage, "give --data-dir"))?;
+    let folder = NewFolder::make(dir)?;
+    let all = open_all(
+        &told
+            .folders
+            .iter()
+            .map(|one| one.path.clone())
+            .collect::<Vec<_>>(),
+    )?;
+    if judge(&all)? != *told {
+        return Err(Failure::new(
+            Code::Precondition,
+            "the folders have changed meanwhile; run the command again",
+        ));
+    }
+    let ring = keks_of(&all)?;
+    let db = dir.join(layout::DB);
+    best(&all)?.database.0.checkpoint(&db).map_err(engine_failure)?;
+    std::fs::set_permissions(&db, std::fs::Permissions::from_mode(0o700)).map_err(anyhow::Error::from)?;
+    let database = Database::open(&db)?;
+    offline::replay(&database.0).map_err(|error| open_failure(&error))?;
+    let from = &all[0].shown;
+    let founded = Founded::on(
+        database,
+        &ring,
+        target,
+        Some(&from.path),
+        format!("folder of {}", from.replica),
+    )?;
+    let fences: Vec<_> = all
+        .iter()
+        .map(|one| one.config.replica.data_dir.join(FENCED))
+        .collect();
+    let successor = format!("{}\n", founded.report.cluster_id);
+    let fenced = fences
+        .iter()
+        .try_for_each(|fence| files::replace(fence, successor.as_bytes(), 0o644));
+    fenced
+        .map_err(Failure::from)
+        .and_then(|()| folder.complete(founded))
+        .inspect_err(|_| {
+            for fence in &fences {
+                let _ = files::remove(fence);
+            }
+        })
+}
+
+/// The keys of all folders: during a rekey the best log may name one that only another folder has.
+fn keks_of(all: &[Survivor]) -> Result<Keyring, Failure> {
+    let (mut ring, mut problem) = (Keyring::default(), None);
+    for one in all {
+        match KekStore::load(&one.config) {
+            Ok(store) => store.ring().keys().iter().for_each(|kek| ring.add(kek)),
+            Err(error) => problem = Some(error),
+        }
+    }
+    match problem {
+        Some(error) if ring.keys().is_empty() => Err(error.into()),
+        _ => Ok(ring),
+    }
+}

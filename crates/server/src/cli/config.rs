@@ -1,0 +1,70 @@
+//! `palyrad config`: checks a configuration without starting anything, and prints the defaults.
+
+use std::path::Path;
+
+use clap::Subcommand;
+
+use super::ConfigFile;
+use crate::config::{Config, DEFAULTS, Environment};
+use crate::exit::Failure;
+use crate::files::ReplicaFiles;
+use crate::startup::{replica_config, tls_of};
+use crate::{api, lapsed};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Checks a configuration, the variables that override it and the files that it names.
+    #[command(after_help = "Example:\n  palyrad config check --config /var/lib/palyra/r1/palyrad.toml")]
+    Check(ConfigFile),
+    /// Prints every key with its default, as a commented palyrad.toml.
+    #[command(after_help = "Example:\n  palyrad config defaults")]
+    Defaults,
+}
+
+pub(super) fn run(verb: Verb) -> Result<(), Failure> {
+    match verb {
+        Verb::Check(file) => check(&file.config),
+        Verb::Defaults => super::print(DEFAULTS.as_bytes()),
+    }
+}
+
+pub(super) fn check(path: &Path) -> Result<(), Failure> {
+    let config = Config::load(path)?;
+    let mut files = ReplicaFiles::load(&config)?;
+    lapsed::sign_anew(&config, &mut files)?;
+    let tls = tls_of(&config, &files)?;
+    if !config.listen_addresses().http.is_empty() {
+        api::check(&config, &tls)?;
+    }
+    replica_config(&config)?;
+    let (listens, told) = (config.listen_addresses(), config.advertised_addresses());
+    println!(
+        "{}: replica {} ({}) of cluster {}",
+        path.display(),
+        config.replica.id,
+        config.replica.name,
+        config.replica.cluster_id
+    );
+    for (name, listen, advertised) in [
+        ("node", &listens.node, &told.node),
+        ("enrol", &listens.enrol, &told.enrol),
+        ("peers", &listens.peers, &told.peers),
+        ("metrics", &listens.metrics, &told.metrics),
+        ("quic", &listens.quic, &told.quic),
+        ("http", &listens.http, &told.http),
+    ] {
+        if listen.is_empty() {
+            println!("  {name:<8} is off");
+            continue;
+        }
+        println!("  {name:<8} listens on {listen}, others are told {advertised}");
+    }
+    let environment = Environment::of_process()?;
+    for (key, variable) in environment.keys() {
+        println!("  {key} is set by {variable}");
+    }
+    for variable in environment.ignored {
+        eprintln!("palyrad: warning: {variable} names no section of the configuration, and is ignored");
+    }
+    Ok(())
+}

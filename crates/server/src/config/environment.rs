@@ -1,0 +1,222 @@
+//! Keys of the configuration from the environment: `PALYRAD_LIMITS_SESSIONS` overrides `limits.sessions`.
+//!
+//! What never lives here: a list of keys. The deserializer of [`Config`] is asked for sections, keys and types, so a
+//! new key has its variable at once.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+use toml::{Table, Value};
+
+use super::{Config, ConfigError, explain};
+
+const PREFIX: &str = "PALYRAD_";
+
+/// The keys that the environment sets.
+#[derive(Debug, Default)]
+pub(crate) struct Environment {
+    /// Values by section and key.
+    values: BTreeMap<(String, String), Value>,
+    /// Variables with our prefix that name no section. They may be a wrapper script's own.
+    pub(crate) ignored: Vec<String>,
+}
+
+impl Environment {
+    /// Reads the variables of this process.
+    pub(crate) fn of_process() -> Result<Environment, ConfigError> {
+        Environment::read(std::env::vars_os())
+    }
+
+    fn read(variables: impl Iterator<Item = (OsString, OsString)>) -> Result<Environment, ConfigError> {
+        let mut environment = Environment::default();
+        for (name, raw) in variables {
+            let (name, text) = (name.to_string_lossy(), raw.to_string_lossy());
+            let Some(rest) = name.strip_prefix(PREFIX).map(str::to_ascii_lowercase) else {
+                continue;
+            };
+            let text = text.trim();
+            if text.is_empty() || rest == "config" || is_service_link(&rest, text) {
+                continue;
+            }
+            let mut splits = rest
+                .rmatch_indices('_')
+                .map(|(at, _)| (&rest[..at], &rest[at + 1..]));
+            let Some((section, key)) = splits.find(|(section, _)| accepts(section, Table::new()).is_ok())
+            else {
+                environment.ignored.push(name.into_owned());
+                continue;
+            };
+            let refuse =
+                |cause: &str| ConfigError(format!("{name}: {section}.{key}: {}", explain::problem(cause)));
+            raw.to_str().ok_or_else(|| refuse("the value is not UTF-8"))?;
+            let value = typed(section, key, text).map_err(|cause| refuse(&cause))?;
+            environment
+                .values
+                .insert((section.to_owned(), key.to_owned()), value);
+        }
+        Ok(environment)
+    }
+
+    /// Each dotted key that is set, with its variable.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = (String, String)> {
+        self.values.keys().map(|(section, key)| {
+            (
+                format!("{section}.{key}"),
+                format!("{PREFIX}{section}_{key}").to_ascii_uppercase(),
+            )
+        })
+    }
+
+    /// Deserializes a file's text with these keys in place of its own.
+    pub(super) fn over(&self, text: &str) -> Result<Config, toml::de::Error> {
+        let mut file: Table = text.parse()?;
+        for ((section, key), value) in &self.values {
+            if let Value::Table(section) = file.entry(section).or_insert_with(|| Table::new().into()) {
+                section.insert(key.clone(), value.clone());
+            }
+        }
+        // The variables were checked when they were read, and only an error from the text knows its line.
+        file.try_into()
+            .map_err(|error| toml::from_str::<Config>(text).err().unwrap_or(error))
+    }
+}
+
+/// Whether Kubernetes has set the variable, for a Service named `palyrad` or `palyrad-http`, say.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let words: Vec<&str> = name.split('_').collect();
+    let marks = |pair: &[&str]| match pair {
+        ["service", "host" | "port"] => true,
+        ["port", number] => number.parse::<u16>().is_ok(),
+        _ => false,
+    };
+    words.windows(2).any(marks) || (words.last() == Some(&"port") && value.contains("://"))
+}
+
+/// The text as the type of its key. A string is tried first, so that a client id of digits stays text.
+fn typed(section: &str, key: &str, text: &str) -> Result<Value, String> {
+    let offer =
+        |value: Value| accepts(section, Table::from_iter([(key.to_owned(), value.clone())])).map(|()| value);
+    let cause = match offer(text.into()) {
+        Err(cause) if cause.starts_with("invalid type") => cause,
+        settled => return settled,
+    };
+    if cause.ends_with("a sequence") && !text.starts_with('[') {
+        let items: Vec<&str> = text
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+            .collect();
+        return offer(items.into());
+    }
+    let literal = text
+        .parse::<Value>()
+        .or_else(|_| text.to_ascii_lowercase().parse());
+    offer(literal.map_err(|_| cause)?)
+}
+
+/// Whether a configuration may hold this section. serde tells missing fields last, after it has taken all others.
+fn accepts(name: &str, section: Table) -> Result<(), String> {
+    match Table::from_iter([(name.to_owned(), section.into())]).try_into::<Config>() {
+        Err(error) if !error.message().starts_with("missing field") => Err(error.message().to_owned()),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    const FILE: &str = "[replica]\nid = 1\nname = 'r1'\ncluster_id = '01JD7Z8QK3M5N7P9R1S3T5V7X9'\n\
+                        trust_domain = 'palyra.internal'\n";
+
+    fn environment(variables: &[&str]) -> Result<Environment, ConfigError> {
+        let pairs = variables.iter().map(|pair| pair.split_once('=').unwrap());
+        Environment::read(pairs.map(|(name, value)| (format!("{PREFIX}{name}").into(), value.into())))
+    }
+
+    pub(in crate::config) fn config(more: &str, variables: &[&str]) -> Result<Config, ConfigError> {
+        Config::parse_in(
+            &environment(variables)?,
+            &format!("{FILE}{more}"),
+            Path::new("/d/p.toml"),
+        )
+    }
+
+    #[test]
+    fn every_key_of_the_example_has_a_variable() {
+        let (mut file, mut variables, mut section) = (String::new(), Vec::new(), "replica".to_owned());
+        for line in crate::config::DEFAULTS.lines() {
+            let line = line.trim_start_matches("# ");
+            for (key, value) in line.parse::<Table>().unwrap_or_default() {
+                if key == "replica" {
+                    continue;
+                }
+                file += &format!("{line}\n");
+                if line.starts_with('[') {
+                    section = key;
+                    continue;
+                }
+                let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                variables.push(format!("{section}_{key}=").to_uppercase() + &text);
+            }
+        }
+        assert!(variables.len() > 60);
+        let variables: Vec<&str> = variables.iter().map(String::as_str).collect();
+        assert_eq!(
+            format!("{:?}", config("", &variables).unwrap()),
+            format!("{:?}", config(&file, &[]).unwrap())
+        );
+    }
+
+    #[test]
+    fn a_variable_overrides_the_file_in_the_type_of_its_key() {
+        let variables = [
+            "REPLICA_NAME=7",
+            "REPLICA_ID= 7\r",
+            "KEK_COMMAND=cat, key",
+            "CERTIFICATES_SHORT_LIVES=True",
+            "LOG_LEVEL=",
+        ];
+        let config = config("", &variables).unwrap();
+        assert_eq!((config.replica.name.as_str(), config.replica.id), ("7", 7));
+        assert_eq!(config.kek.command, ["cat", "key"]);
+        assert!(config.certificates.short_lives);
+    }
+
+    #[test]
+    fn variables_of_others_set_nothing() {
+        let found = environment(&[
+            "CONFIG=/d/p.toml",
+            "PORT=tcp://10.0.0.1:7440",
+            "QUIC_PORT=udp://10.0.0.1:7443",
+            "HTTP_SERVICE_HOST=10.0.0.1",
+            "HTTP_SERVICE_PORT_API=7440",
+            "HTTP_PORT_7440_TCP_PORT=7440",
+            "EXTRA_ARGS=-v",
+        ])
+        .unwrap();
+        assert!(found.values.is_empty());
+        assert_eq!(found.ignored, ["PALYRAD_EXTRA_ARGS"]);
+    }
+
+    #[test]
+    fn a_refusal_names_the_variable_or_the_line() {
+        for (variable, cause) in [
+            ("LIMITS_SESIONS=20", "did you mean `sessions`"),
+            ("LIMITS_SESSIONS=2", "out of bounds"),
+            ("LIMITS_SESSIONS=many", "a whole number"),
+            ("TIMERS_DRAIN=1m", "less than timers.shutdown"),
+        ] {
+            let told = config("", &[variable]).unwrap_err().0;
+            let name = variable.split('=').next().unwrap();
+            assert!(
+                told.starts_with(&format!("{PREFIX}{name}: ")) && told.contains(cause),
+                "{told}"
+            );
+        }
+        let told = config("x = 1", &["LOG_LEVEL=warn"]).unwrap_err().0;
+        assert!(told.starts_with("/d/p.toml:6: replica.x"), "{told}");
+    }
+}

@@ -1,0 +1,111 @@
+//! The writer of log lines, which keeps the newest ones for a debug bundle.
+//!
+//! Invariant: lines of libraries below `warn` are never kept, because they may quote headers and frames.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::sync::{Mutex, PoisonError};
+
+use tracing::{Level, Metadata};
+use tracing_subscriber::fmt::MakeWriter;
+
+/// A few thousand lines, which fit into one message between replicas.
+const KEPT_BYTES: usize = 512 * 1024;
+/// One line must not push all others out.
+const LINE_BYTES: usize = 4 * 1024;
+
+static KEPT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
+
+/// Writes to standard error. The subscriber hands over one whole line at a time.
+#[derive(Default)]
+pub(super) struct Tee {
+    keeps: bool,
+}
+
+impl MakeWriter<'_> for Tee {
+    type Writer = Tee;
+
+    fn make_writer(&self) -> Tee {
+        Tee::default()
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Tee {
+        Tee {
+            keeps: event.target().starts_with("palyra") || *event.level() <= Level::WARN,
+        }
+    }
+}
+
+impl Write for Tee {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.keeps {
+            keep(&mut KEPT.lock().unwrap_or_else(PoisonError::into_inner), line);
+        }
+        io::stderr().write_all(line).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn keep(kept: &mut VecDeque<u8>, line: &[u8]) {
+    let line = line[..line.len().min(LINE_BYTES)].trim_ascii_end();
+    while kept.len() + line.len() >= KEPT_BYTES {
+        while kept.pop_front().is_some_and(|byte| byte != b'\n') {}
+    }
+    kept.extend(line);
+    kept.push_back(b'\n');
+}
+
+/// The kept lines, oldest first.
+pub(crate) fn recent_lines() -> String {
+    let bytes = Vec::from(KEPT.lock().unwrap_or_else(PoisonError::into_inner).clone());
+    redact(&String::from_utf8_lossy(&bytes))
+}
+
+/// No line is meant to hold a token, but one that a user pasted into the wrong field may be quoted.
+fn redact(text: &str) -> String {
+    let mut pieces = text.split("palyra");
+    let mut redacted = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let rest = piece.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "._-".contains(c));
+        let word = &piece[..piece.len() - rest.len()];
+        // Names of modules begin like API tokens, and are much shorter.
+        let is_token = word.starts_with('_') && word.len() > 40;
+        if is_token || word.starts_with("-ticket.") || word.starts_with("-join.") {
+            redacted.extend(["[redacted]", rest]);
+        } else {
+            redacted.extend(["palyra", piece]);
+        }
+    }
+    redacted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_lines_go_whole() {
+        let mut kept = VecDeque::new();
+        for number in 0..200 {
+            keep(&mut kept, format!("{number:<5000}").replace(' ', "x").as_bytes());
+        }
+        let text = String::from_utf8(kept.into()).unwrap();
+        assert!(text.len() <= KEPT_BYTES && text.lines().all(|line| line.len() == LINE_BYTES));
+        assert!(text.lines().last().unwrap().starts_with("199x"));
+    }
+
+    #[test]
+    fn tokens_are_redacted_and_modules_are_not() {
+        let line = format!(
+            "palyra_server::own: \"palyra_{:064}\" palyra-join.a-B_c, palyra-ticket.x",
+            7
+        );
+        assert_eq!(
+            redact(&line),
+            "palyra_server::own: \"[redacted]\" [redacted], [redacted]"
+        );
+    }
+}

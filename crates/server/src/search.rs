@@ -1,0 +1,118 @@
+//! This replica's full-text index: made at the first search, and following the journal from then on.
+//!
+//! Invariant: no trouble with the index stops the replica. An index that fails is deleted and built anew.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use palyra_control::{Control, Error, Search, convert, events_wire};
+use palyra_proto::journal::v1::{SearchHit, SearchResponse};
+use palyra_replica::Replica;
+use palyra_search::{Index, Query};
+use tokio::sync::Mutex;
+
+use crate::files;
+
+const FOLDER: &str = "search";
+/// Pause of an index that has caught up.
+const REST: Duration = Duration::from_secs(1);
+/// How long a search waits for the index, before it answers with what is there.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+struct Folder {
+    path: PathBuf,
+    index: Option<Index>,
+}
+
+impl Folder {
+    fn with<T>(&mut self, work: impl Fn(&mut Index) -> Result<T, palyra_search::Error>) -> anyhow::Result<T> {
+        let mut attempt = || {
+            let open = || {
+                files::make_private_dir(&self.path)?;
+                anyhow::Ok(Index::open(&self.path)?)
+            };
+            let done = self.index.take().map_or_else(open, Ok).and_then(|mut index| {
+                let done = work(&mut index)?;
+                self.index = Some(index);
+                Ok(done)
+            });
+            done.inspect_err(|error| {
+                tracing::warn!(%error, "the search index has failed, and is deleted");
+                let _ = std::fs::remove_dir_all(&self.path);
+            })
+        };
+        attempt().or_else(|_| attempt())
+    }
+}
+
+/// Serves searches from now on, and returns the follower.
+pub(crate) fn serve(
+    dir: &Path,
+    control: &Control,
+    replica: Replica,
+) -> impl Future<Output = ()> + Send + use<> {
+    let folder = Arc::new(Mutex::new(Folder {
+        path: dir.join(FOLDER),
+        index: None,
+    }));
+    let shared = Arc::clone(&folder);
+    control.search_with(Box::new(move |replica, search| {
+        Box::pin(answer(Arc::clone(&shared), replica, search))
+    }));
+    async move {
+        loop {
+            let (is_open, begun) = (folder.lock().await.index.is_some(), Instant::now());
+            let is_behind = is_open && {
+                let (mut folder, replica) = (Arc::clone(&folder).lock_owned().await, replica.clone());
+                let step =
+                    tokio::task::spawn_blocking(move || folder.with(|index| index.follow(&replica.view())));
+                matches!(step.await, Ok(Ok(false)))
+            };
+            // The follower rests as long as it has worked, so that it takes at most half a core.
+            tokio::time::sleep(if is_behind { begun.elapsed() } else { REST }).await;
+        }
+    }
+}
+
+async fn answer(
+    folder: Arc<Mutex<Folder>>,
+    replica: Replica,
+    search: Search,
+) -> Result<SearchResponse, Error> {
+    let next = "give words, \"a phrase\" or a begin*".to_owned();
+    let query = Query::parse(&search.text).map_err(|cause| Error::Invalid {
+        field: "text",
+        cause,
+        next,
+    })?;
+    let begun = Instant::now();
+    let mut folder = folder.lock_owned().await;
+    let found = tokio::task::spawn_blocking(move || {
+        // The view is taken under the lock: an older one would not know the index's newest row.
+        let view = replica.view();
+        folder.with(|index| {
+            let mut complete = index.follow(&view)?;
+            while !complete && begun.elapsed() < PATIENCE {
+                complete = index.follow(&view)?;
+            }
+            let head = index.head(&view)?.unwrap_or_default();
+            let hits = index.find(&view, &query, search.is_viewer, search.before, search.limit)?;
+            Ok(SearchResponse {
+                hits: hits
+                    .into_iter()
+                    .map(|hit| SearchHit {
+                        row: Some(events_wire::row(hit.row)),
+                        excerpt: hit.excerpt,
+                    })
+                    .collect(),
+                complete,
+                indexed: Some(convert::cursor(head.cursor())),
+                indexed_at_ms: head.at_ms,
+                ..SearchResponse::default()
+            })
+        })
+    });
+    let found = found.await.map_err(anyhow::Error::from).flatten();
+    found.map_err(|error| Error::Internal(format!("the search index: {error:#}")))
+}

@@ -1,0 +1,61 @@
+//! The notifications of sd_notify(3): ready, alive, stopping. Without `NOTIFY_SOCKET` nothing is sent.
+//!
+//! Invariant: none of them depends on a quorum. A restart brings no majority back, and the first replica to boot must
+//! not wait for the others.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
+use std::{env, io};
+
+use palyra_replica::Replica;
+use socket2::{Domain, SockAddr, Socket, Type};
+
+/// The line in `systemctl status` is at most this old.
+const STATUS: Duration = Duration::from_secs(2);
+
+/// Sends lines such as `READY=1`.
+pub(crate) fn notify(state: &str) {
+    if let Some(address) = env::var_os("NOTIFY_SOCKET")
+        && let Err(error) = send(&address, state)
+    {
+        tracing::warn!(%error, state, "systemd was not notified");
+    }
+}
+
+fn send(address: &OsStr, state: &str) -> io::Result<()> {
+    let mut address = address.as_bytes().to_vec();
+    // An @ stands for the zero byte of an abstract socket.
+    if let Some(first @ b'@') = address.first_mut() {
+        *first = 0;
+    }
+    let socket = Socket::new(Domain::UNIX, Type::DGRAM, None)?;
+    socket.set_nonblocking(true)?;
+    socket
+        .send_to(state.as_bytes(), &SockAddr::unix(OsStr::from_bytes(&address))?)
+        .map(drop)
+}
+
+/// Reports readiness, and feeds the watchdog for as long as the runtime runs tasks and the replica tells its status.
+pub(crate) async fn report(replica: Replica) {
+    if env::var_os("NOTIFY_SOCKET").is_none() {
+        return;
+    }
+    let watchdog = env::var("WATCHDOG_USEC")
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .filter(|micros| *micros > 0);
+    let pause = watchdog.map_or(STATUS, |micros| STATUS.min(Duration::from_micros(micros) / 3));
+    loop {
+        let status = replica.status();
+        let leader = status.leader.map_or("no leader is known".to_owned(), |id| {
+            format!("replica {id} leads")
+        });
+        // READY is repeated, because a datagram is dropped when systemd's queue is full.
+        notify(&format!(
+            "READY=1\nWATCHDOG=1\nSTATUS={}; {leader}",
+            status.role.as_str()
+        ));
+        tokio::time::sleep(pause).await;
+    }
+}

@@ -1,0 +1,71 @@
+//! The log index at the last orderly stop, kept beside the database. It shows that `db/` was put back from a copy,
+//! also to a replica that has nobody to ask.
+//!
+//! Invariant: the index is durable in the database before it is written here.
+
+use std::path::{Path, PathBuf};
+
+use palyra_pki::layout;
+
+use crate::exit::{Code, Failure};
+use crate::files;
+
+/// Refuses a database that has applied less than at the last stop. With `restored` the watermark is forgotten instead.
+pub(crate) fn check(dir: &Path, applied: u64, restored: bool) -> Result<(), Failure> {
+    let path = dir.join(layout::STARTED);
+    // The file is empty before the first stop, and in folders of the first release.
+    let had: u64 = String::from_utf8_lossy(&files::read(&path)?)
+        .trim()
+        .parse()
+        .unwrap_or(0);
+    if applied >= had {
+        return Ok(());
+    }
+    if restored {
+        return Ok(files::replace(&path, b"", 0o600)?);
+    }
+    let message = format!(
+        "{} is an old copy: it ends at log index {applied}, and this replica had {had} when it stopped; put its \
+         newest database back, or `palyra cluster replace NAME`",
+        dir.join(layout::DB).display()
+    );
+    Err(Failure::new(Code::Outdated, message))
+}
+
+/// Raises the watermark. When that fails the older one stays, which is still true.
+pub(crate) async fn raise(dir: PathBuf, applied: u64) {
+    let write = move || {
+        files::replace(
+            &dir.join(layout::STARTED),
+            format!("{applied}\n").as_bytes(),
+            0o600,
+        )
+    };
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+        tracing::warn!(%error, "the log index at this stop is not noted");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_database_behind_the_last_stop_is_refused_unless_it_was_restored() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path();
+        files::mark_started(dir).unwrap();
+        check(dir, 0, false).unwrap();
+        raise(dir.to_owned(), 70).await;
+        assert_eq!(std::fs::read(dir.join("started")).unwrap(), b"70\n");
+        check(dir, 70, false).unwrap();
+        assert!(
+            check(dir, 69, false)
+                .unwrap_err()
+                .to_string()
+                .starts_with("E9116")
+        );
+        check(dir, 69, true).unwrap();
+        check(dir, 69, false).unwrap();
+    }
+}

@@ -1,0 +1,160 @@
+//! Backups: their schedule, what is known of the newest one, and what a restore does to the state.
+//!
+//! What never lives here: files. Invariant: the newest backup on record never gets older.
+
+mod readmit;
+mod restore;
+mod rules;
+
+pub use readmit::{Readmit, may_readmit};
+pub use restore::{Restoration, Restore, cluster_id, restoration, restore};
+pub(crate) use rules::apply;
+
+use bytes::Bytes;
+
+pub use crate::commands::backup::{Action, Command};
+use crate::limits::MINUTE;
+use crate::read::Read;
+use crate::tables;
+
+/// The pause after a scheduled backup has failed, unless the schedule's own is shorter.
+const RETRY: u64 = 5 * MINUTE;
+
+/// When backups are written, and where to.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Schedule {
+    /// Milliseconds between two backups.
+    #[prost(uint64, tag = "1")]
+    pub every: u64,
+    /// An absolute folder, or `s3://BUCKET/PREFIX`.
+    #[prost(string, tag = "2")]
+    pub target: String,
+    /// How many files stay; 0: all.
+    #[prost(uint32, tag = "3")]
+    pub keep: u32,
+    /// Milliseconds between two trial restores; 0: none.
+    #[prost(uint64, tag = "4")]
+    pub trial_every: u64,
+    /// URL of the store; empty: AWS.
+    #[prost(string, tag = "5")]
+    pub s3_endpoint: String,
+    /// The bucket's region.
+    #[prost(string, tag = "6")]
+    pub s3_region: String,
+    /// Id of the access key.
+    #[prost(string, tag = "7")]
+    pub s3_access_key: String,
+    /// Its secret, sealed under the KEK.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub s3_secret_sealed: Bytes,
+}
+
+impl Schedule {
+    /// Bucket and prefix, when the target is no folder.
+    #[must_use]
+    pub fn bucket(&self) -> Option<(&str, &str)> {
+        let path = self.target.strip_prefix("s3://")?;
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        Some((bucket, prefix.trim_matches('/')))
+    }
+}
+
+/// One file.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Backup {
+    /// The last log entry that it holds.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// When it was taken, in the log's time.
+    #[prost(uint64, tag = "2")]
+    pub taken_at: u64,
+    /// Where it lies, for people.
+    #[prost(string, tag = "3")]
+    pub location: String,
+    /// Its bytes.
+    #[prost(uint64, tag = "4")]
+    pub size: u64,
+}
+
+/// What the cluster knows of its backups; there is one.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Backups {
+    /// The schedule.
+    #[prost(message, optional, tag = "1")]
+    pub schedule: Option<Schedule>,
+    /// Log index of the entry that set it.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// When it last ran to its end, or failed; 0: not yet.
+    #[prost(uint64, tag = "3")]
+    pub scheduled_at: u64,
+    /// Why that run failed; empty when it did not.
+    #[prost(string, tag = "4")]
+    pub failure: String,
+    /// The newest backup that was stored, by the schedule or by hand.
+    #[prost(message, optional, tag = "5")]
+    pub newest: Option<Backup>,
+    /// When a trial restore passed last.
+    #[prost(uint64, tag = "6")]
+    pub tried_at: u64,
+    /// When an admin last asked for a backup.
+    #[prost(uint64, tag = "7")]
+    pub exported_at: u64,
+}
+
+impl Backups {
+    /// When the schedule runs next. A new schedule is due at once.
+    #[must_use]
+    pub fn next_at(&self) -> Option<u64> {
+        let every = self.schedule.as_ref()?.every;
+        let pause = if self.failure.is_empty() {
+            every
+        } else {
+            every.min(RETRY)
+        };
+        Some(self.scheduled_at + pause)
+    }
+
+    /// Whether the schedule's next file gets a trial restore. Its first one does, which proves the target.
+    #[must_use]
+    pub fn is_trial_due(&self, now: u64) -> bool {
+        let every = self.schedule.as_ref().map_or(0, |schedule| schedule.trial_every);
+        let is_unproven = self.scheduled_at == 0 || !self.failure.is_empty();
+        every != 0 && (is_unproven || now >= self.tried_at.saturating_add(every))
+    }
+}
+
+/// Replaces or removes the schedule. Actor: admin who may issue credentials. Reply: `Done`.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct SetSchedule {
+    /// The new one.
+    #[prost(message, optional, tag = "1")]
+    pub schedule: Option<Schedule>,
+}
+
+/// Records that a backup is handed to an admin. Actor: admin. Reply: `Done`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Export {}
+
+/// Records what became of a backup. Actor: replica or admin. Reply: `Done`.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Record {
+    /// The file that is stored; none after a failure.
+    #[prost(message, optional, tag = "1")]
+    pub backup: Option<Backup>,
+    /// Whether it has passed a trial restore.
+    #[prost(bool, tag = "2")]
+    pub tried: bool,
+    /// [`Backups::revision`] of the schedule that ran; 0 for a backup by hand.
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
+    /// What went wrong in that run.
+    #[prost(string, tag = "4")]
+    pub failure: String,
+}
+
+/// What the cluster knows of its backups.
+#[must_use]
+pub fn backups(r: &dyn Read) -> Backups {
+    tables::BACKUPS.get(r, ()).unwrap_or_default()
+}

@@ -1,0 +1,308 @@
+//! How slots start, wait and are skipped, and what the end of their work does.
+
+use super::store::{new_id, put};
+use super::{Fire, Firing, Gap, Overlap, Schedule, Slot, Target, Waiting, schedule, schedules};
+use crate::access::{self, Role};
+use crate::dispatch::{self, Dispatch, Submit};
+use crate::ids::Id;
+use crate::leases::{self, Run, StartRun};
+use crate::reject::{Code, Reject};
+use crate::reply::{Counted, Reply};
+use crate::txn::Txn;
+use crate::{Command, approvals, backup, check, limits, tables};
+
+const REPLACED: &str = "a later slot has replaced it";
+const RESTORED: &str = "it lies before a restore, and may have run";
+
+pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
+    check::count("the list of firings", command.firings.len(), limits::FIRE_BATCH)?;
+    let mut count = 0;
+    for firing in &command.firings {
+        let is_current = |it: &Schedule| (it.revision, it.settled_at) == (firing.revision, firing.settled_at);
+        if let Some(it) = schedule(txn, &firing.name).filter(is_current) {
+            // A stale verdict undoes its firing, which the leader then proposes anew.
+            let fired = txn.nested(txn.actor, |txn| fire_one(txn, it, firing, command.civil_at));
+            count += u32::from(fired == Ok(true));
+        }
+    }
+    Ok(Reply::Counted(Counted { count }))
+}
+
+/// Whether anything has changed.
+fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, civil_at: u64) -> Result<bool, Reject> {
+    let is_valid = it.paused.is_empty() && firing.next_at > firing.slot.max(firing.settled_at);
+    let mut replaces = false;
+    if is_valid && firing.slot > firing.settled_at && firing.slot <= civil_at {
+        replaces = take_slot(txn, &mut it, firing, civil_at);
+    } else if is_valid && firing.slot == 0 && firing.next_at != it.next_at {
+        let detail = [
+            ("from", it.next_at.to_string()),
+            ("to", firing.next_at.to_string()),
+        ];
+        txn.emit("schedule.replanned", &it.name, detail);
+        it.next_at = firing.next_at;
+    }
+    if it.current.is_none() && !it.waiting.is_empty() {
+        let slot = it.waiting.remove(0);
+        start(txn, &mut it, slot, firing)?;
+    }
+    if txn.has_news() {
+        put(txn, &it.name, Some(&it));
+    }
+    // The end of that work writes the schedule too, so it comes last.
+    if let Some(id) = it.current.filter(|_| replaces) {
+        leases::cancel_by_grant(txn, id, REPLACED);
+        if dispatch::dispatch(txn, id).is_some() {
+            Command::from(dispatch::Cancel {
+                dispatch_id: id,
+                reason: REPLACED.to_owned(),
+            })
+            .apply(txn)?;
+        }
+    }
+    Ok(txn.has_news())
+}
+
+/// Uses up the due slots, of which the newest may wait for its start. Says whether it replaces the current work.
+fn take_slot(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, civil_at: u64) -> bool {
+    let (at, late) = (firing.slot, civil_at.saturating_sub(it.next_at));
+    if late >= limits::SLOT_OVERDUE {
+        txn.emit("schedule.overdue", &it.name, [("late_ms", late.to_string())]);
+    }
+    if firing.missed > 0 {
+        let gap = Gap {
+            from: it.next_at,
+            to: at - 1,
+        };
+        skip_all(
+            txn,
+            it,
+            gap,
+            firing.missed,
+            "it was missed, and a later one was due",
+        );
+    }
+    it.due += firing.missed + 1;
+    let is_busy = it.current.is_some() || !it.waiting.is_empty();
+    let refusal = match it.spec.overlap() {
+        _ if civil_at - at > it.spec.start_within => Some("it was too late"),
+        _ if backup::restoration(txn)
+            .is_some_and(|restored| it.set_at <= restored.at && at <= restored.at) =>
+        {
+            Some(RESTORED)
+        }
+        Overlap::Forbid if is_busy => Some("earlier work was under way"),
+        Overlap::QueueOne if it.waiting.iter().any(|one| !one.by_hand) => Some("an earlier slot was waiting"),
+        _ => None,
+    };
+    // A gap that reaches the last slot grows over this one, so that a long series of skips stays one gap.
+    if let Some(gap) = it.gaps.last_mut().filter(|gap| gap.to == it.settled_at) {
+        gap.to = at - 1;
+    }
+    (it.settled_at, it.next_at) = (at, firing.next_at);
+    if let Some(reason) = refusal {
+        skip(txn, it, at, reason);
+        return false;
+    }
+    if let Some(older) = it.waiting.iter().position(|one| !one.by_hand) {
+        let older = it.waiting.remove(older);
+        skip(txn, it, older.at, REPLACED);
+    }
+    it.waiting.push(Waiting { at, by_hand: false });
+    if is_busy {
+        txn.emit("schedule.queued", &it.name, [("slot", at.to_string())]);
+    }
+    it.current.is_some() && it.spec.overlap() == Overlap::Replace
+}
+
+/// Starts a slot's work, or skips the slot with the reason. Only a stale verdict is an error.
+fn start(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, firing: &Firing) -> Result<(), Reject> {
+    let approved = it
+        .approval_id
+        .map_or(Some(true), |id| approvals::allows_schedule(txn, id, txn.now));
+    let allowed =
+        check_owner(txn, it).and_then(|()| approved.ok_or_else(|| stopped(it, "its approval has ended")));
+    let id = new_id(txn, it, "work");
+    match allowed.map(|allowed| allowed.then(|| txn.nested(&it.actor(), |txn| begin(txn, it, id, firing)))) {
+        Ok(Some(Ok(()))) => {
+            (it.current, it.started) = (Some(id), it.started + 1);
+            remember(
+                it,
+                Slot {
+                    at: slot.at,
+                    work: Some(id),
+                    outcome: String::new(),
+                },
+            );
+            let detail = [
+                ("slot", slot.at.to_string()),
+                ("work", id.to_string()),
+                ("by_hand", slot.by_hand.to_string()),
+            ];
+            txn.emit("schedule.fired", &it.name, detail);
+        }
+        Ok(Some(Err(reject))) if reject.kind() == Code::VerdictStale => return Err(reject),
+        Ok(Some(Err(reject))) => {
+            skip(
+                txn,
+                it,
+                slot.at,
+                &format!("{}: {}", reject.code(), reject.message()),
+            );
+            count_failure(txn, it);
+        }
+        Ok(None) => skip(txn, it, slot.at, "its approval was not decided"),
+        Err(reject) => {
+            skip(txn, it, slot.at, &reject.message());
+            pause(txn, it, &reject.message());
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn work(target: Target, id: Id) -> Command {
+    match target {
+        Target::Job(job) => Submit {
+            dispatch_id: id,
+            ..job
+        }
+        .into(),
+        Target::Run(run) => StartRun { run_id: id, ..run }.into(),
+    }
+}
+
+fn begin(txn: &mut Txn<'_>, it: &Schedule, id: Id, firing: &Firing) -> Result<(), Reject> {
+    let mut target = it
+        .spec
+        .target
+        .clone()
+        .ok_or_else(|| stopped(it, "it has no work"))?;
+    target.verdict().clone_from(&firing.verdict);
+    if let Some(approval_id) = it.approval_id {
+        approvals::grant_for_schedule(txn, approval_id, new_id(txn, it, "grant"), id, &it.owner)?;
+    }
+    work(target, id).apply(txn)?;
+    let schedule = it.name.clone();
+    if let Some(job) = dispatch::dispatch(txn, id) {
+        txn.put(&tables::DISPATCHES, id, &Dispatch { schedule, ..job });
+    } else if let Some(run) = leases::run(txn, id) {
+        txn.put(&tables::RUNS, id, &Run { schedule, ..run });
+    }
+    Ok(())
+}
+
+pub(super) fn stopped(it: &Schedule, cause: &str) -> Reject {
+    Reject::new(Code::ScheduleCannotStart, [&it.name, &cause])
+}
+
+/// Refuses a schedule whose owner could not start its work by hand any more.
+pub(super) fn check_owner(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
+    let owner = access::active(txn, &it.owner);
+    if !owner.is_ok_and(|owner| owner.role() >= Role::Operator && owner.created_at <= it.set_at) {
+        return Err(stopped(it, "its owner was removed, or has lost the role"));
+    }
+    let checked = it
+        .token
+        .map_or(Ok(()), |key| access::check_token(txn, key, &it.owner, txn.now));
+    checked.map_err(|_| stopped(it, "the token that made it has ended"))
+}
+
+fn remember(it: &mut Schedule, slot: Slot) {
+    if it.history.len() >= limits::SLOTS_KEPT {
+        // The slot under way stays, however many are skipped behind it.
+        it.history.remove(usize::from(it.history[0].outcome.is_empty()));
+    }
+    it.history.push(slot);
+}
+
+pub(super) fn add_gap(it: &mut Schedule, gap: Gap) {
+    match it.gaps.last_mut() {
+        _ if gap.from > gap.to => {}
+        Some(last) if last.to + 1 == gap.from => last.to = gap.to,
+        _ => it.gaps.push(gap),
+    }
+    if it.gaps.len() > limits::SLOT_GAPS {
+        it.gaps.remove(0);
+    }
+}
+
+fn skip(txn: &mut Txn<'_>, it: &mut Schedule, at: u64, reason: &str) {
+    skip_all(txn, it, Gap { from: at, to: at }, 1, reason);
+}
+
+fn skip_all(txn: &mut Txn<'_>, it: &mut Schedule, gap: Gap, count: u64, reason: &str) {
+    let reason = check::cut(reason.to_owned(), limits::REASON_MAX);
+    it.skipped += count;
+    add_gap(it, gap);
+    let outcome = if count > 1 {
+        format!("{reason} ({count} slots)")
+    } else {
+        reason.clone()
+    };
+    remember(
+        it,
+        Slot {
+            at: gap.from,
+            work: None,
+            outcome,
+        },
+    );
+    txn.emit(
+        "schedule.skipped",
+        &it.name,
+        [
+            ("slot", gap.from.to_string()),
+            ("count", count.to_string()),
+            ("reason", reason),
+        ],
+    );
+}
+
+pub(super) fn drop_waiting(txn: &mut Txn<'_>, it: &mut Schedule, reason: &str) {
+    for slot in std::mem::take(&mut it.waiting) {
+        skip(txn, it, slot.at, reason);
+    }
+}
+
+pub(super) fn pause(txn: &mut Txn<'_>, it: &mut Schedule, reason: &str) {
+    drop_waiting(txn, it, "the schedule was paused");
+    if it.paused.is_empty() {
+        reason.clone_into(&mut it.paused);
+        txn.emit("schedule.paused", &it.name, [("reason", it.paused.clone())]);
+    }
+}
+
+fn count_failure(txn: &mut Txn<'_>, it: &mut Schedule) {
+    it.failures = it.failures.saturating_add(1);
+    if (1..=it.failures).contains(&it.spec.pause_after) {
+        pause(txn, it, &format!("failures in a row: {}", it.failures));
+    }
+}
+
+/// A job or run of the schedule `name` has ended in this state.
+pub(crate) fn on_end(txn: &mut Txn<'_>, name: &str, work: Id, state: &str) {
+    let Some(mut it) = schedule(txn, name).filter(|it| it.current == Some(work)) else {
+        return;
+    };
+    it.current = None;
+    if let Some(slot) = it.history.iter_mut().find(|slot| slot.work == Some(work)) {
+        state.clone_into(&mut slot.outcome);
+    }
+    match state {
+        "succeeded" => it.failures = 0,
+        "cancelled" => {}
+        _ => count_failure(txn, &mut it),
+    }
+    put(txn, name, Some(&it));
+}
+
+/// Skips the waiting slots, which the lost cluster may have started.
+pub(crate) fn on_restore(txn: &mut Txn<'_>) {
+    for mut it in schedules(txn, "", usize::MAX)
+        .into_iter()
+        .filter(|it| !it.waiting.is_empty())
+    {
+        drop_waiting(txn, &mut it, RESTORED);
+        put(txn, &it.name, Some(&it));
+    }
+}

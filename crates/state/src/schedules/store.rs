@@ -1,0 +1,87 @@
+//! Where schedules lie, and the index of those that are due.
+
+use std::ops::ControlFlow;
+
+use super::Schedule;
+use crate::ids::{Digest, Id};
+use crate::limits;
+use crate::read::Read;
+use crate::tables::{SCHEDULES, SCHEDULES_DUE};
+use crate::txn::Txn;
+
+/// The schedule of this name.
+#[must_use]
+pub fn schedule(r: &dyn Read, name: &str) -> Option<Schedule> {
+    SCHEDULES.get(r, name)
+}
+
+/// Schedules by name, at most `limit`, from the one after `after` on.
+#[must_use]
+pub fn schedules(r: &dyn Read, after: &str, limit: usize) -> Vec<Schedule> {
+    SCHEDULES.page(r, (), Some(after), limit)
+}
+
+fn due_names(r: &dyn Read, from: u64, until: u64, limit: usize) -> Vec<String> {
+    let mut names = Vec::new();
+    let from = SCHEDULES_DUE.key(from);
+    r.scan(
+        &from,
+        &SCHEDULES_DUE.key(until.saturating_add(1)),
+        &mut |key, _| {
+            names.push(String::from_utf8_lossy(&key[from.len()..]).into_owned());
+            if names.len() < limit {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        },
+    );
+    names
+}
+
+/// A batch of the schedules that have something to start at this civil time.
+#[must_use]
+pub fn due(r: &dyn Read, civil_at: u64) -> Vec<Schedule> {
+    due_names(r, 0, civil_at, limits::FIRE_BATCH)
+        .iter()
+        .filter_map(|name| schedule(r, name))
+        .collect()
+}
+
+/// Names of the schedules whose next slot is overdue at this civil time.
+#[must_use]
+pub fn overdue(r: &dyn Read, civil_at: u64) -> Vec<String> {
+    due_names(r, 1, civil_at.saturating_sub(limits::SLOT_OVERDUE), usize::MAX)
+}
+
+/// The civil time at which the leader has to look next.
+#[must_use]
+pub fn next_due(r: &dyn Read) -> Option<u64> {
+    SCHEDULES_DUE.next_due(r)
+}
+
+/// Writes a schedule, or deletes it, with its row in the index.
+pub(super) fn put(txn: &mut Txn<'_>, name: &str, after: Option<&Schedule>) {
+    let key = |it: &Schedule| it.due_at().map(|at| (at, name));
+    let before = schedule(txn, name);
+    txn.reindex(&SCHEDULES_DUE, before.as_ref().and_then(key), after.and_then(key));
+    match after {
+        Some(after) => txn.put(&SCHEDULES, name, after),
+        None => txn.delete(&SCHEDULES, name),
+    }
+}
+
+/// An id for the `what` that this entry makes for a schedule.
+pub(super) fn new_id(txn: &Txn<'_>, it: &Schedule, what: &str) -> Id {
+    let digest = Digest::of(
+        format!(
+            "{what} {} {} {} {}",
+            it.name, it.started, txn.index, txn.request_id
+        )
+        .as_bytes(),
+    );
+    let mut bytes = [0; 16];
+    bytes[..6].copy_from_slice(&txn.now.to_be_bytes()[2..]);
+    bytes[6..].copy_from_slice(&digest.to_bytes()[..10]);
+    Id::from_bytes(bytes)
+}

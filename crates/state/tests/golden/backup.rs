@@ -1,0 +1,39 @@
+//! Golden samples of backups.
+
+use std::collections::BTreeMap;
+
+use palyra_state::backup::{Backups, Restoration};
+use palyra_state::{Actor, Envelope};
+
+use super::records::{add, id, text};
+use crate::kit::{World, backup};
+
+pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
+    let known = Backups {
+        schedule: Some(backup::schedule()),
+        revision: 1,
+        scheduled_at: 2,
+        failure: text("full"),
+        newest: backup::stored(3, 0).backup,
+        tried_at: 4,
+        exported_at: 5,
+    };
+    add(all, "backups", &known);
+    add(
+        all,
+        "restoration",
+        &Restoration {
+            cluster_id: id(1),
+            at: 2,
+            first_replica: 3,
+            readmits: true,
+        },
+    );
+    for name in backup::COMMANDS {
+        let command = backup::command(&mut World::new(), name, "n1");
+        all.insert(
+            format!("command.{name}"),
+            Envelope::new(id(9), Actor::System, command).encode(),
+        );
+    }
+}

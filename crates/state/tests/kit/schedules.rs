@@ -1,0 +1,103 @@
+//! The schedule `tick`, whose slots are the multiples of a minute.
+
+use palyra_state::schedules::{
+    self, Backfill, Fire, Firing, Pause, Remove, Resume, Schedule, Set, Spec, Target, Trigger,
+};
+use palyra_state::{Actor, Command, limits::MINUTE, nodes};
+
+use super::{World, commands, operator};
+
+pub const VERBS: [&str; 7] = ["set", "pause", "resume", "trigger", "backfill", "remove", "fire"];
+
+pub fn tick(world: &World) -> Schedule {
+    schedules::schedule(&world.state, "tick").unwrap_or_default()
+}
+
+pub fn set(world: &mut World, device: &str) -> Set {
+    let id = world.id(device);
+    let offered =
+        nodes::node(&world.state, id).and_then(|node| Some(node.capabilities.first()?.name.clone()));
+    let spec = Spec {
+        rhythm: "* * * * *".to_owned(),
+        zone: "UTC".to_owned(),
+        overlap: (world.index % 3) as i32,
+        start_within: 30_000,
+        pause_after: 2,
+        target: Some(Target::Job(commands::submit(
+            world,
+            "template",
+            device,
+            &offered.unwrap_or_default(),
+        ))),
+    };
+    Set {
+        name: "tick".to_owned(),
+        spec,
+        replace: true,
+        civil_at: 1,
+        next_at: MINUTE,
+    }
+}
+
+/// What a leader proposes at this civil time.
+pub fn fire(world: &World, civil_at: u64) -> Fire {
+    let it = tick(world);
+    let mut firing = Firing {
+        name: it.name,
+        revision: it.revision,
+        settled_at: it.settled_at,
+        next_at: it.next_at,
+        ..Firing::default()
+    };
+    if civil_at >= it.next_at {
+        (firing.slot, firing.missed) = (civil_at - civil_at % MINUTE, (civil_at - it.next_at) / MINUTE);
+        firing.next_at = firing.slot + MINUTE;
+    }
+    Fire {
+        civil_at,
+        firings: vec![firing],
+    }
+}
+
+pub fn command(world: &mut World, verb: &str, device: &str) -> Command {
+    let (it, name, reason) = (tick(world), "tick".to_owned(), "why".to_owned());
+    match verb.trim_start_matches("schedules.") {
+        "set" => set(world, device).into(),
+        "pause" => Pause { name, reason }.into(),
+        "resume" => Resume {
+            name,
+            reason,
+            civil_at: it.next_at + 1,
+            next_at: it.next_at + MINUTE,
+        }
+        .into(),
+        "trigger" => Trigger {
+            name,
+            reason,
+            civil_at: it.settled_at + 1,
+        }
+        .into(),
+        "backfill" => Backfill {
+            name,
+            slots: it.gaps.iter().take(1).map(|gap| gap.from).collect(),
+        }
+        .into(),
+        "remove" => Remove { name, reason }.into(),
+        "fire" => fire(world, it.next_at).into(),
+        _ => panic!("no such command: {verb}"),
+    }
+}
+
+/// A step of a random history.
+pub fn step(world: &mut World, chance: u8) {
+    let verb = VERBS[usize::from(chance % 12).min(6)];
+    let command = command(world, verb, "n0");
+    world.run(
+        if verb == "fire" {
+            Actor::System
+        } else {
+            operator("root")
+        },
+        command,
+    );
+}

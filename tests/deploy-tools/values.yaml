@@ -1,0 +1,9 @@
+# The branches of the chart that its defaults leave out.
+replicas: 5
+ipv6: true
+antiAffinity: preferred
+external: {domain: example.org}
+storage: {className: fast}
+extraEnv: [{name: TOKIO_WORKER_THREADS, value: "4"}]
+extraVolumes: [{name: tls, secret: {secretName: tls}}]
+extraVolumeMounts: [{name: tls, mountPath: /etc/palyra}]
