@@ -16,8 +16,9 @@ use palyra_proto::access::v1::{
 use palyra_proto::common::v1::{ErrorDetail, WriteInfo};
 use palyra_proto::journal::v1::journal_service_server::{JournalService, JournalServiceServer};
 use palyra_proto::journal::v1::{
-    Cursor, EventRows, ListRowsRequest, ListRowsResponse, Row, StreamEventsRequest, StreamEventsResponse,
-    TailRequest, TailResponse, VerifyRequest, VerifyResponse, stream_events_response,
+    Cursor, EventRows, ListRowsRequest, ListRowsResponse, Row, SearchRequest, SearchResponse,
+    StreamEventsRequest, StreamEventsResponse, TailRequest, TailResponse, VerifyRequest, VerifyResponse,
+    stream_events_response,
 };
 use prost::Message as _;
 use tokio::net::TcpListener;
@@ -310,6 +311,10 @@ impl AccessService for Service {
 #[tonic::async_trait]
 impl JournalService for Service {
     type TailStream = Pin<Box<dyn Stream<Item = Result<TailResponse, Status>> + Send>>;
+
+    async fn search(&self, _: Request<SearchRequest>) -> Result<Response<SearchResponse>, Status> {
+        Err(Status::unimplemented("no test searches"))
+    }
 
     async fn tail(&self, request: Request<TailRequest>) -> Result<Response<Self::TailStream>, Status> {
         if self.behaviour == Behaviour::EndsStreams {
