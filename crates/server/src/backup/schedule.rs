@@ -84,17 +84,20 @@ async fn run_once(
         replica.clone(),
         ring.clone(),
     );
+    let own_id = replica.id();
     let (manifest, size) =
-        spawn_blocking(move || write(Checkpoint::take(&within, of, &keys)?, &to)).await??;
+        spawn_blocking(move || write(Checkpoint::take(&within, of, &keys)?, &to, own_id)).await??;
     let name = store::name_of(&manifest);
     let file = folder.join(&name);
     store.put(&name, &file).await?;
     if is_trial_due {
-        store.get(&name, &file).await?;
-        let within = scratch.0.clone();
-        let tried =
-            spawn_blocking(move || offline::trial(&file, &ring, &Target::default(), &within, &mut |_| {}));
-        tried.await?.context("the trial restore")?;
+        let aside = store::untried_name(&manifest, own_id);
+        if let Err(error) = try_stored(&store, &name, file.clone(), ring, scratch.0.clone()).await {
+            if let Err(cause) = store.set_aside(&name, &file, &aside).await {
+                tracing::warn!(name, %cause, "a backup that failed its trial was not set aside");
+            }
+            return Err(error.context("the trial restore"));
+        }
     }
     let machine = if schedule.bucket().is_some() {
         String::new()
@@ -119,13 +122,23 @@ async fn run_once(
     }
 }
 
-fn write(checkpoint: Checkpoint, folder: &Path) -> Result<(Manifest, u64)> {
+async fn try_stored(store: &Store, name: &str, file: PathBuf, ring: Keyring, scratch: PathBuf) -> Result<()> {
+    store.get(name, &file).await?;
+    spawn_blocking(move || offline::trial(&file, &ring, &Target::default(), &scratch, &mut |_| {})).await??;
+    Ok(())
+}
+
+fn write(checkpoint: Checkpoint, folder: &Path, own_id: u64) -> Result<(Manifest, u64)> {
     let (manifest, size) = (checkpoint.manifest.clone(), checkpoint.size());
     copy::check_room(folder, size)?;
     let path = folder.join(store::name_of(&manifest));
-    let written = Replacement::begin(&path, Mode::Secret, Folder::Any).and_then(|new| {
+    // The temporary file has a fixed name, so the next run removes what a stop has left.
+    let untried = folder.join(store::untried_name(&manifest, own_id));
+    let written = Replacement::begin(&untried, Mode::Secret, Folder::Data).and_then(|new| {
         checkpoint.write(&mut |piece| new.file().write_all(&piece))?;
-        new.commit()
+        new.commit()?;
+        std::fs::rename(&untried, &path)?;
+        std::fs::File::open(folder)?.sync_all()
     });
     written.with_context(|| format!("cannot write {}", path.display()))?;
     Ok((manifest, size))

@@ -28,6 +28,12 @@ pub(super) fn name_of(manifest: &Manifest) -> String {
     )
 }
 
+/// The name of a file that is being written, or whose trial has failed. Each replica has one, so that failures neither
+/// fill the store nor count among the backups that are kept.
+pub(super) fn untried_name(manifest: &Manifest, replica: u64) -> String {
+    format!("palyra-{}-untried-{replica}{SUFFIX}", manifest.cluster_id)
+}
+
 /// The cluster's files among `names`, less the newest `keep`.
 fn surplus(mut names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<String> {
     let start = format!("palyra-{cluster_id}-");
@@ -93,6 +99,17 @@ impl Store {
         }
     }
 
+    /// Gives a stored file, which [`Store::get`] has brought to `file`, the name `aside`.
+    pub(super) async fn set_aside(&self, name: &str, file: &Path, aside: &str) -> Result<()> {
+        match self {
+            Store::Folder(folder) => Ok(tokio::fs::rename(file, folder.join(aside)).await?),
+            Store::Bucket(bucket, prefix) => {
+                let put = self.put(aside, file).await;
+                bucket.delete(&format!("{prefix}{name}")).await.and(put)
+            }
+        }
+    }
+
     pub(super) async fn prune(&self, cluster_id: &str, keep: usize) -> Result<()> {
         let mut names = Vec::new();
         match self {
@@ -124,6 +141,31 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn failed_trials_leave_one_file_and_displace_no_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::Folder(dir.path().to_owned());
+        let manifest = |index| Manifest {
+            cluster_id: "C".to_owned(),
+            index,
+            ..Manifest::default()
+        };
+        for index in 1..5 {
+            let name = name_of(&manifest(index));
+            let file = dir.path().join(&name);
+            std::fs::write(&file, "").unwrap();
+            if index > 1 {
+                store
+                    .set_aside(&name, &file, &untried_name(&manifest(index), 1))
+                    .await
+                    .unwrap();
+            }
+        }
+        store.prune("C", 1).await.unwrap();
+        assert!(dir.path().join(name_of(&manifest(1))).exists());
+        assert_eq!(dir.path().read_dir().unwrap().count(), 2);
+    }
 
     #[test]
     fn only_the_oldest_files_of_this_cluster_are_surplus() {
