@@ -50,7 +50,7 @@ impl Error {
     pub fn next(&self) -> &'static str {
         match self {
             Error::Foreign => {
-                "name a file of `palyra backup save`, and decompress it first if you compressed it"
+                "name a file of `palyra backup save FILE`, and decompress it first if you compressed it"
             }
             Error::Future(_) => "use the release that wrote it, or a later one",
             Error::Damaged(_) => "copy it again, or take an older backup",

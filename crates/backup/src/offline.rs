@@ -24,7 +24,8 @@ pub enum Request {
     /// Looks at data folders; answered by [`Survey`].
     Survey(Vec<PathBuf>),
     /// Makes a cluster from the best folder, if the survey still holds; answered by [`Restored`].
-    Recover(Survey, Target),
+    /// The text of a key file stands in for keys that the folders lack.
+    Recover(Survey, Target, Option<String>),
 }
 
 /// The new cluster. A recovery takes what is not given from its best folder, and a restore from `cluster init`.

@@ -204,12 +204,15 @@ pub(crate) fn status(view: &dyn Read, now: u64) -> wire::BackupStatus {
     }
 }
 
+const FAILING: &str = "E1400";
+const OUTDATED: &str = "E1401";
+
 /// The warning of a cluster whose backups would not bring it back.
 pub(crate) fn warning(view: &dyn Read, now: u64) -> Option<String> {
     let known = backup::backups(view);
     if !known.failure.is_empty() {
         return Some(format!(
-            "E1400: the scheduled backup has failed: {}; palyra backup status",
+            "{FAILING}: the scheduled backup has failed: {}; palyra backup status",
             known.failure
         ));
     }
@@ -218,12 +221,12 @@ pub(crate) fn warning(view: &dyn Read, now: u64) -> Option<String> {
         .filter(|due| known.scheduled_at != 0 && now > due + GRACE_MS)
     {
         return Some(format!(
-            "E1400: the scheduled backup is {} overdue; palyra backup status",
+            "{FAILING}: the scheduled backup is {} overdue; palyra backup status",
             apart(due, now)
         ));
     }
     let root = ca::root(view, ca::ca(view).issuing)?;
     (known.newest?.taken_at < root.added_at).then(|| {
-        "E1401: the newest backup is older than the cluster's root; palyra backup save FILE".to_owned()
+        format!("{OUTDATED}: the newest backup is older than the cluster's root; palyra backup save FILE")
     })
 }

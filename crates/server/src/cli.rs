@@ -55,7 +55,7 @@ enum Verb {
     )]
     AdminRecover(recover::Args),
     /// Does what `palyra backup restore` and `palyra cluster recover` ask on standard input.
-    #[command(hide = true, after_help = "Example:\n  palyrad offline < request.json")]
+    #[command(hide = true)]
     Offline,
     /// Prints the version.
     #[command(after_help = "Example:\n  palyrad version")]

@@ -1,4 +1,4 @@
-//! `recover`: a recovery loses exactly the writes above the index that it told beforehand.
+//! `recover`: a recovery loses no write up to the index that it told beforehand.
 //!
 //! | `f` | `value` |
 //! |---|---|
@@ -6,8 +6,8 @@
 //! | `survey`, of the nemesis | `{"index": 90, "applied": 88}`: told while no replica runs; a recovery follows |
 //! | `present` | `{"requests": ["01…"]}`: the writes that one replica has at the end |
 //!
-//! - `recover.loss-as-told`: an acknowledged write is on every replica, unless its index is above that of the next
-//!   survey; then it is on none.
+//! - `recover.loss-as-told`: an acknowledged write is on every replica up to the applied index of the next survey, and
+//!   on none above its last index. The entries in between may be a deposed leader's.
 //! - `recover.coverage`: each recovery kept a write, and at least one lost a write.
 
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ pub const FUNCTIONS: &[&str] = &["add", "present"];
 struct Round {
     event: u64,
     told: u64,
-    applied: u64,
+    last: u64,
     kept: u64,
     lost: u64,
 }
@@ -38,8 +38,8 @@ pub fn check(history: &History) -> Vec<Check> {
     let mut rounds: Vec<Round> = surveys
         .map(|event| Round {
             event: event.index,
-            told: event.value["index"].as_u64().unwrap_or(0),
-            applied: event.value["applied"].as_u64().unwrap_or(0),
+            last: event.value["index"].as_u64().unwrap_or(0),
+            told: event.value["applied"].as_u64().unwrap_or(0),
             kept: 0,
             lost: 0,
         })
@@ -52,7 +52,10 @@ pub fn check(history: &History) -> Vec<Check> {
         let request = write.invoke.request.as_deref().unwrap_or_default();
         let index = write.rev().unwrap_or(0);
         let round = rounds.iter_mut().find(|round| write.stop() < Some(round.event));
-        let stays = round.as_ref().is_none_or(|round| index <= round.told);
+        let is_seen = || reads.iter().any(|(_, has)| has.contains(request));
+        let stays = round
+            .as_ref()
+            .is_none_or(|round| index <= round.told || (index <= round.last && is_seen()));
         if let Some((read, _)) = reads.iter().find(|(_, has)| has.contains(request) != stays) {
             let replica = read.invoke.node.as_deref().unwrap_or("a replica");
             let verb = if stays { "lacks" } else { "has" };
@@ -96,7 +99,7 @@ mod tests {
     use crate::{Kind, Recorder, Verdict};
 
     /// The writes `a` and `b` have the indexes 1 and 2, and `c` follows the recovery.
-    fn valid(told: u64, present: &[&str]) -> Option<bool> {
+    fn valid((told, last): (u64, u64), present: &[&str]) -> Option<bool> {
         let mut recorder = Recorder::default();
         let process = recorder.process();
         for (time, f, request) in [
@@ -106,7 +109,7 @@ mod tests {
             (4, "present", ""),
         ] {
             if request == "c" {
-                recorder.fault(time, "survey", json!({"index": told}));
+                recorder.fault(time, "survey", json!({"index": last, "applied": told}));
             }
             let call = recorder.invoke(time, process, f, json!({}), None, Some(request.into()));
             let answer = Answer {
@@ -122,11 +125,13 @@ mod tests {
 
     #[test]
     fn the_loss_begins_right_after_the_told_index() {
-        assert_eq!(valid(1, &["a", "c"]), Some(true));
-        assert_eq!(valid(2, &["a", "c"]), Some(false));
-        assert_eq!(valid(1, &["a", "b", "c"]), Some(false));
-        assert_eq!(valid(1, &["a"]), Some(false));
-        assert_eq!(valid(2, &["a", "b", "c"]), None);
-        assert_eq!(valid(0, &["c"]), None);
+        assert_eq!(valid((1, 1), &["a", "c"]), Some(true));
+        assert_eq!(valid((2, 2), &["a", "c"]), Some(false));
+        assert_eq!(valid((1, 1), &["a", "b", "c"]), Some(false));
+        assert_eq!(valid((1, 1), &["a"]), Some(false));
+        assert_eq!(valid((2, 2), &["a", "b", "c"]), None);
+        assert_eq!(valid((1, 2), &["a", "c"]), Some(true));
+        assert_eq!(valid((1, 2), &["c"]), Some(false));
+        assert_eq!(valid((0, 0), &["c"]), None);
     }
 }

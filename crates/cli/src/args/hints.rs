@@ -65,7 +65,8 @@ fn literals(source: &str) -> Vec<Text> {
                         c => text.push(c),
                     }
                 }
-                found.push(Text { line: begun, text });
+                // A byte string is part of a format, and no hint.
+                found.extend((before != 'b').then_some(Text { line: begun, text }));
             }
             _ => {}
         }

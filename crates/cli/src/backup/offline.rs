@@ -61,7 +61,7 @@ pub(super) fn read_kek(path: &Path) -> Result<String> {
     crate::secret::forbid_core_dumps();
     let text = palyra_host::text::read_argument(path, KEY_FILE_MAX)
         .map_err(|error| Failure::file("read", path, &error))?;
-    let next = "give kek.key of a replica, or the file of palyra vault kek export";
+    let next = "give kek.key of a replica, or the file of palyra vault kek export --out FILE";
     Keyring::from_text(&text)
         .map_err(|error| Failure::usage(format!("{} is {error}", path.display()), next))?;
     Ok(text)

@@ -13,6 +13,9 @@ use crate::output::confirm;
 use crate::output::table::{Style, column, draw, facts};
 use crate::session::Global;
 
+/// The lost replicas may have run or used these.
+const ENDED: &str = "open runs, jobs that may run only once, grants and pairing codes";
+
 /// What is recovered.
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
@@ -21,6 +24,9 @@ pub(crate) struct Recover {
     folders: Vec<PathBuf>,
     #[command(flatten)]
     new: NewCluster,
+    /// The key encryption key, if the folders have none and their kek.command does not run here
+    #[arg(long, value_name = "FILE")]
+    kek: Option<PathBuf>,
     /// Accept the loss without being asked
     #[arg(short, long)]
     yes: bool,
@@ -28,6 +34,7 @@ pub(crate) struct Recover {
 
 pub(crate) fn run(global: &Global, recover: &Recover) -> Result {
     let target = recover.new.target(global)?;
+    let kek = recover.kek.as_deref().map(offline::read_kek).transpose()?;
     let folders = recover.folders.iter().map(|dir| {
         dir.canonicalize()
             .map_err(|error| Failure::file("find", dir, &error))
@@ -45,20 +52,21 @@ pub(crate) fn run(global: &Global, recover: &Recover) -> Result {
     let lost = loss(&survey);
     if !recover.yes {
         confirm(
-            &format!("These folders will be fenced. Lost: {lost}"),
+            &format!("These folders will be fenced. Lost: {lost}. Ended: {ENDED}"),
             "the same command",
         )?;
     }
-    let restored = offline::ask(&Request::Recover(survey.clone(), target.clone()))?;
+    let restored = offline::ask(&Request::Recover(survey.clone(), target.clone(), kek))?;
     report(global, &target, restored, lost, Some(&survey))
 }
 
 fn loss(survey: &Survey) -> String {
-    let index = survey.folders.first().map_or(0, |best| best.last_index);
+    // The entries behind the applied one may be a deposed leader's, in whose places the others committed their own.
+    let index = survey.folders.first().map_or(0, |best| best.applied_index);
     match (survey.may_lose_writes, survey.known_lost_entries) {
         (false, _) => "no acknowledged write, unless these folders are older copies".to_owned(),
-        (true, 0) => format!("any write after index {index}, which only the missing replicas can have"),
-        (true, known) => format!("every write after index {index}: at least {known} log entries"),
+        (true, 0) => format!("any write after index {index} that only the missing replicas have"),
+        (true, known) => format!("writes after index {index}: at least {known} log entries"),
     }
 }
 
@@ -111,6 +119,7 @@ fn survey_text(survey: &Survey) -> String {
         ));
     }
     lines.push(("lost", loss(survey)));
+    lines.push(("ended", ENDED.to_owned()));
     if survey.has_majority {
         lines.push((
             "advice",

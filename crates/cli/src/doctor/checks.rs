@@ -131,7 +131,11 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
     for replica in &facts.status.replicas {
         let name = &replica.name;
         if !replica.reachable {
-            let fix = format!("start palyrad there; if it is lost: palyra cluster replace {name}");
+            let fix = if facts.has_quorum() {
+                format!("start palyrad there; if it is lost: palyra cluster replace {name}")
+            } else {
+                "start palyrad there".to_owned()
+            };
             found.add(
                 Warning,
                 name,

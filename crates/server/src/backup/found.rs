@@ -65,6 +65,15 @@ impl Founded {
         let mut report = report_of(&view, identity, target);
         let text = config_text(&born, identity, target, former, &mut report.notes)?;
         let config = Config::parse(&text, Path::new(layout::CONFIG))?;
+        if !config.kek.command.is_empty() {
+            report.notes.push(
+                "kek.command runs in the new folder: copy what it needs from the former one".to_owned(),
+            );
+        } else if former.is_some_and(|dir| !dir.join(layout::KEK).exists()) {
+            report.notes.push(
+                "the new folder holds its key in kek.key: remove that if a command prints it".to_owned(),
+            );
+        }
         let told = config.advertised_addresses();
         (report.replica, report.endpoint) = (config.replica.name.clone(), told.node.clone());
         let roots: Vec<_> = ca::trusted_roots(&view)

@@ -28,9 +28,12 @@ pub(crate) fn answer() -> Result<(), Failure> {
 fn carry_out(request: Request) -> Result<Value, Failure> {
     Ok(match request {
         Request::Survey(folders) => json!(recovery::survey(&folders)?),
-        Request::Recover(survey, target) => json!(recovery::recover(&survey, &target)?),
+        Request::Recover(survey, target, kek) => {
+            let given = kek.as_deref().map(ring_of).transpose()?.unwrap_or_default();
+            json!(recovery::recover(&survey, &target, given)?)
+        }
         Request::Restore { file, kek, target } => {
-            let ring = Keyring::from_text(&kek).map_err(|error| Failure::new(Code::Usage, error))?;
+            let ring = ring_of(&kek)?;
             let mut progress = Progress::new(file.metadata().map_or(0, |found| found.len()));
             let read = &mut |bytes| progress.add(bytes);
             json!(match &target.data_dir {
@@ -39,6 +42,10 @@ fn carry_out(request: Request) -> Result<Value, Failure> {
             })
         }
     })
+}
+
+fn ring_of(text: &str) -> Result<Keyring, Failure> {
+    Keyring::from_text(text).map_err(|error| Failure::new(Code::Usage, error))
 }
 
 fn source(file: &Path) -> String {

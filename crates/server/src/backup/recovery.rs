@@ -32,8 +32,10 @@ pub(crate) fn refuse_fenced(dir: &Path) -> Result<(), Failure> {
     }
     let successor = String::from_utf8_lossy(&files::read(&path)?).trim().to_owned();
     let message = format!(
-        "{} is fenced: its cluster was recovered as {successor}; join that one with an empty folder",
-        dir.display()
+        "{} is fenced: its cluster was recovered as {successor}; join that one with an empty folder; only if that \
+         recovery broke off, delete its new folder and {}, and repeat it",
+        dir.display(),
+        path.display()
     );
     Err(Failure::new(Code::Fenced, message))
 }
@@ -116,7 +118,11 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
             );
             return Err(Failure::new(Code::Precondition, message));
         }
-        let config = Config::load(&path.join(layout::CONFIG))?;
+        let mut config = Config::load(&path.join(layout::CONFIG))?;
+        // The configuration of a copy may name the place of its original.
+        if path.join(layout::TLS_DIR).exists() {
+            config.replica.data_dir.clone_from(path);
+        }
         if let Some(other) = all
             .iter()
             .find(|one| one.config.replica.present_id() != config.replica.present_id())
@@ -201,7 +207,7 @@ pub(super) fn survey(paths: &[PathBuf]) -> Result<Survey, Failure> {
 }
 
 /// Makes the new cluster, if the folders are still as the operator was told.
-pub(super) fn recover(told: &Survey, target: &Target) -> Result<Restored, Failure> {
+pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<Restored, Failure> {
     let dir = target
         .data_dir
         .as_ref()
@@ -220,7 +226,7 @@ pub(super) fn recover(told: &Survey, target: &Target) -> Result<Restored, Failur
             "the folders have changed meanwhile; run the command again",
         ));
     }
-    let ring = keks_of(&all)?;
+    let ring = keks_of(&all, given)?;
     let db = dir.join(layout::DB);
     best(&all)?.database.0.checkpoint(&db).map_err(engine_failure)?;
     std::fs::set_permissions(&db, std::fs::Permissions::from_mode(0o700)).map_err(anyhow::Error::from)?;
@@ -253,8 +259,8 @@ pub(super) fn recover(told: &Survey, target: &Target) -> Result<Restored, Failur
 }
 
 /// The keys of all folders: during a rekey the best log may name one that only another folder has.
-fn keks_of(all: &[Survivor]) -> Result<Keyring, Failure> {
-    let (mut ring, mut problem) = (Keyring::default(), None);
+fn keks_of(all: &[Survivor], mut ring: Keyring) -> Result<Keyring, Failure> {
+    let mut problem = None;
     for one in all {
         match KekStore::load(&one.config) {
             Ok(store) => store.ring().keys().iter().for_each(|kek| ring.add(kek)),
@@ -262,7 +268,10 @@ fn keks_of(all: &[Survivor]) -> Result<Keyring, Failure> {
         }
     }
     match problem {
-        Some(error) if ring.keys().is_empty() => Err(error.into()),
+        Some(error) if ring.keys().is_empty() => Err(Failure::new(
+            Code::Precondition,
+            format!("{error}; or give the key with --kek FILE"),
+        )),
         _ => Ok(ring),
     }
 }

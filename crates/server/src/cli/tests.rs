@@ -23,7 +23,10 @@ fn parse(text: &str) -> Config {
 #[test]
 fn every_command_has_an_example_that_this_program_understands() {
     Command::command().debug_assert();
-    for command in Command::command().get_subcommands() {
+    for command in Command::command()
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
         let name = command.get_name();
         let help = command
             .get_after_help()
@@ -44,7 +47,10 @@ fn every_command_has_a_manual_page() {
     man(&made).unwrap();
     let page = |name: &str| std::fs::read_to_string(made.join(name)).unwrap();
     assert!(page("palyrad.1").contains("palyrad\\-check\\-config(1)"));
-    for command in Command::command().get_subcommands() {
+    for command in Command::command()
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
         let text = page(&format!("palyrad-{}.1", command.get_name()));
         assert!(text.contains("Example:"), "{text}");
     }
@@ -103,6 +109,7 @@ fn the_example_configuration_has_every_key_with_its_default() {
         "replica.id",
         "replica.name",
         "replica.cluster_id",
+        "replica.restored_as",
         "replica.trust_domain",
         "certificates.short_lives",
     ] {
