@@ -6,10 +6,19 @@ use palyra_proto::backup::v1 as wire;
 use palyra_proto::backup::v1::backup_service_client::BackupServiceClient;
 
 use crate::client::{Client, Mutation};
-use crate::error::{Class, Error, Failure, classify};
+use crate::error::{Class, E_UNSUPPORTED, Error, Failure, classify};
 
 /// How long a replica may be silent. It flushes its database before the first piece.
 const SILENCE: Duration = Duration::from_secs(120);
+
+/// A replica of the first release lacks the service, and answers with a bare status.
+fn explain_old_release(mut error: Error) -> Error {
+    if error.code != E_UNSUPPORTED {
+        return error;
+    }
+    "this replica's release cannot write backups".clone_into(&mut error.message);
+    error.with_next("ask an upgraded one with --endpoint, or stop a replica and copy its folder")
+}
 
 impl Mutation for wire::RecordBackupRequest {
     fn request_id(&mut self) -> &mut String {
@@ -47,7 +56,8 @@ impl Client {
         let request = wire::SaveBackupRequest {};
         let mut pieces = self
             .read(|channel| async move { BackupServiceClient::new(channel).save_backup(request).await })
-            .await?;
+            .await
+            .map_err(explain_old_release)?;
         let mut got = 0;
         let cause = loop {
             match tokio::time::timeout(SILENCE, pieces.message()).await {
@@ -105,5 +115,22 @@ impl Client {
                 .await
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Failure, classify, explain_old_release};
+
+    #[test]
+    fn a_release_without_backups_is_named_as_the_cause() {
+        let Failure::Answered(error) = classify(&tonic::Status::unimplemented("")) else {
+            panic!("the status is an answer");
+        };
+        assert!(
+            explain_old_release(error)
+                .message
+                .contains("cannot write backups")
+        );
     }
 }

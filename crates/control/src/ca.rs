@@ -71,8 +71,10 @@ impl Control {
             .filter(access::Operator::uses_certificates)
             .map(|one| one.name)
             .collect();
-        let behind =
-            |name: &&String| ca::operator_ack(&view, name).is_none_or(|ack| ack.number < state.generation);
+        let behind = |name: &&String| {
+            ca::operator_ack(&view, name).is_none_or(|ack| ack.number < state.generation)
+                || palyra_state::backup::must_renew(&view, name)
+        };
         let operators_missing: Vec<String> = active.iter().filter(behind).cloned().collect();
         Ok(wire::StatusResponse {
             generation: state.generation,

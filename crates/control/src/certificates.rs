@@ -495,7 +495,10 @@ fn operator_certificate(view: &dyn Read, given: &str) -> Result<Fingerprint, Err
         .collect();
     match (found.pop(), found.len()) {
         (Some(only), 0) => Ok(only),
-        (None, _) => Err(Error::not_found("operator's certificate", &given)),
+        // A restore may have lost the certificate, which only its whole fingerprint names.
+        (None, _) => Fingerprint::parse(&given)
+            .filter(|_| palyra_state::backup::readmission(view, palyra_state::clock(view)).is_some())
+            .ok_or_else(|| Error::not_found("operator's certificate", &given)),
         (Some(last), _) => Err(Refusal::Ambiguous {
             kind: "operator's certificate",
             selector: given,

@@ -86,7 +86,7 @@ impl Control {
         let request_id = self.request_id(&request.request_id)?;
         let id = self.fresh_id();
         let token = JoinToken {
-            cluster_id: self.cluster_id().to_string(),
+            cluster_id: self.present_id().to_string(),
             id: id.to_string(),
             secret: ticket::Secret::generate(&mut platform::fill_random),
             root_pin: self.root_pin()?,
@@ -155,8 +155,9 @@ impl Control {
             join.enrol_addr.clone(),
             join.metrics_addr.clone(),
         ];
+        let present_id = self.present_id().to_string();
         let asked = JoinRequest {
-            cluster_id: &cluster_id,
+            cluster_id: &present_id,
             token_id: &token_text,
             replica_csr: &join.replica_csr,
             authority_csr: &join.authority_csr,

@@ -5,10 +5,11 @@
 
 use bytes::Bytes;
 use palyra_pki::chain::{Usage, verify_chain};
+use palyra_pki::identity::{is_signed_by, issuing_authority};
 use palyra_pki::{IssuedCert, PeerIdentity, Role, credential};
 use palyra_state::backup::{self, Readmit};
-use palyra_state::identity::CertificateKind;
-use palyra_state::{Id, tables};
+use palyra_state::identity::{CertificateKind, NewCertificate};
+use palyra_state::{Id, ca, tables};
 
 use crate::admit::fingerprint;
 use crate::base::error::Error;
@@ -33,6 +34,10 @@ impl Control {
         {
             return Ok(());
         }
+        let Some((replica_id, authority_number)) = issuing_authority(der) else {
+            return Ok(());
+        };
+        let issuer = ca::authority(&self.replica().view(), replica_id, authority_number).unwrap_or_default();
         let shown = IssuedCert {
             der: der.to_vec(),
             fingerprint: peer.fingerprint,
@@ -44,9 +49,17 @@ impl Control {
         let command = Readmit {
             kind: kind.into(),
             subject: peer.id.id().to_owned(),
-            certificate: new_certificate(&shown, 0)?,
+            certificate: NewCertificate {
+                authority_number,
+                ..new_certificate(&shown, replica_id)?
+            },
+            is_issuer_known: issuer
+                .certificates
+                .iter()
+                .any(|known| is_signed_by(der, &known.der)),
         };
-        if !backup::may_readmit(&self.replica().view(), &command) {
+        let now = self.now_ms(&self.replica().view());
+        if !backup::may_readmit(&self.replica().view(), &command, now) {
             return Ok(());
         }
         match self.propose(self.fresh_id(), self.as_replica(), command).await {

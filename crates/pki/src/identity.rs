@@ -329,6 +329,28 @@ pub fn spki_sha256(der: &[u8]) -> Result<[u8; 32], IdentityError> {
     Ok(sha256(parse_certificate(der)?.public_key().raw))
 }
 
+/// The replica and number of the authority that a certificate (DER) names as its issuer; none for a root. The name is
+/// the root's word once the chain is verified, because an authority can make no further one.
+pub fn issuing_authority(der: &[u8]) -> Option<(u64, u32)> {
+    let certificate = parse_certificate(der).ok()?;
+    let name = certificate.issuer().iter_common_name().next()?.as_str().ok()?;
+    let (replica_id, number) = name.strip_prefix("palyra replica ")?.split_once(" authority")?;
+    let number = if number.is_empty() {
+        1
+    } else {
+        number.trim_start().parse().ok()?
+    };
+    Some((replica_id.parse().ok()?, number))
+}
+
+/// Whether the key of `issuer` has signed a certificate; both are DER.
+pub fn is_signed_by(der: &[u8], issuer: &[u8]) -> bool {
+    match (parse_certificate(der), parse_certificate(issuer)) {
+        (Ok(certificate), Ok(issuer)) => certificate.verify_signature(Some(issuer.public_key())).is_ok(),
+        _ => false,
+    }
+}
+
 pub(crate) fn parse_certificate(der: &[u8]) -> Result<X509Certificate<'_>, IdentityError> {
     if der.len() > MAX_CERTIFICATE {
         return Err(IdentityError::TooLarge(der.len()));

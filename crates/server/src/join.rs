@@ -89,9 +89,7 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let config = args.data_dir.join(layout::CONFIG);
     println!(
         "joined cluster {} as replica {replica_id} ({}); start it with: palyrad run --config {}",
-        admitted
-            .restored_as
-            .map_or(token.cluster_id.clone(), |id| id.to_string()),
+        token.cluster_id,
         args.name,
         config.display()
     );
@@ -118,7 +116,7 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
     if config.exists() {
         crate::backup::refuse_fenced(dir)?;
         let found = Config::load(&config)?.replica;
-        if found.cluster_id == token.cluster_id && found.name == args.name {
+        if found.present_id() == token.cluster_id && found.name == args.name {
             files::remove(&dir.join(PENDING))?;
             let run = format!("palyrad run --config {}", config.display());
             return Ok(Some(format!(
@@ -131,7 +129,7 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
             dir.display(),
             found.id,
             found.name,
-            found.cluster_id
+            found.present_id()
         );
         return Err(Failure::new(Code::Precondition, problem));
     }
@@ -231,8 +229,8 @@ fn begin(args: &JoinArgs, token: &JoinToken, addresses: [String; 4]) -> Result<P
 
 /// What the cluster answered, checked and opened.
 struct Admitted {
-    /// The id that a restore gave the cluster.
-    restored_as: Option<palyra_state::Id>,
+    /// The id in credentials and seals. After a restore the token has another.
+    founding_id: String,
     replica_id: u64,
     trust_domain: String,
     roots: Vec<Vec<u8>>,
@@ -352,10 +350,14 @@ fn open(
     authority_key: KeyPair,
     answer: wire::JoinResponse,
 ) -> anyhow::Result<Admitted> {
+    let present_id = if answer.restored_as.is_empty() {
+        &answer.cluster_id
+    } else {
+        &answer.restored_as
+    };
     anyhow::ensure!(
-        answer.cluster_id == token.cluster_id,
-        "the answer is of cluster {}",
-        answer.cluster_id
+        *present_id == token.cluster_id,
+        "the answer is of cluster {present_id}"
     );
     let mut roots = vec![answer.root_certificate.to_vec()];
     roots.extend(answer.more_roots.iter().map(|root| root.to_vec()));
@@ -405,7 +407,7 @@ fn open(
         .map(|peer| (peer.replica_id, peer.peer_addr))
         .collect();
     Ok(Admitted {
-        restored_as: palyra_state::Id::parse(&answer.restored_as),
+        founding_id: answer.cluster_id,
         replica_id: answer.replica_id,
         trust_domain: answer.trust_domain,
         roots,
@@ -416,7 +418,7 @@ fn open(
 }
 
 fn store(args: &JoinArgs, token: &JoinToken, admitted: &Admitted) -> Result<(), Failure> {
-    let context = layout::authority_context(&token.cluster_id, admitted.replica_id);
+    let context = layout::authority_context(&admitted.founding_id, admitted.replica_id);
     let secret = admitted.authority.key().to_pkcs8();
     let sealed = admitted
         .kek
@@ -429,11 +431,12 @@ fn store(args: &JoinArgs, token: &JoinToken, admitted: &Admitted) -> Result<(), 
         .map_err(anyhow::Error::from)?;
     let mut config = config_text(
         args,
-        &token.cluster_id,
+        &admitted.founding_id,
         &admitted.trust_domain,
         admitted.replica_id,
     );
-    if let Some(id) = admitted.restored_as {
+    let id = &token.cluster_id;
+    if *id != admitted.founding_id {
         config = config.replacen("[replica]\n", &format!("[replica]\nrestored_as = \"{id}\"\n"), 1);
     }
     let new = NewFiles {

@@ -6,9 +6,10 @@ mod readmit;
 mod restore;
 mod rules;
 
-pub use readmit::{Readmit, may_readmit};
-pub use restore::{Restoration, Restore, cluster_id, restoration, restore};
-pub(crate) use rules::apply;
+pub(crate) use readmit::revoke_lost;
+pub use readmit::{Issuer, Readmit, may_readmit, must_renew, readmission};
+pub use restore::{Restoration, Restore, caveats, cluster_id, restoration, restore};
+pub(crate) use rules::{apply, make_due};
 
 use bytes::Bytes;
 
@@ -82,7 +83,7 @@ pub struct Backups {
     /// The schedule.
     #[prost(message, optional, tag = "1")]
     pub schedule: Option<Schedule>,
-    /// Log index of the entry that set it.
+    /// Log index of the entry that set it, or made it due.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     /// When it last ran to its end, or failed; 0: not yet.

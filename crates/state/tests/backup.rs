@@ -1,11 +1,12 @@
 //! What a restore ends, whom it lets in again, and when the schedule is due.
 
-use palyra_state::backup::{Readmit, Record, SetSchedule, backups};
+use palyra_state::backup::{Readmit, Record, SetSchedule, backups, caveats};
 use palyra_state::identity::{self, CertificateKind, NewCertificate};
-use palyra_state::{Actor, approvals, dispatch, leases, limits, nodes, tables};
+use palyra_state::{Actor, approvals, ca, dispatch, leases, limits, nodes, tables};
 
 use crate::kit::backup::{readmit, restore, schedule, stored};
 use crate::kit::{World, certificate, commands, fingerprint, fleet, operator, replica};
+use crate::script;
 
 const UNKNOWN: &str = "E0303";
 
@@ -52,7 +53,14 @@ fn a_lost_certificate_replaces_the_known_one_until_its_holder_renews() {
 
 #[test]
 fn no_other_certificate_is_readmitted() {
-    let cases: [fn(&mut World, &mut Readmit); 5] = [
+    let cases: [fn(&mut World, &mut Readmit); 9] = [
+        |_, of_another_key| of_another_key.is_issuer_known = false,
+        |_, backdated_by_the_new_cluster| backdated_by_the_new_cluster.certificate.authority = 2,
+        |world, _| world.advance(30 * limits::DAY),
+        |world, _| {
+            let first = readmit(world, "n1", "first");
+            world.accept(Actor::System, first);
+        },
         |_, older| older.certificate.not_before -= 1_000,
         |_, after_the_restore| after_the_restore.certificate.not_before += 60_000,
         |world, stranger| stranger.subject = world.id("n2").to_string(),
@@ -75,6 +83,189 @@ fn no_other_certificate_is_readmitted() {
     restore(&mut world, false);
     let lost = readmit(&mut world, "n1", "lost");
     world.refuse(UNKNOWN, Actor::System, lost);
+}
+
+fn play(world: &mut World, lines: &[&str]) {
+    for line in lines {
+        let (actor, command, _) = script::parse(world, line);
+        world.accept(actor, command);
+    }
+}
+
+fn of_operator(name: &str) -> Readmit {
+    Readmit {
+        kind: CertificateKind::Operator.into(),
+        subject: name.to_owned(),
+        certificate: certificate("lost by an operator"),
+        is_issuer_known: true,
+    }
+}
+
+fn by_unknown_authority(mut lost: Readmit, issuer: (u64, u32)) -> Readmit {
+    (lost.certificate.authority, lost.certificate.authority_number) = issuer;
+    lost.is_issuer_known = false;
+    lost
+}
+
+#[test]
+fn only_an_authority_that_could_issue_after_the_backup_vouches() {
+    // At the backup, replica 1 has its second authority and replica 2 is removed. The restore makes replica 3.
+    for (issuer, is_issuer_known, booked_to) in [
+        ((1, 1), true, None),
+        ((1, 1), false, None),
+        ((2, 1), true, None),
+        ((2, 2), false, None),
+        ((1, 2), true, Some((1, 2))),
+        ((1, 3), false, Some((0, 1))),
+        ((3, 1), false, Some((0, 1))),
+        ((4, 1), false, Some((0, 1))),
+    ] {
+        let mut world = with_a_node();
+        world.accept(replica(1), commands::rotate_authority(1, 2, 1));
+        play(
+            &mut world,
+            &[
+                "root cluster.mint_join_token token=t2 name=r2",
+                "r1 cluster.allocate_replica token=t2 name=r2",
+                "r1 cluster.admit_replica id=2 name=r2 root=1",
+                "root cluster.remove_replica id=2",
+            ],
+        );
+        restore(&mut world, true);
+        let idle = ca::RetireAuthority {
+            replica_id: 1,
+            number: 2,
+        };
+        assert!(world.run(Actor::System, idle).reply.is_err());
+        let lost = by_unknown_authority(readmit(&mut world, "n1", "lost"), issuer);
+        world.run(
+            Actor::System,
+            Readmit {
+                is_issuer_known,
+                ..lost
+            },
+        );
+        let recorded = identity::certificate_by_fingerprint(&world.state, fingerprint("lost"));
+        assert_eq!(recorded.map(|found| found.issuer()), booked_to, "{issuer:?}");
+    }
+}
+
+#[test]
+fn an_authority_that_the_new_cluster_has_retired_vouches_for_nobody() {
+    let mut world = with_a_node();
+    restore(&mut world, true);
+    world.accept(replica(2), commands::rotate_authority(2, 2, 1));
+    world.advance(2 * limits::DAY);
+    world.accept(
+        Actor::System,
+        ca::RetireAuthority {
+            replica_id: 2,
+            number: 1,
+        },
+    );
+    world.refuse(
+        UNKNOWN,
+        Actor::System,
+        by_unknown_authority(of_operator("root"), (2, 1)),
+    );
+}
+
+#[test]
+fn the_admin_of_a_discarded_restore_is_a_stranger() {
+    let mut world = with_a_node();
+    for _ in 0..2 {
+        restore(&mut world, true);
+        for replica_id in 2..5 {
+            let stranger = by_unknown_authority(of_operator("restored"), (replica_id, 1));
+            world.refuse(UNKNOWN, Actor::System, stranger);
+        }
+    }
+    world.accept(Actor::System, of_operator("root"));
+}
+
+#[test]
+fn a_lost_certificate_can_be_revoked_before_it_is_shown() {
+    let (mut world, lost) = (World::born(), of_operator("root"));
+    let revoke = identity::RevokeOperatorCertificate {
+        fingerprint: lost.certificate.fingerprint(),
+        reason: String::new(),
+    };
+    world.refuse(UNKNOWN, operator("root"), revoke.clone());
+    restore(&mut world, true);
+    world.accept(operator("restored"), revoke);
+    world.refuse(UNKNOWN, Actor::System, lost.clone());
+    restore(&mut world, true);
+    world.refuse(UNKNOWN, Actor::System, lost);
+}
+
+#[test]
+fn a_rotation_waits_for_an_operator_whom_it_would_cut_off_and_ends_readmission() {
+    let (mut world, admin) = (with_a_node(), operator("restored"));
+    restore(&mut world, true);
+    world.accept(Actor::System, by_unknown_authority(of_operator("root"), (5, 1)));
+    world.accept(admin.clone(), commands::begin_root("2"));
+    assert!(caveats(&world.state, false)[0].contains("both roots are trusted again"));
+    play(&mut world, &["r2 ca.replica_ready replica=2 step=2"]);
+    world.accept(admin.clone(), commands::advance_root(ca::Phase::Distribute));
+    play(
+        &mut world,
+        &[
+            "r2 ca.replica_ready replica=2 step=3",
+            "r2 ca.certify_authority replica=1 number=1 root=2",
+            "r2 ca.certify_authority replica=2 number=1 root=2",
+        ],
+    );
+    let everybody = ca::Acknowledge {
+        generation: ca::ca(&world.state).generation,
+        devices: vec![world.id("n1")],
+        operators: vec!["root".to_owned(), "restored".to_owned()],
+    };
+    world.accept(replica(2), everybody);
+    let end = commands::advance_root(ca::Phase::Issue);
+    world.refuse("E0705", admin.clone(), end.clone());
+    let renew = identity::RenewOperatorCertificate {
+        name: "root".to_owned(),
+        certificate: NewCertificate {
+            authority: 2,
+            ..certificate("renewed")
+        },
+    };
+    world.accept(admin.clone(), renew);
+    let renewed = Actor::Operator {
+        name: "root".to_owned(),
+        fingerprint: fingerprint("renewed"),
+    };
+    world.accept(renewed, identity::ConfirmCertificate {});
+    world.accept(admin, end);
+    let late = readmit(&mut world, "n1", "lost");
+    world.refuse(UNKNOWN, Actor::System, late);
+}
+
+#[test]
+fn a_new_root_or_kek_makes_the_schedule_due() {
+    let changes: [&[&str]; 2] = [
+        &["root ca.begin_root root=2"],
+        &[
+            "root vault.begin_rekey from=k1 kek=k2",
+            "r1 vault.acknowledge id=1 kek=k2",
+            "root vault.advance_rekey",
+        ],
+    ];
+    for change in changes {
+        let mut world = World::born();
+        world.raise_level(4);
+        world.accept(
+            operator("root"),
+            SetSchedule {
+                schedule: Some(schedule()),
+            },
+        );
+        let begun_before = stored(1, world.index);
+        world.accept(replica(1), begun_before.clone());
+        play(&mut world, change);
+        world.accept(replica(1), begun_before);
+        assert!(backups(&world.state).next_at().unwrap() <= world.at);
+    }
 }
 
 #[test]
@@ -142,6 +333,7 @@ fn a_later_restore_of_one_backup_begins_above_what_the_earlier_has_written() {
     second.advance(60_000);
     restore(&mut second, true);
     assert!(second.index > first.index + 60 * 50_000);
+    assert!(ca::ca(&second.state).generation > ca::ca(&first.state).generation + 100);
 }
 
 #[test]

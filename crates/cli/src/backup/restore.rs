@@ -117,18 +117,13 @@ pub(super) fn report(
             .notes
             .push(format!("nodes come back once a replica is at one of {former}"));
     }
-    let ended: Vec<_> = restored
-        .ended
-        .iter()
-        .map(|(kind, count)| format!("{} {count}", kind.replace('_', " ")))
-        .collect();
     let mut lines = vec![
         ("state of", place_text(restored.last_index, restored.last_at_ms)),
         ("comes back", contents_text(restored.contents)),
         ("lost", lost),
         (
             "ended",
-            format!("what may have been used or run since: {}", ended.join(", ")),
+            format!("what may have been used or run since: {}", ended_text(&restored)),
         ),
         (
             "replica",
@@ -166,9 +161,24 @@ pub(super) fn report(
         "context",
         format!("{context}, as the new admin {}", restored.operator),
     ));
+    lines.push((
+        "note",
+        format!(
+            "an unused admin holds up a rotation of the root; once yours is back: palyra operator remove {}",
+            restored.operator
+        ),
+    ));
     let next = format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME\n");
     (item["context"], item["config"]) = (context.into(), config.into());
     global.out().plain(&item, &format!("{}\n{next}", facts(&lines)))
+}
+
+fn ended_text(restored: &Restored) -> String {
+    let counts = restored
+        .ended
+        .iter()
+        .map(|(kind, count)| format!("{} {count}", kind.replace('_', " ")));
+    counts.collect::<Vec<_>>().join(", ")
 }
 
 fn add_context(global: &Global, restored: &Restored, credential: &str) -> Result<String> {

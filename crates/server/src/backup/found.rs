@@ -55,6 +55,7 @@ impl Founded {
         target: &Target,
         former: Option<&Path>,
         source: String,
+        file: Option<backup::Backup>,
     ) -> Result<Founded, Failure> {
         let view = database.view()?;
         let (born, keys) = (copy::cluster_of(&view)?, copy::keys_of(&view, ring)?);
@@ -80,6 +81,7 @@ impl Founded {
         let restore = Restore {
             cluster_id: identity.cluster_id,
             source,
+            backup: file,
             replica_name: config.replica.name,
             addresses: Addresses {
                 peer: told.peers,
@@ -130,6 +132,7 @@ fn report_of(view: &View, identity: Identity, target: &Target) -> Restored {
         operator: names
             .find(|name| access::operator(view, name).is_none())
             .unwrap_or_default(),
+        notes: backup::caveats(view, !target.no_readmit),
         ..Restored::default()
     }
 }

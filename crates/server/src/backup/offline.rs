@@ -54,7 +54,18 @@ fn restore(
 ) -> Result<Restored, Failure> {
     let folder = NewFolder::make(dir)?;
     let (database, manifest) = Database::unpack(file, ring, &dir.join(layout::DB), read)?;
-    let founded = Founded::on(database, ring, target, None, source(file))?;
+    let restored = palyra_state::backup::Backup {
+        index: manifest.index,
+        taken_at: manifest.taken_at_ms,
+        location: std::path::absolute(file)
+            .as_deref()
+            .unwrap_or(file)
+            .display()
+            .to_string()
+            .replace(char::is_control, " "),
+        size: file.metadata().map_or(0, |found| found.len()),
+    };
+    let founded = Founded::on(database, ring, target, None, source(file), Some(restored))?;
     Ok(Restored {
         last_at_ms: manifest.taken_at_ms,
         ..folder.complete(founded)?
@@ -76,6 +87,6 @@ pub(super) fn trial(
         cluster_id: String::new(),
         last_at_ms: manifest.taken_at_ms,
         credential: String::new(),
-        ..Founded::on(database, ring, target, None, source(file))?.report
+        ..Founded::on(database, ring, target, None, source(file), None)?.report
     })
 }

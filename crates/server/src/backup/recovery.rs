@@ -233,6 +233,7 @@ pub(super) fn recover(told: &Survey, target: &Target) -> Result<Restored, Failur
         target,
         Some(&from.path),
         format!("folder of {}", from.replica),
+        None,
     )?;
     let fences: Vec<_> = all
         .iter()

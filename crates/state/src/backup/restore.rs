@@ -7,14 +7,15 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::{Backups, backups};
+use super::{Backup, Backups, Issuer, backups, readmission};
 use crate::access::Role;
 use crate::actor::Actor;
 use crate::apply::{Applied, Position, state_hash};
 use crate::approvals::GrantState;
 use crate::cluster::Addresses;
 use crate::identity::NewCertificate;
-use crate::ids::Id;
+use crate::ids::{Fingerprint, Id};
+use crate::limits::DAY;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
@@ -28,12 +29,14 @@ use crate::{
 const ENTRIES_PER_MS: u64 = 100;
 /// The least jump of the index, for a machine whose clock is behind.
 const JUMP: u64 = 1_000_000;
-/// The jump of the trust bundle's generation: nodes ignore one that is not above theirs.
+/// The least jump of the trust bundle's generation: nodes ignore one that is not above theirs.
 const GENERATIONS: u64 = 100;
+/// How long lost certificates are readmitted: the usual window in which a node may recover.
+const READMISSION: u64 = 30 * DAY;
 const REASON: &str = "the cluster was restored, and does not know what became of it";
 
 /// The last restore of this cluster.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Restoration {
     /// The cluster's id since then.
     #[prost(message, required, tag = "1")]
@@ -44,9 +47,24 @@ pub struct Restoration {
     /// The replica that it made. Those with lower ids were the lost cluster's.
     #[prost(uint64, tag = "3")]
     pub first_replica: u64,
-    /// Whether lost certificates let their holders in.
-    #[prost(bool, tag = "4")]
-    pub readmits: bool,
+    /// When lost certificates stop letting their holders in; 0: they never did.
+    #[prost(uint64, tag = "4")]
+    pub readmits_until: u64,
+    /// Its log index.
+    #[prost(uint64, tag = "5")]
+    pub index: u64,
+    /// The oldest root that it trusted. Readmission ends with that root.
+    #[prost(uint32, tag = "6")]
+    pub root: u32,
+    /// The authorities that were issuing when the state was copied.
+    #[prost(message, repeated, tag = "7")]
+    pub issuers: Vec<Issuer>,
+    /// The admins that it and earlier restores made.
+    #[prost(string, repeated, tag = "8")]
+    pub admins: Vec<String>,
+    /// Lost certificates that were revoked before they were shown.
+    #[prost(message, repeated, tag = "9")]
+    pub revoked: Vec<Fingerprint>,
 }
 
 /// What the new cluster begins with. Its replica gets the cluster's next replica id.
@@ -56,6 +74,8 @@ pub struct Restore {
     pub cluster_id: Id,
     /// The backup or folder, for the journal.
     pub source: String,
+    /// The file that is restored; none for a folder.
+    pub backup: Option<Backup>,
     /// Name of the only replica.
     pub replica_name: String,
     /// Where it can be reached.
@@ -68,7 +88,7 @@ pub struct Restore {
     pub operator_name: String,
     /// That admin's certificate.
     pub operator_certificate: NewCertificate,
-    /// See [`Restoration::readmits`].
+    /// Whether lost certificates let their holders in.
     pub readmits: bool,
 }
 
@@ -112,22 +132,19 @@ pub fn restore(
 
     let mut txn = Txn::new(base, meta.index, meta.clock, &Actor::System, restore.cluster_id);
     txn.emit("cluster.restored", restore.cluster_id, detail);
-    let restored = Restoration {
-        cluster_id: restore.cluster_id,
-        at: txn.now,
-        first_replica: born.next_replica_id,
-        readmits: restore.readmits,
-    };
-    txn.put(&tables::RESTORATION, (), &restored);
+    let restored = record(&mut txn, restore, born.next_replica_id);
+    let age = txn.now - born.created_at;
     cluster::refound(&mut txn, born, restore)?;
-    renew_trust(&mut txn, restore)?;
+    renew_trust(&mut txn, restore, age)?;
     end_single_uses(&mut txn)?;
-    let known = Backups {
-        newest: None,
+    let mut known = Backups {
         scheduled_at: 0,
         failure: String::new(),
         ..backups(&txn)
     };
+    if let Some(file) = &restore.backup {
+        (known.newest, known.tried_at) = (Some(file.clone()), txn.now);
+    }
     txn.put(&tables::BACKUPS, (), &known);
 
     let rows = journal::append(&mut txn, &mut meta);
@@ -148,9 +165,63 @@ pub fn restore(
     ))
 }
 
-fn renew_trust(txn: &mut Txn<'_>, restore: &Restore) -> Result<(), Reject> {
+/// What a restore of this state cannot know about trust, as sentences for its report.
+#[must_use]
+pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
+    let roots = if ca::ca(r).phase() == ca::Phase::Idle {
+        "if the root was rotated since, nodes and operators do not trust this cluster: use a newer backup"
+    } else {
+        "the root was being rotated: both roots are trusted again, even one that was retired since. \
+         End the rotation as it ended then: palyra ca status"
+    };
+    let mut all = vec![roots.to_owned()];
+    if readmits {
+        all.push(format!(
+            "certificates issued since are let in for {} days, even those revoked since; \
+             after a break-in use --no-readmit",
+            READMISSION / DAY
+        ));
+    }
+    all
+}
+
+/// Writes the [`Restoration`], while the lost replicas' authorities are still active.
+fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64) -> Restoration {
+    let mut restored = Restoration {
+        cluster_id: restore.cluster_id,
+        at: txn.now,
+        first_replica,
+        readmits_until: if restore.readmits {
+            txn.now + READMISSION
+        } else {
+            0
+        },
+        index: txn.index,
+        root: ca::ca(txn).trusted().into_iter().min().unwrap_or_default(),
+        issuers: Vec::new(),
+        ..restoration(txn).unwrap_or_default()
+    };
+    restored.admins.push(restore.operator_name.clone());
+    // A node may have been away since before the previous restore.
+    let earlier = readmission(txn, txn.now).unwrap_or_default().issuers;
+    for mut authority in ca::authorities(txn) {
+        let (replica_id, number) = (authority.replica_id, authority.number);
+        let issuer = Issuer { replica_id, number };
+        if authority.status() == ca::AuthorityStatus::Active || earlier.contains(&issuer) {
+            restored.issuers.push(issuer);
+            // The authority must not be retired while its key verifies lost certificates.
+            authority.last_not_after = authority.last_not_after.max(restored.readmits_until);
+            txn.put(&tables::AUTHORITIES, (replica_id, number), &authority);
+        }
+    }
+    txn.put(&tables::RESTORATION, (), &restored);
+    restored
+}
+
+fn renew_trust(txn: &mut Txn<'_>, restore: &Restore, age_ms: u64) -> Result<(), Reject> {
     let mut authorities = ca::ca(txn);
-    authorities.generation += GENERATIONS;
+    // The cluster's age puts a later restore of the same backup above an earlier one.
+    authorities.generation = authorities.generation.max(age_ms) + GENERATIONS;
     authorities.devices_acked = 0;
     txn.put(&tables::CA, (), &authorities);
     // The next KEK lay only with the lost replicas.

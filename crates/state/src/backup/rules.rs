@@ -39,6 +39,15 @@ fn set_schedule(txn: &mut Txn<'_>, command: &SetSchedule) -> Result<(), Reject> 
     Ok(())
 }
 
+/// Makes the schedule due after a change of the roots or the KEK. A run that began before the change does not count.
+pub(crate) fn make_due(txn: &mut Txn<'_>) {
+    let mut known = backups(txn);
+    if known.schedule.is_some() {
+        (known.revision, known.scheduled_at) = (txn.index, 0);
+        txn.put(&tables::BACKUPS, (), &known);
+    }
+}
+
 fn check_schedule(schedule: &Schedule) -> Result<(), Reject> {
     if !limits::BACKUP_EVERY.contains(&schedule.every) {
         return Err(check::invalid(

@@ -11,7 +11,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, cluster, limits, tables};
+use crate::{backup, check, cluster, limits, tables};
 
 pub(super) fn begin(txn: &mut Txn<'_>, command: &BeginRoot) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
@@ -78,6 +78,7 @@ fn enter(txn: &mut Txn<'_>, mut state: Ca, phase: Phase) {
     state.set_phase(phase);
     state.step += 1;
     state.phase_since = txn.now;
+    backup::make_due(txn);
     txn.put(&tables::CA, (), &state);
 }
 
@@ -195,7 +196,10 @@ fn operators_behind(r: &dyn Read, generation: u64) -> u64 {
         .into_iter()
         .filter(access::Operator::uses_certificates);
     active
-        .filter(|one| operator_ack(r, &one.name).is_none_or(|ack| ack.number < generation))
+        .filter(|one| {
+            operator_ack(r, &one.name).is_none_or(|ack| ack.number < generation)
+                || backup::must_renew(r, &one.name)
+        })
         .count() as u64
 }
 

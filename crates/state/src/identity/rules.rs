@@ -201,7 +201,7 @@ pub(crate) fn record_lost(
     lost: &NewCertificate,
 ) -> Result<(), Reject> {
     let fingerprint = lost.fingerprint();
-    check_new(txn, lost, fingerprint, lost.not_before)?;
+    check_new(txn, lost, fingerprint, true)?;
     life::supersede_before(txn, kind, subject, txn.index, fingerprint);
     let index = txn.index;
     store(txn, kind, subject, (lost, fingerprint), |lost| {
@@ -234,7 +234,7 @@ fn insert(
     finish: impl FnOnce(&mut Certificate),
 ) -> Result<Fingerprint, Reject> {
     let fingerprint = new.fingerprint();
-    check_new(txn, new, fingerprint, txn.now)?;
+    check_new(txn, new, fingerprint, false)?;
     store(txn, kind, subject, (new, fingerprint), finish)
 }
 
@@ -271,7 +271,13 @@ fn store(
     Ok(fingerprint)
 }
 
-fn check_new(txn: &Txn<'_>, new: &NewCertificate, fingerprint: Fingerprint, now: u64) -> Result<(), Reject> {
+/// A lost certificate may have expired, and the restore has removed its signer.
+fn check_new(
+    txn: &Txn<'_>,
+    new: &NewCertificate,
+    fingerprint: Fingerprint,
+    is_lost: bool,
+) -> Result<(), Reject> {
     let bad = |cause: &str| Err(Reject::new(Code::BadCertificate, [&cause]));
     if new.der.is_empty() || new.der.len() > limits::CERTIFICATE_MAX {
         return bad("its DER is empty or too large");
@@ -279,12 +285,12 @@ fn check_new(txn: &Txn<'_>, new: &NewCertificate, fingerprint: Fingerprint, now:
     if new.serial.is_empty() || new.serial.len() > 32 || new.spki.is_zero() {
         return bad("it has no serial number or no key");
     }
-    if new.not_before >= new.not_after || new.not_after <= now {
+    if new.not_before >= new.not_after || (new.not_after <= txn.now && !is_lost) {
         return bad("it is not valid now");
     }
     let signed_by_member =
         new.authority == 0 || cluster::replica(txn, new.authority).is_some_and(|replica| replica.is_member());
-    if !signed_by_member {
+    if !signed_by_member && !is_lost {
         return bad("the replica that signed it is no member");
     }
     ca::check_issuer(txn, new)?;
@@ -429,7 +435,7 @@ fn revoke_operator_certificate(
     let known = certificate_by_fingerprint(txn, command.fingerprint)
         .filter(|certificate| certificate.kind() == CertificateKind::Operator);
     let Some(mut certificate) = known else {
-        return Err(Reject::new(Code::CertificateUnknown, [&command.fingerprint]));
+        return crate::backup::revoke_lost(txn, command.fingerprint, &command.reason).map(|()| Reply::done());
     };
     if certificate.status() == CertificateStatus::Revoked {
         return Ok(Reply::done());

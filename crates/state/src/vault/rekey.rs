@@ -91,6 +91,7 @@ pub(super) fn advance(txn: &mut Txn<'_>, command: &AdvanceRekey) -> Result<(), R
     }
     state.current = std::mem::take(&mut state.next);
     state.rekeyed_at = txn.now;
+    crate::backup::make_due(txn);
     if state.predecessors.len() > limits::KEK_PREDECESSORS {
         state.predecessors.remove(0);
     }

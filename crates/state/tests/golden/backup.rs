@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use palyra_state::backup::{Backups, Restoration};
+use palyra_state::backup::{Backups, Issuer, Restoration};
 use palyra_state::{Actor, Envelope};
 
 use super::records::{add, id, text};
-use crate::kit::{World, backup};
+use crate::kit::{World, backup, fingerprint};
 
 pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
     let known = Backups {
@@ -26,7 +26,15 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
             cluster_id: id(1),
             at: 2,
             first_replica: 3,
-            readmits: true,
+            readmits_until: 4,
+            index: 5,
+            root: 6,
+            issuers: vec![Issuer {
+                replica_id: 7,
+                number: 8,
+            }],
+            admins: vec![text("restored")],
+            revoked: vec![fingerprint("lost")],
         },
     );
     for name in backup::COMMANDS {

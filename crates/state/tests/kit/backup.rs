@@ -13,10 +13,12 @@ pub const COMMANDS: [&str; 4] = [
     "backup.readmit",
 ];
 
-/// Restores the world's state. The new admin is `restored`.
+/// Restores the world's state. The new admin is `restored`, and has a number from the second time on.
 pub fn restore(world: &mut World, readmits: bool) {
     let authority = cluster::cluster(&world.state).unwrap().next_replica_id;
-    let issued = |name| NewCertificate {
+    let admin =
+        backup::restoration(&world.state).map_or("restored".to_owned(), |_| format!("restored-{authority}"));
+    let issued = |name: &str| NewCertificate {
         authority,
         not_after: world.at + 86_400_000,
         ..certificate(name)
@@ -24,12 +26,13 @@ pub fn restore(world: &mut World, readmits: bool) {
     let restore = Restore {
         cluster_id: id_at(world.at, 1 << 50),
         source: "backup".to_owned(),
+        backup: stored(world.index, 0).backup,
         replica_name: "r1".to_owned(),
         addresses: commands::addresses("r1"),
         authority_cert_der: "authority after a restore".into(),
-        replica_certificate: issued("restored replica"),
-        operator_name: "restored".to_owned(),
-        operator_certificate: issued("restored"),
+        replica_certificate: issued(&format!("{admin} replica")),
+        operator_name: admin.clone(),
+        operator_certificate: issued(&admin),
         readmits,
     };
     let last = Position {
@@ -92,6 +95,7 @@ pub fn readmit(world: &mut World, device: &str, name: &str) -> Readmit {
         kind: CertificateKind::Node.into(),
         subject: world.id(device).to_string(),
         certificate: certificate(name),
+        is_issuer_known: true,
     }
 }
 
