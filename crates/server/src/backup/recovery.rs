@@ -239,6 +239,7 @@ pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<
         target,
         Some(&from.path),
         format!("folder of {}", from.replica),
+        None,
     )?;
     let fences: Vec<_> = all
         .iter()
