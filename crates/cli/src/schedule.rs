@@ -29,7 +29,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra schedule ls --state paused"
     )]
     Ls {
-        /// Only those that are active, paused, unapproved or overdue
+        /// Only those that are active, paused, unapproved, overdue or ahead
         #[arg(long, visible_alias = "status")]
         state: Option<String>,
         #[command(flatten)]
@@ -53,7 +53,13 @@ pub(crate) enum Verb {
     Pause(Named),
     /// Goes on with the next slot in the future
     #[command(after_help = "Example:\n  palyra schedule resume ping")]
-    Resume(Named),
+    Resume {
+        #[command(flatten)]
+        named: Named,
+        /// Takes a schedule that is ahead back to now; slots that started early start again
+        #[arg(long)]
+        rewind: bool,
+    },
     /// Runs slots that were skipped or paused, one after the other
     #[command(after_help = "Example:\n  palyra schedule backfill ping --from 2h")]
     Backfill {
@@ -65,6 +71,9 @@ pub(crate) enum Verb {
         /// The last moment; without it now
         #[arg(long, value_name = "TIME")]
         to: Option<String>,
+        /// Also slots from before a restore, which the lost cluster may have run
+        #[arg(long)]
+        include_restored: bool,
     },
     /// Deletes a schedule; work under way goes on
     #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra schedule rm ping")]
@@ -79,6 +88,17 @@ pub(crate) struct Named {
     /// Why; kept in the journal
     #[arg(long)]
     reason: Option<String>,
+}
+
+impl Named {
+    fn resume(self, global: &Global, rewind: bool) -> wire::ResumeScheduleRequest {
+        wire::ResumeScheduleRequest {
+            request_id: global.request_id(),
+            name: self.name,
+            reason: self.reason.unwrap_or_default(),
+            rewind,
+        }
+    }
 }
 
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
@@ -129,8 +149,13 @@ async fn ask(global: &Global, client: &Client, verb: Verb) -> Result {
         }
         Verb::Run(named) => client.run_schedule(request(named)).await?,
         Verb::Pause(named) => client.pause_schedule(request(named)).await?,
-        Verb::Resume(named) => client.resume_schedule(request(named)).await?,
-        Verb::Backfill { name, from, to } => {
+        Verb::Resume { named, rewind } => client.resume_schedule(named.resume(global, rewind)).await?,
+        Verb::Backfill {
+            name,
+            from,
+            to,
+            include_restored,
+        } => {
             let zone = palyra_calendar::zone(&get(&name).await?.schedule.unwrap_or_default().zone)
                 .map_err(mistaken)?;
             let moment = |text: String| {
@@ -145,6 +170,7 @@ async fn ask(global: &Global, client: &Client, verb: Verb) -> Result {
                     name,
                     from_at_ms,
                     to_at_ms,
+                    include_restored,
                 })
                 .await?
         }

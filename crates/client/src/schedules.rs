@@ -20,6 +20,12 @@ impl Mutation for wire::CreateScheduleRequest {
     }
 }
 
+impl Mutation for wire::ResumeScheduleRequest {
+    fn request_id(&mut self) -> &mut String {
+        &mut self.request_id
+    }
+}
+
 impl Mutation for wire::ScheduleRequest {
     fn request_id(&mut self) -> &mut String {
         &mut self.request_id
@@ -86,7 +92,7 @@ impl Client {
     /// Ends a pause.
     pub async fn resume_schedule(
         &self,
-        request: wire::ScheduleRequest,
+        request: wire::ResumeScheduleRequest,
     ) -> Result<wire::ScheduleChange, Error> {
         self.mutate(request, Duration::ZERO, |channel, request| async move {
             ScheduleServiceClient::new(channel).resume_schedule(request).await

@@ -28,7 +28,7 @@ impl Control {
         let voters = self.replica().status().members.voters;
         // Each reading is kept as its distance from this boot clock, so that answers of different age compare.
         let offset_of = async |id| {
-            let wall_ms = if id == self.replica_id() {
+            let wall_ms = if id == self.replica_id() || palyra_fault::planted("slot-by-own-clock") {
                 platform::wall_ms()
             } else {
                 match platform::timeout(PATIENCE, self.call_peer(id, Call::Status(AskStatus {}), PATIENCE))

@@ -72,7 +72,7 @@ impl Control {
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
                 .into_iter()
                 .chain(crate::backup::warning(&view, self.now_ms(&view)))
-                .chain(self.schedule_warning())
+                .chain(self.schedule_warnings())
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
                 .collect(),

@@ -93,15 +93,34 @@ impl Control {
             target: Some(target),
         };
         let (name, civil_at) = (name_of(&request.name), self.measure_civil_time().await?);
+        let (old_next_at, old_missed) = if request.replace {
+            self.due_slots(&name, civil_at).await?
+        } else {
+            (0, 0)
+        };
         let set = schedules::Set {
             name: name.clone(),
             spec,
             replace: request.replace,
+            old_next_at,
+            old_missed,
             civil_at,
             next_at: rhythm.next_after(civil_at).unwrap_or(0),
         };
         let written = Box::pin(self.propose_governed(request_id, caller.actor(), set)).await?;
         self.schedule_after(&name, written).await
+    }
+
+    /// A schedule's first due slot, and how many are due after it; zeros when none is.
+    async fn due_slots(&self, name: &str, civil_at: u64) -> Result<(u64, u64), Error> {
+        self.barrier().await?;
+        let found = schedules::schedule(&self.replica().view(), name);
+        let count = move || {
+            let it = found.filter(|it| it.paused.is_empty() && it.next_at <= civil_at)?;
+            let rhythm = Rhythm::parse(&it.spec.rhythm, &it.spec.zone).ok()?;
+            Some((it.next_at, rhythm.newest(it.next_at, civil_at).1))
+        };
+        Ok(platform::blocking(count).await.unwrap_or_default())
     }
 
     async fn schedule_after(&self, name: &str, written: Written) -> Change {
@@ -161,10 +180,16 @@ impl Control {
             .await
     }
 
-    pub(crate) async fn resume_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+    pub(crate) async fn resume_schedule(
+        &self,
+        caller: &Caller,
+        request: wire::ResumeScheduleRequest,
+    ) -> Change {
         let (it, rhythm) = self.with_rhythm(&request.name).await?;
         let civil_at = self.measure_civil_time().await?;
         let command = schedules::Resume {
+            revision: it.revision,
+            rewind: request.rewind,
             name: it.name,
             reason: request.reason,
             civil_at,
@@ -199,6 +224,9 @@ impl Control {
         let command = schedules::Backfill {
             name: it.name,
             slots: slots.into_iter().collect(),
+            revision: it.revision,
+            civil_at: self.measure_civil_time().await?,
+            include_restored: request.include_restored,
         };
         self.change_schedule(caller, &request.request_id, &request.name, command.into())
             .await
@@ -223,11 +251,11 @@ impl Control {
         request: wire::ListSchedulesRequest,
     ) -> Result<wire::ListSchedulesResponse, Error> {
         let state = name_of(&request.state);
-        if !["", "active", "paused", "unapproved", "overdue"].contains(&state.as_str()) {
+        if !["", "active", "paused", "unapproved", "overdue", "ahead"].contains(&state.as_str()) {
             return Err(Error::invalid(
                 "state",
                 "it is unknown",
-                "use active, paused, unapproved or overdue",
+                "use active, paused, unapproved, overdue or ahead",
             ));
         }
         let ((view, read), limit) = (self.read(request.read).await?, page_size(request.page.as_ref()));

@@ -76,6 +76,11 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
         "Schedules whose slot is more than a minute late.",
         control.overdue_schedules().len() as u64,
     )));
+    figures.push(gauge((
+        "schedules_ahead",
+        "Schedules that have used up slots more than a minute in the future.",
+        control.schedules_ahead().len() as u64,
+    )));
     figures.extend(renewal_figures(control));
     figures.extend(disk_figures(meter, disk));
     figures.push(gauge((

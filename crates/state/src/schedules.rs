@@ -1,8 +1,8 @@
 //! Schedules: jobs and runs that start by civil time.
 //!
 //! What never lives here: cron and time zones. A replica computes slots, and apply compares integers. Invariants: a
-//! slot is taken only while the record names it, and slots only rise; every slot that was due has started, waits, or
-//! was skipped with a reason; a schedule has at most one job or run under way.
+//! slot is taken only while the record names it, and slots only rise, unless an operator rewinds them; every slot that
+//! was due has started, waits, or was skipped with a reason; a schedule has at most one job or run under way.
 
 mod fire;
 mod rules;
@@ -10,13 +10,14 @@ mod store;
 
 pub(crate) use fire::{on_end, on_restore};
 pub(crate) use rules::apply;
-pub use store::{due, next_due, overdue, schedule, schedules};
+pub use store::{ahead, due, next_due, overdue, schedule, schedules};
 
 use crate::actor::Actor;
 pub use crate::commands::schedules::{Action, Command};
 use crate::dispatch::Submit;
 use crate::ids::{Digest, Fingerprint, Id};
 use crate::leases::StartRun;
+use crate::limits;
 use crate::policy::Verdict;
 
 /// What becomes of a slot while earlier work is under way.
@@ -131,6 +132,9 @@ pub struct Waiting {
     /// Whether an operator asked for it. No later slot takes its place then.
     #[prost(bool, tag = "2")]
     pub by_hand: bool,
+    /// The span that a backfill may fill if the slot is skipped; none for work outside of the rhythm.
+    #[prost(message, optional, tag = "3")]
+    pub gap: Option<Gap>,
 }
 
 /// A schedule.
@@ -142,7 +146,7 @@ pub struct Schedule {
     /// What runs, and when.
     #[prost(message, required, tag = "2")]
     pub spec: Spec,
-    /// Log index of the entry that set the spec.
+    /// Log index of the entry that set the spec, or rewound the slots.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
     /// The operator that it acts as.
@@ -172,7 +176,7 @@ pub struct Schedule {
     /// Slots that start after it, in this order.
     #[prost(message, repeated, tag = "12")]
     pub waiting: Vec<Waiting>,
-    /// The newest spans that a backfill may fill.
+    /// The newest spans that a backfill may fill, rising and apart.
     #[prost(message, repeated, tag = "13")]
     pub gaps: Vec<Gap>,
     /// The last slots, oldest first.
@@ -190,6 +194,18 @@ pub struct Schedule {
     /// Failures since the last success.
     #[prost(uint32, tag = "18")]
     pub failures: u32,
+    /// Whether an operator asked for `current`. No slot cancels it then.
+    #[prost(bool, tag = "19")]
+    pub current_by_hand: bool,
+    /// A lost cluster may have started the slots up to this civil time; see [`Schedule::is_just_restored`].
+    #[prost(uint64, tag = "20")]
+    pub restored_at: u64,
+    /// The latest civil time at which its approval is known to have been undecided.
+    #[prost(uint64, tag = "21")]
+    pub undecided_at: u64,
+    /// Firings in a row that a stale verdict has undone.
+    #[prost(uint32, tag = "22")]
+    pub deferrals: u32,
 }
 
 impl Schedule {
@@ -202,9 +218,21 @@ impl Schedule {
         }
     }
 
-    /// When the leader has to look at it: 0 when a waiting slot can start.
+    /// Whether `restored_at` waits for the next firing's civil time, because a restore knows only the log's time.
+    #[must_use]
+    pub fn is_just_restored(&self) -> bool {
+        self.restored_at == u64::MAX
+    }
+
+    /// Whether it has used up slots of the future, as happens while most clocks are ahead.
+    #[must_use]
+    pub fn is_ahead(&self, civil_at: u64) -> bool {
+        self.settled_at >= civil_at.saturating_add(limits::SLOT_OVERDUE)
+    }
+
+    /// When the leader has to look at it: 0 after a restore, and when a waiting slot can start.
     pub(crate) fn due_at(&self) -> Option<u64> {
-        if self.current.is_none() && !self.waiting.is_empty() {
+        if self.is_just_restored() || (self.current.is_none() && !self.waiting.is_empty()) {
             return Some(0);
         }
         self.paused.is_empty().then_some(self.next_at)
@@ -237,6 +265,12 @@ pub struct Set {
     /// The first slot after it.
     #[prost(uint64, tag = "5")]
     pub next_at: u64,
+    /// [`Schedule::next_at`] of the schedule that it replaces, as the replica saw it.
+    #[prost(uint64, tag = "6")]
+    pub old_next_at: u64,
+    /// How many slots of the old rhythm were due after that one.
+    #[prost(uint64, tag = "7")]
+    pub old_missed: u64,
 }
 
 /// Stops a schedule's slots. Actor: any operator, or the system. Reply: `Done`.
@@ -265,6 +299,12 @@ pub struct Resume {
     /// The first slot after it.
     #[prost(uint64, tag = "4")]
     pub next_at: u64,
+    /// [`Schedule::revision`] of the rhythm that this was computed from.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+    /// Whether a schedule that is ahead goes back to the civil time.
+    #[prost(bool, tag = "6")]
+    pub rewind: bool,
 }
 
 /// Asks for the work outside of the rhythm. Actor: the owner or an admin. Reply: `Done`.
@@ -290,6 +330,15 @@ pub struct Backfill {
     /// All slots of its gaps from the first of these to the last, rising.
     #[prost(uint64, repeated, tag = "2")]
     pub slots: Vec<u64>,
+    /// [`Schedule::revision`] of the rhythm that this was computed from.
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
+    /// The civil time.
+    #[prost(uint64, tag = "4")]
+    pub civil_at: u64,
+    /// Whether slots from before a restore may be among them.
+    #[prost(bool, tag = "5")]
+    pub include_restored: bool,
 }
 
 /// Deletes a schedule. Actor: the owner or an admin. Reply: `Done`.
@@ -338,4 +387,7 @@ pub struct Firing {
     /// The access policy's verdict, while one is in force.
     #[prost(message, optional, boxed, tag = "7")]
     pub verdict: Option<Box<Verdict>>,
+    /// Why the rhythm yields no slot, which pauses the schedule; empty when it does.
+    #[prost(string, tag = "8")]
+    pub unreadable: String,
 }

@@ -254,6 +254,8 @@ pub const SCHEDULES: Table<schedules::Schedule> = Table::new(0x98, "schedules");
 pub const SCHEDULES_DUE: Table<Present> = Table::new(0x99, "schedules_due");
 /// The number of schedules.
 pub const SCHEDULE_TOTALS: Table<schedules::Totals> = Table::new(0x9A, "schedule_totals");
+/// Schedules that are not paused by (the civil time up to which their slots are used up, name).
+pub const SCHEDULES_SETTLED: Table<Present> = Table::new(0x9B, "schedules_settled");
 
 /// Tag and name of every table, in order of tags.
 pub const ALL: &[(u8, &str)] = &[
@@ -360,6 +362,7 @@ pub const ALL: &[(u8, &str)] = &[
     SCHEDULES.entry(),
     SCHEDULES_DUE.entry(),
     SCHEDULE_TOTALS.entry(),
+    SCHEDULES_SETTLED.entry(),
 ];
 
 // Tags rise strictly: no two tables share one.

@@ -2,7 +2,7 @@
 
 use palyra_state::access::{RemoveOperator, Role};
 use palyra_state::limits::MINUTE;
-use palyra_state::schedules::{Backfill, Overlap, Set, Target};
+use palyra_state::schedules::{self, Backfill, Overlap, Resume, Set, Target};
 use palyra_state::{Actor, approvals, dispatch, leases};
 
 use crate::kit::schedules::{command, fire, set, tick};
@@ -26,6 +26,40 @@ fn at(world: &mut World, civil_at: u64) -> (u64, u64, usize) {
     world.accept(Actor::System, fire(world, civil_at));
     let it = tick(world);
     (it.started, it.skipped, it.waiting.len())
+}
+
+fn backfill(it: &schedules::Schedule, minutes: &[u64]) -> Backfill {
+    Backfill {
+        name: it.name.clone(),
+        slots: minutes.iter().map(|at| at * MINUTE).collect(),
+        revision: it.revision,
+        civil_at: it.settled_at,
+        include_restored: false,
+    }
+}
+
+fn resume(world: &World, minute: u64, rewind: bool) -> Resume {
+    Resume {
+        name: "tick".to_owned(),
+        reason: String::new(),
+        civil_at: minute * MINUTE,
+        next_at: (minute + 1) * MINUTE,
+        revision: tick(world).revision,
+        rewind,
+    }
+}
+
+fn ask(world: &mut World, verb: &str) {
+    let asked = command(world, verb, "n1");
+    world.accept(operator("ann"), asked);
+}
+
+fn run(params: &'static str) -> Target {
+    Target::Run(leases::StartRun {
+        tool: "lint".to_owned(),
+        params: params.into(),
+        ..Default::default()
+    })
 }
 
 fn time_out(world: &mut World) {
@@ -77,10 +111,8 @@ fn after_an_outage_the_newest_slot_starts_and_a_backfill_takes_each_other_once()
     let (mut world, _) = scheduled(|_| {});
     assert_eq!(at(&mut world, 3 * MINUTE + 30_001), (0, 3, 0));
     assert_eq!(at(&mut world, 9 * MINUTE + 30_000), (1, 8, 0));
-    let backfill = |minutes: &[u64]| Backfill {
-        name: "tick".to_owned(),
-        slots: minutes.iter().map(|at| at * MINUTE).collect(),
-    };
+    let it = tick(&world);
+    let backfill = |minutes: &[u64]| backfill(&it, minutes);
     world.accept(operator("ann"), backfill(&[3, 4]));
     for taken in [&[4][..], &[9], &[10], &[5, 5], &[]] {
         world.refuse("E1703", operator("ann"), backfill(taken));
@@ -125,15 +157,8 @@ fn a_schedule_lends_nobody_its_rights_and_ends_with_them() {
 
 #[test]
 fn an_approval_covers_every_run_until_the_schedule_changes() {
-    let run = |params: &'static str| {
-        Some(Target::Run(leases::StartRun {
-            tool: "lint".to_owned(),
-            params: params.into(),
-            ..Default::default()
-        }))
-    };
     let (mut world, mut set) =
-        scheduled(|set| (set.spec.target, set.spec.overlap) = (run("1"), Overlap::Replace.into()));
+        scheduled(|set| (set.spec.target, set.spec.overlap) = (Some(run("1")), Overlap::Replace.into()));
     assert_eq!(at(&mut world, MINUTE), (0, 1, 0));
     let approval_id = tick(&world).approval_id.unwrap();
     world.accept(
@@ -150,7 +175,7 @@ fn an_approval_covers_every_run_until_the_schedule_changes() {
         [2, 3, 3].map(|minute| at(&mut world, minute * MINUTE))[2],
         (2, 1, 0)
     );
-    set.spec.target = run("2");
+    set.spec.target = Some(run("2"));
     world.accept(operator("ann"), set);
     assert_eq!(
         approvals::allows_schedule(&world.state, approval_id, world.at),
@@ -160,10 +185,171 @@ fn an_approval_covers_every_run_until_the_schedule_changes() {
 }
 
 #[test]
-fn a_slot_from_before_a_restore_does_not_start() {
+fn slots_from_before_a_restore_start_only_when_asked_for_whatever_the_logs_time() {
+    for log_is_behind in [false, true] {
+        let (mut world, _) = scheduled(|_| {});
+        let now = if log_is_behind {
+            world.at / MINUTE + 100_000
+        } else {
+            5
+        };
+        backup::restore(&mut world, true);
+        assert_eq!(at(&mut world, now * MINUTE), (0, now, 0));
+        let it = tick(&world);
+        assert!(it.history.iter().all(|slot| slot.outcome.contains("restore")));
+        assert_eq!(at(&mut world, (now + 2) * MINUTE).0, 1);
+        let mut asked = backfill(&it, &[2]);
+        world.refuse("E1703", operator("ann"), asked.clone());
+        asked.include_restored = true;
+        world.accept(operator("ann"), asked);
+        world.accept(operator("ann"), backfill(&it, &[now + 1]));
+    }
+}
+
+#[test]
+fn a_restore_marks_the_slots_of_a_pause_too() {
     let (mut world, _) = scheduled(|_| {});
+    ask(&mut world, "pause");
     backup::restore(&mut world, true);
-    assert_eq!(at(&mut world, MINUTE), (0, 1, 0));
-    let later = (world.at / MINUTE + 1) * MINUTE;
-    assert_eq!(at(&mut world, later).0, 1);
+    assert_eq!(schedules::next_due(&world.state), Some(0));
+    at(&mut world, 5 * MINUTE);
+    assert_eq!(schedules::next_due(&world.state), None);
+    world.accept(operator("ann"), resume(&world, 9, false));
+    world.refuse("E1703", operator("ann"), backfill(&tick(&world), &[5]));
+    world.accept(operator("ann"), backfill(&tick(&world), &[6]));
+}
+
+#[test]
+fn a_schedule_that_clocks_have_carried_ahead_is_listed_and_can_be_rewound() {
+    let (mut world, _) = scheduled(|_| {});
+    at(&mut world, 2 * MINUTE);
+    let jump = fire(&world, 900 * MINUTE);
+    world.accept(Actor::System, jump.clone());
+    time_out(&mut world);
+    for (minute, rewind) in [(2, false), (900, true)] {
+        assert!(
+            world
+                .accept(operator("ann"), resume(&world, minute, rewind))
+                .rows
+                .is_empty()
+        );
+    }
+    assert_eq!(schedules::ahead(&world.state, 2 * MINUTE), ["tick"]);
+    world.accept(operator("ann"), resume(&world, 2, true));
+    assert!(schedules::ahead(&world.state, 2 * MINUTE).is_empty());
+    assert!(world.accept(Actor::System, jump).rows.is_empty());
+    assert_eq!(at(&mut world, 3 * MINUTE).0, 2);
+    world.refuse("E1703", operator("ann"), backfill(&tick(&world), &[3]));
+    world.accept(operator("ann"), backfill(&tick(&world), &[1]));
+}
+
+#[test]
+fn a_pause_gives_back_the_gaps_that_a_backfill_took() {
+    let (mut world, _) = scheduled(|_| {});
+    at(&mut world, 300 * MINUTE);
+    let before = tick(&world);
+    for first in [150, 20] {
+        let minutes: Vec<_> = (first..first + 99).collect();
+        world.accept(operator("ann"), backfill(&before, &minutes));
+        ask(&mut world, "trigger");
+        ask(&mut world, "pause");
+    }
+    assert_eq!(tick(&world).gaps, before.gaps);
+}
+
+#[test]
+fn a_slot_replaces_no_work_that_was_started_by_hand() {
+    let (mut world, _) = scheduled(|set| set.spec.overlap = Overlap::Replace.into());
+    ask(&mut world, "trigger");
+    assert_eq!([2, MINUTE, MINUTE].map(|now| at(&mut world, now))[2], (1, 0, 1));
+    time_out(&mut world);
+    assert_eq!(
+        [1, 2, 2].map(|minute| at(&mut world, minute * MINUTE))[2],
+        (3, 0, 0)
+    );
+}
+
+#[test]
+fn a_new_rhythm_accounts_for_due_slots_and_voids_what_was_computed_from_the_old() {
+    let (mut world, mut set) = scheduled(|_| {});
+    let (old, late) = (tick(&world), resume(&world, 3, false));
+    "@hourly".clone_into(&mut set.spec.rhythm);
+    (set.civil_at, set.next_at) = (3 * MINUTE, 60 * MINUTE);
+    (set.old_next_at, set.old_missed) = (MINUTE, 2);
+    let rows = world.accept(operator("ann"), set).rows;
+    assert_eq!(
+        (rows[1].action.as_str(), rows[1].detail("count")),
+        ("schedule.skipped", "3")
+    );
+    ask(&mut world, "pause");
+    world.refuse("E1703", operator("ann"), late);
+    world.accept(operator("ann"), resume(&world, 119, false));
+    world.refuse("E1703", operator("ann"), backfill(&old, &[61]));
+}
+
+#[test]
+fn other_work_inherits_no_skipped_or_paused_slot() {
+    let (mut world, mut set) = scheduled(|_| {});
+    at(&mut world, 5 * MINUTE);
+    ask(&mut world, "pause");
+    (set.spec.target, set.civil_at, set.next_at) = (Some(run("1")), 9 * MINUTE, 10 * MINUTE);
+    world.accept(operator("ann"), set);
+    world.accept(operator("ann"), resume(&world, 9, false));
+    assert_eq!(tick(&world).gaps, []);
+}
+
+#[test]
+fn four_eyes_cover_no_slot_from_before_the_decision() {
+    let (mut world, _) = scheduled(|set| set.spec.target = Some(run("1")));
+    let policy = approvals::Policy {
+        four_eyes: true,
+        ..approvals::policy(&world.state)
+    };
+    world.accept(operator("root"), approvals::SetPolicy { policy });
+    at(&mut world, 2 * MINUTE);
+    let allow = approvals::Decide {
+        approval_id: tick(&world).approval_id.unwrap(),
+        allow: true,
+        ..Default::default()
+    };
+    world.accept(operator("root"), allow);
+    world.advance(3 * MINUTE + 30_000);
+    at(&mut world, 9 * MINUTE);
+    world.refuse("E1703", operator("ann"), backfill(&tick(&world), &[5]));
+    world.accept(operator("ann"), backfill(&tick(&world), &[6]));
+    // A jump of the log's time makes the decision look older.
+    world.advance(60 * MINUTE);
+    world.refuse("E1703", operator("ann"), backfill(&tick(&world), &[2]));
+}
+
+#[test]
+fn a_verdict_that_stays_stale_costs_the_slot_after_three_more_tries() {
+    let (mut world, _) = scheduled(|_| {});
+    for minute in [1, 2] {
+        let mut stale = fire(&world, minute * MINUTE);
+        stale.firings[0].verdict = Some(Box::default());
+        for expected in ["deferred", "deferred", "deferred", "skipped"] {
+            let rows = world.accept(Actor::System, stale.clone()).rows;
+            assert_eq!(rows[0].action, format!("schedule.{expected}"));
+        }
+    }
+}
+
+#[test]
+fn an_unreadable_rhythm_pauses_its_schedule_and_holds_up_no_other() {
+    let (mut world, mut set) = scheduled(|_| {});
+    "broken".clone_into(&mut set.name);
+    world.accept(operator("ann"), set);
+    let broken = |world: &World| schedules::schedule(&world.state, "broken").unwrap();
+    let mut both = fire(&world, MINUTE);
+    let first = schedules::Firing {
+        name: "broken".to_owned(),
+        revision: broken(&world).revision,
+        unreadable: "no zone\n".repeat(200),
+        ..both.firings[0].clone()
+    };
+    both.firings.insert(0, first);
+    world.accept(Actor::System, both);
+    assert!(broken(&world).paused.starts_with("no zone "));
+    assert_eq!((broken(&world).due, tick(&world).started), (0, 1));
 }

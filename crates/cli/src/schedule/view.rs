@@ -171,6 +171,9 @@ impl ScheduleView {
             (self.state == "unapproved")
                 .then(|| ("next", format!("palyra approval describe {}", self.approval_id))),
         );
+        if self.state == "ahead" {
+            facts.push(("next", format!("palyra schedule resume {} --rewind", self.name)));
+        }
         global.out().one(self, source, &facts)
     }
 

@@ -6,24 +6,26 @@ use palyra_calendar::Rhythm;
 use palyra_platform as platform;
 use palyra_state::limits;
 use palyra_state::policy::Principal;
-use palyra_state::schedules::{self, Fire, Firing, Pause, Schedule};
+use palyra_state::schedules::{self, Fire, Firing, Schedule};
 
 use super::reconcile::{PAUSE_MIN, tried};
 use crate::base::error::Error;
 use crate::control::Control;
 use crate::policy::enforce::Governed as _;
 
-/// The longest pause, and so the longest that a waiting slot waits after the work before it.
+/// The usual pause, and so the longest that a waiting slot waits after the work before it.
 const LOOK: Duration = Duration::from_millis(250);
 /// How long a measurement of the civil time serves.
 const MEASURE: Duration = Duration::from_secs(3);
+/// The longest pause after refused proposals: well below the least lateness that a schedule may allow.
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
 
 impl Control {
     /// Starts due slots while this replica leads, until it stops.
     pub async fn run_schedules(self) {
         let (mut measured, mut planned_term) = (None::<platform::Instant>, 0);
         let next_due = || self.replica().look(schedules::next_due);
-        let mut pause = LOOK;
+        let (mut pause, mut backoff) = (LOOK, LOOK);
         while !self.is_stopping() {
             platform::sleep(std::mem::replace(&mut pause, LOOK)).await;
             if next_due().is_none() {
@@ -46,6 +48,9 @@ impl Control {
                     .unwrap_or(u64::MAX)
                     .saturating_sub(self.civil_estimate());
                 pause = Duration::from_millis(ahead).clamp(PAUSE_MIN, LOOK);
+                backoff = LOOK;
+            } else {
+                (pause, backoff) = (backoff, (backoff * 2).min(BACKOFF_MAX));
             }
             tried("schedules", fired);
         }
@@ -69,36 +74,24 @@ impl Control {
         }
         let civil_at = self.civil_estimate();
         let planned = self.evaluate(move |view, evaluator| {
-            let (mut firings, mut unreadable) = (Vec::new(), Vec::new());
+            let mut firings = Vec::new();
             for it in batch {
-                match plan(&it, civil_at) {
-                    Ok(firing) if firing.next_at == it.next_at && it.waiting.is_empty() => {}
-                    Ok(mut firing) => {
-                        let principal = Principal::of(view, &it.actor()).filter(|_| evaluator.in_force());
-                        if let (Some(principal), mut set) = (
-                            principal,
-                            schedules::Set {
-                                spec: it.spec,
-                                ..Default::default()
-                            },
-                        ) {
-                            set.judge(view, evaluator, principal);
-                            firing.verdict = set.spec.target.and_then(|mut target| target.verdict().take());
-                        }
-                        firings.push(firing);
-                    }
-                    Err(reason) => unreadable.push(Pause {
-                        name: it.name,
-                        reason,
-                    }),
+                let Some(mut firing) = plan(&it, civil_at) else {
+                    continue;
+                };
+                if let Some(principal) = Principal::of(view, &it.actor()).filter(|_| evaluator.in_force()) {
+                    let mut set = schedules::Set {
+                        spec: it.spec,
+                        ..Default::default()
+                    };
+                    set.judge(view, evaluator, principal);
+                    firing.verdict = set.spec.target.and_then(|mut target| target.verdict().take());
                 }
+                firings.push(firing);
             }
-            (firings, unreadable)
+            firings
         });
-        let (firings, unreadable) = planned.await;
-        for pause in unreadable {
-            self.as_system(pause).await?;
-        }
+        let firings = planned.await;
         if firings.is_empty() {
             Ok(0)
         } else {
@@ -107,7 +100,8 @@ impl Control {
     }
 }
 
-fn plan(it: &Schedule, civil_at: u64) -> Result<Firing, String> {
+/// The firing that a schedule needs now, if any.
+fn plan(it: &Schedule, civil_at: u64) -> Option<Firing> {
     let mut firing = Firing {
         name: it.name.clone(),
         revision: it.revision,
@@ -115,15 +109,23 @@ fn plan(it: &Schedule, civil_at: u64) -> Result<Firing, String> {
         next_at: it.next_at,
         ..Firing::default()
     };
-    if !it.paused.is_empty() {
-        return Ok(firing);
+    if it.paused.is_empty() {
+        firing.unreadable = find_slots(it, civil_at, &mut firing).err().unwrap_or_default();
     }
+    let has_news = firing.next_at != it.next_at || !firing.unreadable.is_empty();
+    (has_news || !it.waiting.is_empty() || it.is_just_restored()).then_some(firing)
+}
+
+fn find_slots(it: &Schedule, civil_at: u64, firing: &mut Firing) -> Result<(), String> {
     let rhythm = Rhythm::parse(&it.spec.rhythm, &it.spec.zone)?;
     let next_after = |at| rhythm.next_after(at).ok_or("its rhythm has no further slot");
     firing.next_at = next_after(it.settled_at)?;
     if firing.next_at == it.next_at && it.next_at <= civil_at {
         (firing.slot, firing.missed) = rhythm.newest(it.next_at, civil_at);
+        if palyra_fault::planted("all-slots-caught-up") {
+            (firing.slot, firing.missed) = (it.next_at, 0);
+        }
         firing.next_at = next_after(firing.slot)?;
     }
-    Ok(firing)
+    Ok(())
 }

@@ -14,17 +14,29 @@ impl Control {
         schedules::overdue(&self.replica().view(), self.civil_estimate())
     }
 
-    pub(crate) fn schedule_warning(&self) -> Option<String> {
-        let names = self.overdue_schedules();
-        let (first, count) = (names.first()?, names.len());
-        Some(format!(
-            "E1710: schedules are overdue: {count}, such as {first}; palyra schedule ls --state overdue"
-        ))
+    /// Names of the schedules that have used up slots more than a minute in the future.
+    #[must_use]
+    pub fn schedules_ahead(&self) -> Vec<String> {
+        schedules::ahead(&self.replica().view(), self.civil_estimate())
+    }
+
+    pub(crate) fn schedule_warnings(&self) -> impl Iterator<Item = String> {
+        let found = [
+            ("E1710", "overdue", self.overdue_schedules()),
+            ("E1711", "ahead", self.schedules_ahead()),
+        ];
+        found.into_iter().filter_map(|(code, state, names)| {
+            let (first, count) = (names.first()?, names.len());
+            Some(format!(
+                "{code}: schedules are {state}: {count}, such as {first}; palyra schedule ls --state {state}"
+            ))
+        })
     }
 
     pub(super) fn schedule_info(&self, view: &dyn Read, it: Schedule) -> wire::ScheduleInfo {
         let state = match it.approval_id {
             _ if !it.paused.is_empty() => "paused",
+            _ if it.is_ahead(self.civil_estimate()) => "ahead",
             _ if it.next_at + limits::SLOT_OVERDUE <= self.civil_estimate() => "overdue",
             Some(id) if approvals::allows_schedule(view, id, self.now_ms(view)) != Some(true) => "unapproved",
             _ => "active",

@@ -5,7 +5,7 @@ use crate::read::Read;
 use crate::{dispatch, leases, tables};
 
 pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
-    let mut listed = 0;
+    let (mut listed, mut active) = (0, 0);
     for it in all(r, &tables::SCHEDULES) {
         let shown = || format!("{it:?}");
         findings.expect(
@@ -22,6 +22,16 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
             it.current.is_none_or(is_open),
             shown,
         );
+        findings.expect(
+            "gaps rise and lie apart",
+            it.gaps.is_sorted_by(|a, b| a.to + 1 < b.from),
+            shown,
+        );
+        if it.paused.is_empty() {
+            active += 1;
+            let is_listed = tables::SCHEDULES_SETTLED.has(r, (it.settled_at, it.name.as_str()));
+            findings.expect("active schedules are listed", is_listed, shown);
+        }
         if let Some(at) = it.due_at() {
             listed += 1;
             findings.expect(
@@ -31,6 +41,8 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
             );
         }
     }
+    let rows = keys(r, &tables::SCHEDULES_SETTLED).len();
+    findings.equal("active schedules are listed", "rows", rows, active);
     findings.equal(
         "due schedules are listed",
         "rows",

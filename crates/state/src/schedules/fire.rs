@@ -9,20 +9,34 @@ use crate::leases::{self, Run, StartRun};
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
-use crate::{Command, approvals, backup, check, limits, tables};
+use crate::{Command, approvals, check, limits, tables};
 
 const REPLACED: &str = "a later slot has replaced it";
 const RESTORED: &str = "it lies before a restore, and may have run";
+/// A stale verdict takes a change of policy, role or node during its firing. After so many the cause is a lasting one.
+const DEFERRALS: u32 = 3;
 
 pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
     check::count("the list of firings", command.firings.len(), limits::FIRE_BATCH)?;
     let mut count = 0;
     for firing in &command.firings {
-        let is_current = |it: &Schedule| (it.revision, it.settled_at) == (firing.revision, firing.settled_at);
-        if let Some(it) = schedule(txn, &firing.name).filter(is_current) {
+        let is_current = |it: &Schedule| {
+            (it.revision, it.settled_at) == (firing.revision, firing.settled_at)
+                || palyra_fault::planted("slot-not-compared")
+        };
+        let Some(mut it) = schedule(txn, &firing.name).filter(is_current) else {
+            continue;
+        };
+        match txn.nested(txn.actor, |txn| {
+            fire_one(txn, it.clone(), firing, command.civil_at)
+        }) {
+            Ok(has_changed) => count += u32::from(has_changed),
             // A stale verdict undoes its firing, which the leader then proposes anew.
-            let fired = txn.nested(txn.actor, |txn| fire_one(txn, it, firing, command.civil_at));
-            count += u32::from(fired == Ok(true));
+            Err(reject) => {
+                it.deferrals += 1;
+                txn.emit("schedule.deferred", &it.name, [("reason", reject.message())]);
+                put(txn, &it.name, Some(&it));
+            }
         }
     }
     Ok(Reply::Counted(Counted { count }))
@@ -30,6 +44,18 @@ pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
 
 /// Whether anything has changed.
 fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, civil_at: u64) -> Result<bool, Reject> {
+    if it.is_just_restored() {
+        it.restored_at = civil_at.max(it.settled_at);
+        txn.emit(
+            "schedule.restored",
+            &it.name,
+            [("until", it.restored_at.to_string())],
+        );
+    }
+    if !firing.unreadable.is_empty() {
+        let reason = firing.unreadable.replace(char::is_control, " ");
+        pause(txn, &mut it, &check::cut(reason, limits::REASON_MAX));
+    }
     let is_valid = it.paused.is_empty() && firing.next_at > firing.slot.max(firing.settled_at);
     let mut replaces = false;
     if is_valid && firing.slot > firing.settled_at && firing.slot <= civil_at {
@@ -47,12 +73,13 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, civil_at: u64)
         start(txn, &mut it, slot, firing)?;
     }
     if txn.has_news() {
+        it.deferrals = 0;
         put(txn, &it.name, Some(&it));
     }
     // The end of that work writes the schedule too, so it comes last.
     if let Some(id) = it.current.filter(|_| replaces) {
         leases::cancel_by_grant(txn, id, REPLACED);
-        if dispatch::dispatch(txn, id).is_some() {
+        if dispatch::dispatch(txn, id).is_some_and(|job| !job.state().is_terminal()) {
             Command::from(dispatch::Cancel {
                 dispatch_id: id,
                 reason: REPLACED.to_owned(),
@@ -69,50 +96,48 @@ fn take_slot(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, civil_at: u6
     if late >= limits::SLOT_OVERDUE {
         txn.emit("schedule.overdue", &it.name, [("late_ms", late.to_string())]);
     }
+    // A gap that reaches the last slot grows up to this one, so that a long series of skips stays one gap.
+    if let Some(gap) = it.gaps.last_mut().filter(|gap| gap.to == it.settled_at) {
+        gap.to = at - 1;
+    }
     if firing.missed > 0 {
-        let gap = Gap {
-            from: it.next_at,
-            to: at - 1,
+        let from = it.next_at;
+        add_gap(it, Gap { from, to: at - 1 });
+        let reason = if from <= it.restored_at {
+            RESTORED
+        } else {
+            "it was missed, and a later one was due"
         };
-        skip_all(
-            txn,
-            it,
-            gap,
-            firing.missed,
-            "it was missed, and a later one was due",
-        );
+        count_skipped(txn, it, from, firing.missed, reason);
     }
     it.due += firing.missed + 1;
     let is_busy = it.current.is_some() || !it.waiting.is_empty();
     let refusal = match it.spec.overlap() {
+        _ if at <= it.restored_at => Some(RESTORED),
         _ if civil_at - at > it.spec.start_within => Some("it was too late"),
-        _ if backup::restoration(txn)
-            .is_some_and(|restored| it.set_at <= restored.at && at <= restored.at) =>
-        {
-            Some(RESTORED)
-        }
         Overlap::Forbid if is_busy => Some("earlier work was under way"),
         Overlap::QueueOne if it.waiting.iter().any(|one| !one.by_hand) => Some("an earlier slot was waiting"),
         _ => None,
     };
-    // A gap that reaches the last slot grows over this one, so that a long series of skips stays one gap.
-    if let Some(gap) = it.gaps.last_mut().filter(|gap| gap.to == it.settled_at) {
-        gap.to = at - 1;
-    }
     (it.settled_at, it.next_at) = (at, firing.next_at);
+    let slot = Waiting {
+        at,
+        by_hand: false,
+        gap: Some(Gap { from: at, to: at }),
+    };
     if let Some(reason) = refusal {
-        skip(txn, it, at, reason);
+        skip(txn, it, slot, reason);
         return false;
     }
     if let Some(older) = it.waiting.iter().position(|one| !one.by_hand) {
         let older = it.waiting.remove(older);
-        skip(txn, it, older.at, REPLACED);
+        skip(txn, it, older, REPLACED);
     }
-    it.waiting.push(Waiting { at, by_hand: false });
+    it.waiting.push(slot);
     if is_busy {
         txn.emit("schedule.queued", &it.name, [("slot", at.to_string())]);
     }
-    it.current.is_some() && it.spec.overlap() == Overlap::Replace
+    it.current.is_some() && !it.current_by_hand && it.spec.overlap() == Overlap::Replace
 }
 
 /// Starts a slot's work, or skips the slot with the reason. Only a stale verdict is an error.
@@ -126,6 +151,7 @@ fn start(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, firing: &Firing) -
     match allowed.map(|allowed| allowed.then(|| txn.nested(&it.actor(), |txn| begin(txn, it, id, firing)))) {
         Ok(Some(Ok(()))) => {
             (it.current, it.started) = (Some(id), it.started + 1);
+            it.current_by_hand = slot.by_hand;
             remember(
                 it,
                 Slot {
@@ -141,19 +167,19 @@ fn start(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, firing: &Firing) -
             ];
             txn.emit("schedule.fired", &it.name, detail);
         }
-        Ok(Some(Err(reject))) if reject.kind() == Code::VerdictStale => return Err(reject),
+        Ok(Some(Err(reject))) if reject.kind() == Code::VerdictStale && it.deferrals < DEFERRALS => {
+            return Err(reject);
+        }
         Ok(Some(Err(reject))) => {
-            skip(
-                txn,
-                it,
-                slot.at,
-                &format!("{}: {}", reject.code(), reject.message()),
-            );
+            skip(txn, it, slot, &format!("{}: {}", reject.code(), reject.message()));
             count_failure(txn, it);
         }
-        Ok(None) => skip(txn, it, slot.at, "its approval was not decided"),
+        Ok(None) => {
+            it.undecided_at = it.undecided_at.max(slot.at);
+            skip(txn, it, slot, "its approval was not decided");
+        }
         Err(reject) => {
-            skip(txn, it, slot.at, &reject.message());
+            skip(txn, it, slot, &reject.message());
             pause(txn, it, &reject.message());
         }
     }
@@ -215,25 +241,36 @@ fn remember(it: &mut Schedule, slot: Slot) {
     it.history.push(slot);
 }
 
+/// Joins a gap with those that it touches, and forgets the oldest beyond the limit.
 pub(super) fn add_gap(it: &mut Schedule, gap: Gap) {
-    match it.gaps.last_mut() {
-        _ if gap.from > gap.to => {}
-        Some(last) if last.to + 1 == gap.from => last.to = gap.to,
-        _ => it.gaps.push(gap),
+    if gap.from > gap.to {
+        return;
     }
+    let first = it.gaps.partition_point(|one| one.to.saturating_add(1) < gap.from);
+    let end = it
+        .gaps
+        .partition_point(|one| one.from <= gap.to.saturating_add(1));
+    let joined = it.gaps.drain(first..end).fold(gap, |a, b| Gap {
+        from: a.from.min(b.from),
+        to: a.to.max(b.to),
+    });
+    it.gaps.insert(first, joined);
     if it.gaps.len() > limits::SLOT_GAPS {
         it.gaps.remove(0);
     }
 }
 
-fn skip(txn: &mut Txn<'_>, it: &mut Schedule, at: u64, reason: &str) {
-    skip_all(txn, it, Gap { from: at, to: at }, 1, reason);
+fn skip(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, reason: &str) {
+    if let Some(gap) = slot.gap {
+        add_gap(it, gap);
+    }
+    count_skipped(txn, it, slot.at, 1, reason);
 }
 
-fn skip_all(txn: &mut Txn<'_>, it: &mut Schedule, gap: Gap, count: u64, reason: &str) {
+/// Accounts for `count` slots from `at` on.
+pub(super) fn count_skipped(txn: &mut Txn<'_>, it: &mut Schedule, at: u64, count: u64, reason: &str) {
     let reason = check::cut(reason.to_owned(), limits::REASON_MAX);
     it.skipped += count;
-    add_gap(it, gap);
     let outcome = if count > 1 {
         format!("{reason} ({count} slots)")
     } else {
@@ -242,7 +279,7 @@ fn skip_all(txn: &mut Txn<'_>, it: &mut Schedule, gap: Gap, count: u64, reason: 
     remember(
         it,
         Slot {
-            at: gap.from,
+            at,
             work: None,
             outcome,
         },
@@ -251,7 +288,7 @@ fn skip_all(txn: &mut Txn<'_>, it: &mut Schedule, gap: Gap, count: u64, reason: 
         "schedule.skipped",
         &it.name,
         [
-            ("slot", gap.from.to_string()),
+            ("slot", at.to_string()),
             ("count", count.to_string()),
             ("reason", reason),
         ],
@@ -260,7 +297,7 @@ fn skip_all(txn: &mut Txn<'_>, it: &mut Schedule, gap: Gap, count: u64, reason: 
 
 pub(super) fn drop_waiting(txn: &mut Txn<'_>, it: &mut Schedule, reason: &str) {
     for slot in std::mem::take(&mut it.waiting) {
-        skip(txn, it, slot.at, reason);
+        skip(txn, it, slot, reason);
     }
 }
 
@@ -296,12 +333,10 @@ pub(crate) fn on_end(txn: &mut Txn<'_>, name: &str, work: Id, state: &str) {
     put(txn, name, Some(&it));
 }
 
-/// Skips the waiting slots, which the lost cluster may have started.
+/// Skips the waiting slots and marks all earlier ones, because the lost cluster may have started any of them.
 pub(crate) fn on_restore(txn: &mut Txn<'_>) {
-    for mut it in schedules(txn, "", usize::MAX)
-        .into_iter()
-        .filter(|it| !it.waiting.is_empty())
-    {
+    for mut it in schedules(txn, "", usize::MAX) {
+        it.restored_at = u64::MAX;
         drop_waiting(txn, &mut it, RESTORED);
         put(txn, &it.name, Some(&it));
     }

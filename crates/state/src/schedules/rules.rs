@@ -128,15 +128,36 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
         ("next_at", command.next_at.to_string()),
     ];
     txn.emit("schedule.set", name, detail);
-    fire::drop_waiting(txn, &mut it, "the schedule was changed");
-    if (&spec.rhythm, &spec.zone) != (&it.spec.rhythm, &it.spec.zone) {
-        it.gaps.clear();
-        plan(&mut it, command.civil_at, command.next_at);
-    }
+    leave_spec(txn, &mut it, &spec, command);
     (it.spec, it.owner, it.token) = (spec, who.operator, token);
     (it.revision, it.set_at, it.failures) = (txn.index, txn.now, 0);
-    ask_again(txn, &mut it)?;
+    ask_again(txn, &mut it, command.civil_at)?;
     Ok(it)
+}
+
+/// Closes the account of the old spec, whose slots no backfill may fill with other work.
+fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
+    const CHANGED: &str = "the schedule was changed";
+    fire::drop_waiting(txn, it, CHANGED);
+    let keeps_rhythm = (&new.rhythm, &new.zone) == (&it.spec.rhythm, &it.spec.zone);
+    if keeps_rhythm && new.target == it.spec.target {
+        return;
+    }
+    it.gaps.clear();
+    if keeps_rhythm && it.paused.is_empty() {
+        return;
+    }
+    if it.paused.is_empty() && (1..=command.civil_at).contains(&it.next_at) {
+        // A firing that came in between has counted the missed slots.
+        let missed = if command.old_next_at == it.next_at {
+            command.old_missed
+        } else {
+            0
+        };
+        it.due += missed + 1;
+        fire::count_skipped(txn, it, it.next_at, missed + 1, CHANGED);
+    }
+    plan(it, command.civil_at, command.next_at);
 }
 
 /// A civil time that has gone back brings no slot twice: the leader then plans anew from `settled_at`.
@@ -145,12 +166,12 @@ fn plan(it: &mut Schedule, civil_at: u64, next_at: u64) {
     it.next_at = next_at.max(it.settled_at.saturating_add(1));
 }
 
-fn ask_again(txn: &mut Txn<'_>, it: &mut Schedule) -> Result<(), Reject> {
+fn ask_again(txn: &mut Txn<'_>, it: &mut Schedule, civil_at: u64) -> Result<(), Reject> {
     approvals::end_of_schedule(txn, it.approval_id.take(), "its schedule was changed");
     if let Some(Target::Run(run)) = &it.spec.target {
         let id = new_id(txn, it, "approval");
         approvals::open_for_schedule(txn, id, it, run)?;
-        it.approval_id = Some(id);
+        (it.approval_id, it.undecided_at) = (Some(id), civil_at);
     }
     Ok(())
 }
@@ -162,14 +183,42 @@ fn pause(txn: &mut Txn<'_>, command: &Pause) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
+/// Refuses slots that a replica has computed from an earlier rhythm.
+fn check_revision(it: &Schedule, revision: u64) -> Result<(), Reject> {
+    if it.revision == revision {
+        return Ok(());
+    }
+    Err(fire::stopped(it, "it was changed meanwhile, so ask again"))
+}
+
+/// Makes the slots after the civil time due again. The new revision voids the firings that are on their way.
+fn rewind(txn: &mut Txn<'_>, it: &mut Schedule, command: &Resume) {
+    let now = command.civil_at;
+    fire::drop_waiting(txn, it, "the schedule was rewound");
+    let detail = [
+        ("from", it.settled_at.to_string()),
+        ("to", now.to_string()),
+        ("reason", command.reason.clone()),
+    ];
+    txn.emit("schedule.rewound", &it.name, detail);
+    cut_gaps(it, now + 1, u64::MAX);
+    (it.restored_at, it.undecided_at) = (it.restored_at.min(now), it.undecided_at.min(now));
+    (it.revision, it.settled_at) = (txn.index, now);
+    plan(it, now, command.next_at);
+}
+
 fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
     let mut it = owned(txn, &command.name, &command.reason)?;
     fire::check_owner(txn, &it)?;
+    check_revision(&it, command.revision)?;
+    if command.rewind && it.is_ahead(command.civil_at) {
+        rewind(txn, &mut it, command);
+    }
     if it
         .approval_id
         .is_some_and(|id| approvals::allows_schedule(txn, id, txn.now).is_none())
     {
-        ask_again(txn, &mut it)?;
+        ask_again(txn, &mut it, command.civil_at)?;
     }
     if !it.paused.is_empty() {
         let gap = Gap {
@@ -191,7 +240,7 @@ fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
-fn enqueue(txn: &Txn<'_>, it: &mut Schedule, slots: &[u64]) -> Result<(), Reject> {
+fn enqueue(txn: &Txn<'_>, it: &mut Schedule, slots: &[Waiting]) -> Result<(), Reject> {
     fire::check_owner(txn, it)?;
     if let Some(id) = it
         .approval_id
@@ -199,10 +248,7 @@ fn enqueue(txn: &Txn<'_>, it: &mut Schedule, slots: &[u64]) -> Result<(), Reject
     {
         return Err(fire::stopped(it, &format!("its approval {id} is not allowed")));
     }
-    it.waiting.extend(slots.iter().map(|at| Waiting {
-        at: *at,
-        by_hand: true,
-    }));
+    it.waiting.extend(slots);
     it.due += slots.len() as u64;
     if it.waiting.len() > limits::SLOTS_WAITING {
         return Err(fire::stopped(
@@ -221,7 +267,12 @@ fn trigger(txn: &mut Txn<'_>, command: &Trigger) -> Result<Schedule, Reject> {
             "its approval covers its rhythm alone, and four eyes are required",
         ));
     }
-    enqueue(txn, &mut it, &[command.civil_at])?;
+    let slot = Waiting {
+        at: command.civil_at,
+        by_hand: true,
+        gap: None,
+    };
+    enqueue(txn, &mut it, &[slot])?;
     txn.emit(
         "schedule.triggered",
         &it.name,
@@ -230,33 +281,61 @@ fn trigger(txn: &mut Txn<'_>, command: &Trigger) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
+/// Takes the span from `first` to `last` out of the gaps.
+fn cut_gaps(it: &mut Schedule, first: u64, last: u64) {
+    for gap in std::mem::take(&mut it.gaps) {
+        let (to, from) = (
+            gap.to.min(first.saturating_sub(1)),
+            gap.from.max(last.saturating_add(1)),
+        );
+        fire::add_gap(it, Gap { to, ..gap });
+        fire::add_gap(it, Gap { from, ..gap });
+    }
+}
+
+/// Refuses a backfill whose first slot may have run, or was never covered by a second person's decision.
+fn check_reach(txn: &Txn<'_>, it: &Schedule, first: u64, command: &Backfill) -> Result<(), Reject> {
+    if first <= it.restored_at && !command.include_restored {
+        let cause = "slots from before the restore may have run; --include-restored runs them anyway";
+        return Err(fire::stopped(it, cause));
+    }
+    let approval = it.approval_id.and_then(|id| approvals::approval(txn, id));
+    if let Some(approval) = approval.filter(|_| approvals::policy(txn).four_eyes) {
+        // The decision bears the log's time, so only its age compares with civil time.
+        let age = txn.now.saturating_sub(approval.decided_at);
+        if first <= command.civil_at.saturating_sub(age).max(it.undecided_at) {
+            let cause = "four eyes are required, and cover no slot before the decision; use a later --from";
+            return Err(fire::stopped(it, cause));
+        }
+    }
+    Ok(())
+}
+
 fn backfill(txn: &mut Txn<'_>, command: &Backfill) -> Result<Schedule, Reject> {
     let (mut it, slots) = (owned(txn, &command.name, "")?, &command.slots);
-    let is_missed = |slot: &u64| it.gaps.iter().any(|gap| (gap.from..=gap.to).contains(slot));
-    let is_valid = slots.is_sorted_by(|a, b| a < b) && slots.iter().all(is_missed);
+    check_revision(&it, command.revision)?;
+    // Each slot keeps its piece of the gap, so that the pieces join again when the backfill is cut short.
+    let mut end = None;
+    let piece = |&at: &u64| {
+        let whole = it.gaps.iter().find(|gap| (gap.from..=gap.to).contains(&at))?;
+        let from = end.replace(at.saturating_add(1)).unwrap_or(at).max(whole.from);
+        Some(Waiting {
+            at,
+            by_hand: true,
+            gap: Some(Gap { from, to: at }),
+        })
+    };
+    let waiting: Vec<_> = slots.iter().map_while(piece).collect();
+    let is_valid = slots.is_sorted_by(|a, b| a < b) && waiting.len() == slots.len();
     let (Some(&first), Some(&last), true) = (slots.first(), slots.last(), is_valid) else {
         return Err(fire::stopped(
             &it,
             "that span has no slot that was skipped and is not made up for",
         ));
     };
-    enqueue(txn, &mut it, slots)?;
-    for gap in std::mem::take(&mut it.gaps) {
-        fire::add_gap(
-            &mut it,
-            Gap {
-                to: gap.to.min(first.saturating_sub(1)),
-                ..gap
-            },
-        );
-        fire::add_gap(
-            &mut it,
-            Gap {
-                from: gap.from.max(last.saturating_add(1)),
-                ..gap
-            },
-        );
-    }
+    enqueue(txn, &mut it, &waiting)?;
+    check_reach(txn, &it, first, command)?;
+    cut_gaps(&mut it, first, last);
     let detail = [
         ("from", first.to_string()),
         ("to", last.to_string()),

@@ -6,7 +6,7 @@ use super::Schedule;
 use crate::ids::{Digest, Id};
 use crate::limits;
 use crate::read::Read;
-use crate::tables::{SCHEDULES, SCHEDULES_DUE};
+use crate::tables::{SCHEDULES, SCHEDULES_DUE, SCHEDULES_SETTLED};
 use crate::txn::Txn;
 
 /// The schedule of this name.
@@ -21,22 +21,34 @@ pub fn schedules(r: &dyn Read, after: &str, limit: usize) -> Vec<Schedule> {
     SCHEDULES.page(r, (), Some(after), limit)
 }
 
-fn due_names(r: &dyn Read, from: u64, until: u64, limit: usize) -> Vec<String> {
+/// The names between two keys of an index by time.
+fn names(r: &dyn Read, from: &[u8], to: &[u8], limit: usize) -> Vec<String> {
     let mut names = Vec::new();
-    let from = SCHEDULES_DUE.key(from);
-    r.scan(
-        &from,
-        &SCHEDULES_DUE.key(until.saturating_add(1)),
-        &mut |key, _| {
-            names.push(String::from_utf8_lossy(&key[from.len()..]).into_owned());
-            if names.len() < limit {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        },
-    );
+    r.scan(from, to, &mut |key, _| {
+        names.push(String::from_utf8_lossy(&key[from.len()..]).into_owned());
+        if names.len() < limit {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
     names
+}
+
+fn due_names(r: &dyn Read, from: u64, until: u64, limit: usize) -> Vec<String> {
+    names(
+        r,
+        &SCHEDULES_DUE.key(from),
+        &SCHEDULES_DUE.key(until.saturating_add(1)),
+        limit,
+    )
+}
+
+/// Names of the schedules that are not paused and are ahead of this civil time; see [`Schedule::is_ahead`].
+#[must_use]
+pub fn ahead(r: &dyn Read, civil_at: u64) -> Vec<String> {
+    let from = SCHEDULES_SETTLED.key(civil_at.saturating_add(limits::SLOT_OVERDUE));
+    names(r, &from, &SCHEDULES_SETTLED.key(u64::MAX), usize::MAX)
 }
 
 /// A batch of the schedules that have something to start at this civil time.
@@ -60,11 +72,17 @@ pub fn next_due(r: &dyn Read) -> Option<u64> {
     SCHEDULES_DUE.next_due(r)
 }
 
-/// Writes a schedule, or deletes it, with its row in the index.
+/// Writes a schedule, or deletes it, with its rows in the indexes.
 pub(super) fn put(txn: &mut Txn<'_>, name: &str, after: Option<&Schedule>) {
     let key = |it: &Schedule| it.due_at().map(|at| (at, name));
     let before = schedule(txn, name);
     txn.reindex(&SCHEDULES_DUE, before.as_ref().and_then(key), after.and_then(key));
+    let key = |it: &Schedule| it.paused.is_empty().then_some((it.settled_at, name));
+    txn.reindex(
+        &SCHEDULES_SETTLED,
+        before.as_ref().and_then(key),
+        after.and_then(key),
+    );
     match after {
         Some(after) => txn.put(&SCHEDULES, name, after),
         None => txn.delete(&SCHEDULES, name),

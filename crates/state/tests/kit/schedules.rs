@@ -36,6 +36,7 @@ pub fn set(world: &mut World, device: &str) -> Set {
         replace: true,
         civil_at: 1,
         next_at: MINUTE,
+        ..Set::default()
     }
 }
 
@@ -69,6 +70,8 @@ pub fn command(world: &mut World, verb: &str, device: &str) -> Command {
             reason,
             civil_at: it.next_at + 1,
             next_at: it.next_at + MINUTE,
+            revision: it.revision,
+            rewind: true,
         }
         .into(),
         "trigger" => Trigger {
@@ -80,6 +83,9 @@ pub fn command(world: &mut World, verb: &str, device: &str) -> Command {
         "backfill" => Backfill {
             name,
             slots: it.gaps.iter().take(1).map(|gap| gap.from).collect(),
+            revision: it.revision,
+            civil_at: it.next_at,
+            include_restored: true,
         }
         .into(),
         "remove" => Remove { name, reason }.into(),
