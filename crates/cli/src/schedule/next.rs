@@ -26,7 +26,8 @@ pub(crate) struct Next {
     #[arg(long, value_name = "TIME")]
     after: Option<String>,
     /// How many slots
-    #[arg(short = 'n', long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 10)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=10_000))]
     count: u16,
 }
 
