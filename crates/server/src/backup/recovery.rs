@@ -271,7 +271,7 @@ fn keks_of(all: &[Survivor], mut ring: Keyring) -> Result<Keyring, Failure> {
     match problem {
         Some(error) if ring.keys().is_empty() => Err(Failure::new(
             Code::Precondition,
-            format!("{error}; or give the key with --kek FILE"),
+            format!("{}; give the key with --kek FILE", cause_of(&error.into())),
         )),
         _ => Ok(ring),
     }
