@@ -288,10 +288,12 @@ impl Cluster {
             timings: self.timings,
             limits: Limits::default(),
         };
+        let has_schedules = self.load.schedules;
         let opening = async move {
             let replica = Replica::open(config, engine, port).await?;
             let control = Control::start(control_config, replica.clone(), keys);
             replica.start();
+            drop(has_schedules.then(|| platform::spawn(control.clone().run_schedules())));
             Ok::<_, OpenError>(Running { replica, control })
         };
         platform::scope_sync(life.tag(), || platform::spawn(opening))
@@ -302,6 +304,9 @@ impl Cluster {
     /// What a replica recovers after a crash is sound in itself, and so is what it comes to later. The journal's chain
     /// takes long, and is left to later.
     async fn check_sound(&self, id: u64, check: fn(&dyn Read) -> Vec<Violation>) {
+        if self.load.schedules {
+            return;
+        }
         let found = self
             .look(id, move |view| {
                 (view.index(), oracle::unsound(check(&oracle::state_of(view))))

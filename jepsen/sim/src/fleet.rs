@@ -54,7 +54,8 @@ fn certificate(subject: &str) -> NewCertificate {
     }
 }
 
-fn operator() -> Actor {
+/// The admin.
+pub(crate) fn operator() -> Actor {
     let subject = format!("operator/{OPERATOR}");
     Actor::Operator {
         name: OPERATOR.into(),
@@ -74,7 +75,8 @@ fn addresses(replica: u64) -> Addresses {
     }
 }
 
-fn envelope(actor: Actor, command: impl Into<Command>) -> Envelope {
+/// A command under a fresh request id.
+pub(crate) fn envelope(actor: Actor, command: impl Into<Command>) -> Envelope {
     Envelope::new(fresh(), actor, command)
 }
 
@@ -140,6 +142,17 @@ pub(crate) fn admit(replica_id: u64, papers: &Papers) -> Envelope {
         root: 0,
     };
     envelope(Actor::System, admit)
+}
+
+/// A replica's word that it understands this build's feature level.
+pub(crate) fn announce_level(id: u64) -> Envelope {
+    let update = cluster::UpdateReplicaAddresses {
+        replica_id: id,
+        addresses: addresses(id),
+        feature_level: palyra_state::limits::FEATURE_LEVEL,
+        max_staleness_ms: 0,
+    };
+    envelope(Actor::Replica { id }, update)
 }
 
 /// Removes a replica for good.

@@ -7,6 +7,7 @@ use std::io::Read as _;
 use std::ops::ControlFlow;
 use std::os::fd::{FromRawFd as _, OwnedFd, RawFd};
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::memory;
@@ -14,8 +15,17 @@ use crate::memory;
 /// Seconds of processor time after which a seed counts as hung: a loop that awaits no timer stops virtual time for
 /// ever. Not wall time, which a busy machine stretches at will.
 const CPU_SECONDS: u64 = 20;
+/// The same for a seed that simulates minutes instead of seconds.
+const CPU_SECONDS_LONG: u64 = 200;
 /// Wall time after which a seed that uses no processor counts as hung.
 const WATCHDOG: Duration = Duration::from_secs(600);
+
+static IS_LONG: AtomicBool = AtomicBool::new(false);
+
+/// Gives the seeds of this process the longer limit.
+pub(crate) fn allow_long_seeds() {
+    IS_LONG.store(true, Ordering::Relaxed);
+}
 
 /// How the process of a seed ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,10 +115,10 @@ pub(crate) fn for_each(
 }
 
 /// The processor time of this process, and of what it executes, is limited.
-fn limit_cpu() {
+fn limit_cpu(seconds: u64) {
     let limit = libc::rlimit {
-        rlim_cur: CPU_SECONDS,
-        rlim_max: CPU_SECONDS,
+        rlim_cur: seconds,
+        rlim_max: seconds,
     };
     // SAFETY: `limit` is a valid structure that lives.
     unsafe { libc::setrlimit(libc::RLIMIT_CPU, &limit) };
@@ -136,7 +146,11 @@ fn start(key: u64, body: &impl Fn(u64) -> String) -> Child {
     assert!(pid >= 0, "no process for a seed");
     if pid == 0 {
         end_with_parent();
-        limit_cpu();
+        limit_cpu(if IS_LONG.load(Ordering::Relaxed) {
+            CPU_SECONDS_LONG
+        } else {
+            CPU_SECONDS
+        });
         memory::begin_anew();
         // Unwinding further would run the parent's loop once more, in the child.
         let line = std::panic::catch_unwind(AssertUnwindSafe(|| body(key)))

@@ -186,6 +186,7 @@ pub(crate) fn names(workload: Workload) -> Vec<&'static str> {
             roaming: 1,
             ..Load::default()
         },
+        Workload::Schedule => return palyra_jepsen_check::schedule::CHECKS.to_vec(),
         other => other.draw(),
     };
     let parts: [(bool, &[&str]); 8] = [

@@ -31,6 +31,8 @@ pub(crate) enum Workload {
     Membership,
     /// Registers at a fixed rate, and how long nobody is served
     Failover,
+    /// A thousand schedules through fifty changes of leader, jumps of clocks and a stop; it brings its own faults
+    Schedule,
     /// Some of all of it, drawn by the seed
     #[default]
     Mix,
@@ -58,6 +60,8 @@ pub(crate) struct Load {
     pub(crate) readers: usize,
     /// Whether replicas are replaced all the time.
     pub(crate) replaced: bool,
+    /// Whether replicas fire schedules. The state is large then, so its invariants are checked only at the end.
+    pub(crate) schedules: bool,
 }
 
 impl Workload {
@@ -110,6 +114,11 @@ impl Workload {
                 clients: 1,
                 ..calm
             },
+            Workload::Schedule => Load {
+                nodes: 1,
+                schedules: true,
+                ..calm
+            },
             Workload::Mix => mix(),
         }
     }
@@ -154,6 +163,7 @@ fn mix() -> Load {
         settled: some(30, 1),
         readers: some(40, 1),
         replaced: false,
+        schedules: false,
     }
 }
 
@@ -181,6 +191,7 @@ mod tests {
                 Workload::Journal => assert!(load.roaming > 1 && load.readers > 0),
                 Workload::Membership => assert!(load.replaced),
                 Workload::Failover => assert!(load.steady > 0),
+                Workload::Schedule => assert!(load.schedules && load.nodes > 0),
                 Workload::Registry | Workload::Mix => {}
             }
         }

@@ -38,6 +38,7 @@ mod readers;
 mod revocation;
 mod run;
 mod runs;
+mod schedules;
 mod setup;
 mod shrink;
 mod tape;
@@ -148,6 +149,9 @@ fn main() -> ExitCode {
         Err(error) => return usage(&format!("--only: {error}")),
     };
     fork::warm_up();
+    if args.workload == Workload::Schedule {
+        fork::allow_long_seeds();
+    }
     let case = |seed| case_of(&args, only.clone(), seed);
     if let Some(seed) = args.seed {
         let started = Instant::now();

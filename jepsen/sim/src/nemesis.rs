@@ -272,7 +272,7 @@ async fn hand_over(cluster: Rc<Cluster>, at: u64) {
 }
 
 /// Cuts a replica off, in one direction (0 out, 1 in) or in both.
-fn isolate(cluster: &Cluster, victim: u64, how: u64) {
+pub(crate) fn isolate(cluster: &Cluster, victim: u64, how: u64) {
     let (out, inward) = (how != 1, how != 0);
     cluster
         .world

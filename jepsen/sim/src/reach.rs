@@ -64,6 +64,7 @@ fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
         Workload::Lease => &[LEASES],
         Workload::Dispatch => &[DISPATCHES],
         Workload::Journal => &[PAIRING, DISPATCHES, WATCH],
+        Workload::Schedule => &[&["slot-fired", "slot-queued", "slot-skipped", "firing-repeated"]],
         Workload::Watch => &[WATCH],
         Workload::Mix => &[PAIRING, REVOCATION, LEASES, DISPATCHES, WATCH],
     }
@@ -157,13 +158,22 @@ impl Reached {
 
     /// What so many seeds had to reach, and did not.
     pub(crate) fn missing(&self, workload: Workload, seeds: u64) -> Vec<&'static str> {
-        let needed = if seeds >= MANY_SEEDS { NEEDED } else { &[] };
-        let load = if seeds >= MANY_SEEDS {
+        let follows_plan = workload != Workload::Schedule;
+        let needed = if seeds >= MANY_SEEDS && follows_plan {
+            NEEDED
+        } else {
+            &[]
+        };
+        let load = if seeds >= MANY_SEEDS || !follows_plan {
             by_load(workload)
         } else {
             &[]
         };
-        let rare = if seeds >= VERY_MANY_SEEDS { RARE } else { &[] };
+        let rare = if seeds >= VERY_MANY_SEEDS && follows_plan {
+            RARE
+        } else {
+            &[]
+        };
         needed
             .iter()
             .chain(load.iter().copied().flatten())

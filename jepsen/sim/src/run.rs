@@ -30,6 +30,7 @@ use crate::oracle;
 use crate::readers;
 use crate::revocation;
 use crate::runs;
+use crate::schedules;
 use crate::setup::Setup;
 use crate::watchers::Watcher;
 use crate::workers;
@@ -54,7 +55,11 @@ pub(crate) async fn whole(world: &'static World, setup: Setup, workload: Workloa
         .iter()
         .all(|problem| problem.starts_with("raft."))
     {
-        live(&cluster, devices).await;
+        if cluster.load.schedules {
+            schedules::live(&cluster, devices.nodes[0]).await;
+        } else {
+            live(&cluster, devices).await;
+        }
     }
     cluster
 }
@@ -311,7 +316,7 @@ async fn settle(cluster: &Rc<Cluster>, keys: &[Id]) {
 
 /// The states of all members at one index: whoever leads goes on with its own work, so that they are looked at again
 /// until nothing came in between.
-async fn final_states(cluster: &Cluster) -> Vec<(u64, MemRead)> {
+pub(crate) async fn final_states(cluster: &Cluster) -> Vec<(u64, MemRead)> {
     let end = platform::now() + SETTLE;
     loop {
         let mut states = Vec::new();

@@ -12,6 +12,7 @@ use palyra_replica::{Compaction, Timing};
 use crate::case::Case;
 use crate::chance::Stream;
 use crate::faults::{Kind, Plan};
+use crate::load::Workload;
 
 /// How the network is.
 #[derive(Clone, Debug)]
@@ -100,6 +101,18 @@ impl Setup {
             drift,
             plan,
         }
+        .suited_to(case.workload)
+    }
+
+    /// Schedules need a successor for each leader, clocks that the checks know, and room for a state of megabytes.
+    fn suited_to(mut self, workload: Workload) -> Setup {
+        if workload == Workload::Schedule {
+            self.replicas = self.replicas.max(3);
+            self.drift.clear();
+            self.compaction.snapshot_every *= 10;
+            self.compaction.chunk_bytes *= 100;
+        }
+        self
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) async fn run(mutant: &Mutant, programs: &Planted, args: &MutantsArgs)
     if mutant.name == table::BLIND_SIM {
         command.args(["--break", "no-faults"]);
     } else {
-        command.args(["--planted", mutant.name]);
+        command.args(["--planted", mutant.name]).args(mutant.options);
     }
     // Its own group: the seeds that run when it has been seen are ended with it.
     command
@@ -50,7 +50,7 @@ pub(super) async fn run(mutant: &Mutant, programs: &Planted, args: &MutantsArgs)
         let replay = format!(
             "{} --planted {} --seed {} --trace",
             program.display(),
-            mutant.name,
+            [&[mutant.name], mutant.options].concat().join(" "),
             failure.seed
         );
         if watch.failed(failure.seed, &failure.checks, &replay) {

@@ -41,7 +41,7 @@ pub struct Mutant {
     pub workload: &'static str,
     /// What strikes.
     pub nemesis: &'static str,
-    /// Further words for `jepsen run`.
+    /// Further words for `jepsen run` or `jepsen-sim`.
     pub options: &'static [&'static str],
     /// The checks of which one must fail.
     pub checks: &'static [&'static str],
@@ -79,6 +79,19 @@ const fn sim(
         options: &[],
         checks,
         level: Level::Sim,
+    }
+}
+
+/// The mix has no schedules, so their workload is named.
+const fn schedule(
+    named: (&'static str, &'static str),
+    breaks: &'static str,
+    nemesis: &'static str,
+    checks: &'static [&'static str],
+) -> Mutant {
+    Mutant {
+        options: &["--workload", "schedule"],
+        ..sim(named, breaks, ("schedule", nemesis), checks)
     }
 }
 
@@ -375,6 +388,24 @@ const OWN: &[Mutant] = &[
         "A worker is told that its lease is longer before anybody has written it down",
         ("lease", "partition:leader"),
         &["lease.not-early", "lease.exclusive"],
+    ),
+    schedule(
+        ("P19", "slot-not-compared"),
+        "A firing is applied without a comparison with its schedule",
+        "kill",
+        &["schedule.once"],
+    ),
+    schedule(
+        ("P20", "slot-by-own-clock"),
+        "Slots are due by the leader's own clock",
+        "clock",
+        &["schedule.not-early"],
+    ),
+    schedule(
+        ("P21", "all-slots-caught-up"),
+        "Every slot that was missed starts",
+        "power",
+        &["schedule.newest-only"],
     ),
 ];
 
