@@ -24,6 +24,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-backup", &["palyra-pki"]),
     ("palyra-calendar", &["palyra-host"]),
     ("palyra-search", &["palyra-state"]),
+    ("palyra-openai", &["palyra-proto"]),
     ("palyra-quic", &["palyra-proto"]),
     (
         "palyra-replica",
@@ -39,6 +40,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-control",
         &[
+            "palyra-openai",
             "palyra-calendar",
             "palyra-proto",
             "palyra-fault",
@@ -52,6 +54,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-server",
         &[
+            "palyra-openai",
             "palyra-search",
             "palyra-backup",
             "palyra-console",
@@ -85,6 +88,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-cli",
         &[
+            "palyra-openai",
             "palyra-calendar",
             "palyra-backup",
             "palyra-client",
@@ -138,7 +142,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("etcd-client", &["palyra-bench"]),
     ("cedar-policy", &["palyra-policy"]),
     ("opaque-ke", &["palyra-pki"]),
-    ("axum", &["palyra-server"]),
+    ("axum", &["palyra-server", "palyra-cli"]),
     ("quinn", &["palyra-quic", "palyra-server", "palyra-client"]),
 ];
 

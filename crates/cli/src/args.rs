@@ -37,6 +37,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Work",
         &["job", "run", "schedule", "worker", "lease", "grant", "approval"],
     ),
+    ("Models", &["model", "provider", "project", "budget"]),
     ("Egress and secrets", &["egress", "secret", "vault"]),
     (
         "Cluster",
@@ -117,6 +118,18 @@ pub(crate) enum Command {
     /// Jobs and runs that start by the clock
     #[command(subcommand, alias = "schedules")]
     Schedule(crate::schedule::Verb),
+    /// Language models: ask one, or serve them to local programs
+    #[command(subcommand, alias = "models")]
+    Model(crate::model::Verb),
+    /// The servers behind the models
+    #[command(subcommand, alias = "providers")]
+    Provider(crate::model::provider::Verb),
+    /// Operators and tokens whose model calls count together
+    #[command(subcommand, alias = "projects")]
+    Project(crate::model::project::Verb),
+    /// Limits on the tokens and requests of model calls
+    #[command(subcommand, alias = "budgets")]
+    Budget(crate::model::budget::Verb),
     /// The whole state in one sealed file, and the way back
     #[command(subcommand)]
     Backup(crate::backup::Verb),

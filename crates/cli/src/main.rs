@@ -30,6 +30,7 @@ mod known;
 mod lease;
 mod login;
 mod man;
+mod model;
 mod node;
 mod operator;
 mod output;
@@ -108,6 +109,10 @@ async fn run(cli: Cli) -> Result {
         Command::Backup(verb) => backup::run(&global, verb).await,
         Command::Schedule(verb) => schedule::run(&global, verb).await,
         Command::Search(search) => journal::search::run(&global, search).await,
+        Command::Model(verb) => model::run(&global, verb).await,
+        Command::Provider(verb) => model::provider::run(&global, verb).await,
+        Command::Project(verb) => model::project::run(&global, verb).await,
+        Command::Budget(verb) => model::budget::run(&global, verb).await,
         Command::Ca(verb) => ca::run(&global, verb).await,
         Command::Pairing(verb) => pairing::run(&global, verb).await,
         Command::Node(verb) => node::run(&global, verb).await,

@@ -197,6 +197,18 @@ calls! {
         Search                Viewer   unary  search_record;
         Verify                Viewer   unary  verify_journal;
     }
+    "palyra.model.v1.ModelService" {
+        CallModel             Viewer   stream call_model;
+        ListProviders         Viewer   unary  list_providers;
+        SetProvider           Admin    unary  set_provider;
+        RemoveProvider        Admin    unary  remove_provider;
+        ListProjects          Viewer   unary  list_projects;
+        SetProject            Admin    unary  set_project;
+        RemoveProject         Admin    unary  remove_project;
+        ListBudgets           Viewer   unary  list_budgets;
+        SetBudget             Admin    unary  set_budget;
+        RemoveBudget          Admin    unary  remove_budget;
+    }
     "palyra.node.v1.FleetService" {
         ListNodes             Viewer   unary  list_nodes;
         GetNode               Viewer   unary  get_node;

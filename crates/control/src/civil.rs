@@ -50,6 +50,14 @@ impl Control {
         Ok(offset + platform::boot_ms())
     }
 
+    /// The civil time by the last measurement, which is made now if there is none.
+    pub(crate) async fn civil_time(&self) -> Result<u64, Error> {
+        match self.liveness().civil_offset.load(Ordering::Relaxed) {
+            0 => self.measure_civil_time().await,
+            _ => Ok(self.civil_estimate()),
+        }
+    }
+
     /// The civil time by the last measurement, or this replica's clock before the first.
     pub(crate) fn civil_estimate(&self) -> u64 {
         match self.liveness().civil_offset.load(Ordering::Relaxed) {

@@ -14,6 +14,7 @@ pub(crate) mod leaving;
 pub(crate) mod lists;
 pub(crate) mod liveness;
 pub(crate) mod marks;
+pub(crate) mod model_calls;
 pub(crate) mod outbox;
 pub(crate) mod outputs;
 pub(crate) mod peer_messages;

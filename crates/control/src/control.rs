@@ -32,6 +32,7 @@ use crate::components::leaving::Leaving;
 use crate::components::lists::{Found, Lists, Query};
 use crate::components::liveness::Liveness;
 use crate::components::marks::Marks;
+use crate::components::model_calls::ModelCalls;
 use crate::components::outputs::Outputs;
 use crate::components::polled::Polled;
 use crate::components::process;
@@ -96,6 +97,7 @@ struct Inner {
     lists: Lists,
     readers: Arc<Readers>,
     marks: Marks,
+    model_calls: ModelCalls,
     token_uses: TokenUses,
     outputs: Outputs,
     workers: Workers,
@@ -166,6 +168,7 @@ impl Control {
                 waiters: Waiters::new(limits.waiters),
                 lists: Lists::default(),
                 marks: Marks::new(),
+                model_calls: ModelCalls::default(),
                 token_uses: TokenUses::default(),
                 readers: Readers::new(limits.readers, limits.readers_per_identity),
                 outputs: Outputs::default(),
@@ -295,6 +298,10 @@ impl Control {
 
     pub(crate) fn token_uses(&self) -> &TokenUses {
         &self.inner.token_uses
+    }
+
+    pub(crate) fn model_calls(&self) -> &ModelCalls {
+        &self.inner.model_calls
     }
 
     pub(crate) fn marks(&self) -> &Marks {

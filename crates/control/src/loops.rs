@@ -3,6 +3,7 @@
 mod ends;
 mod feed;
 mod keks;
+mod models;
 mod reconcile;
 mod schedules;
 mod sweep;

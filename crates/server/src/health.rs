@@ -81,6 +81,11 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
         "Schedules that have used up slots more than a minute in the future.",
         control.schedules_ahead().len() as u64,
     )));
+    figures.push(gauge((
+        "model_calls",
+        "Model calls that this replica relays.",
+        control.model_calls_running() as u64,
+    )));
     figures.extend(renewal_figures(control));
     figures.extend(disk_figures(meter, disk));
     figures.push(gauge((

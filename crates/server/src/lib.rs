@@ -34,6 +34,7 @@ mod open_files;
 mod outbound;
 mod own;
 mod ports;
+mod providers;
 mod quic;
 mod recover;
 mod search;

@@ -43,6 +43,21 @@ pub(crate) fn tls(ca_file: Option<&Path>, advice: &str) -> Result<TlsConnector> 
 pub(crate) async fn send(
     tls: Option<&TlsConnector>,
     authority: &Authority,
+    request: Request<Body>,
+) -> Result<(Response<Body>, Connection)> {
+    let host = authority.host().trim_matches(['[', ']']);
+    let port = authority
+        .port_u16()
+        .unwrap_or(if tls.is_some() { 443 } else { 80 });
+    let socket = TcpStream::connect((host, port)).await?;
+    send_on(socket, tls, authority, request).await
+}
+
+/// [`send`], on a socket to an address that the caller has chosen.
+pub(crate) async fn send_on(
+    socket: TcpStream,
+    tls: Option<&TlsConnector>,
+    authority: &Authority,
     mut request: Request<Body>,
 ) -> Result<(Response<Body>, Connection)> {
     let agent = HeaderValue::from_static(concat!("palyrad/", env!("CARGO_PKG_VERSION")));
@@ -51,10 +66,6 @@ pub(crate) async fn send(
         .headers_mut()
         .insert(header::HOST, authority.as_str().parse()?);
     let host = authority.host().trim_matches(['[', ']']);
-    let port = authority
-        .port_u16()
-        .unwrap_or(if tls.is_some() { 443 } else { 80 });
-    let socket = TcpStream::connect((host, port)).await?;
     let stream = match tls {
         Some(tls) => Either::Left(Box::new(
             tls.connect(ServerName::try_from(host.to_owned())?, socket)

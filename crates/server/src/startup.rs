@@ -195,7 +195,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 }
 
 /// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups,
-/// schedules, the search index, and the way back in for admins.
+/// schedules, model calls, the search index, and the way back in for admins.
 fn chores(
     dir: &Path,
     replica: Replica,
@@ -206,6 +206,8 @@ fn chores(
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
     let backing_up = Box::pin(backup::serve(dir, &control, &replica));
     let scheduling = Box::pin(control.clone().run_schedules());
+    control.call_providers_with(crate::providers::client());
+    let accounting = Box::pin(control.clone().keep_model_calls());
     let indexing = crate::search::serve(dir, &control, replica.clone());
     let telling = own::tell_changes(replica);
     let announcing = own::announce_certificate(control, Arc::clone(&tls));
@@ -217,6 +219,7 @@ fn chores(
             backing_up,
             scheduling,
             indexing,
+            accounting,
             tls.keep_fresh()
         )
     };

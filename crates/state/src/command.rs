@@ -11,7 +11,9 @@ use crate::actor::{Actor, WireActor};
 pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
-use crate::{access, approvals, ca, cluster, dispatch, fleet, leases, limits, nodes, pairing, policy, vault};
+use crate::{
+    access, approvals, ca, cluster, dispatch, fleet, leases, limits, models, nodes, pairing, policy, vault,
+};
 
 /// A request: who asks for what, under which request id.
 #[derive(Clone, Debug, PartialEq)]
@@ -140,10 +142,19 @@ impl Command {
             Command::Leases(command) => command.action.as_ref().is_some_and(leases_is_known),
             Command::Policy(command) => command.action.is_some(),
             Command::Backup(command) => command.action.is_some(),
+            Command::Models(command) => command.action.as_ref().is_some_and(models_is_known),
             Command::Schedules(command) => command.action.is_some(),
             Command::Egress(command) => command.action.is_some(),
             Command::Vault(command) => command.action.as_ref().is_some_and(vault_is_known),
         }
+    }
+}
+
+fn models_is_known(action: &models::Action) -> bool {
+    match action {
+        models::Action::SetBudget(command) => models::Window::is_valid(command.budget.window),
+        models::Action::Remove(command) => models::Kind::is_valid(command.kind),
+        _ => true,
     }
 }
 

@@ -287,4 +287,15 @@ commands! {
         6 Remove(_) "schedules.remove" 4 Always, Need::Role(Role::Operator);
         7 Fire(_) "schedules.fire" 4 Never, Need::Replica;
     }
+    25 Models models {
+        1 SetProvider(_) "models.set_provider" 4 Always, Need::Role(Role::Admin);
+        2 SetProject(_) "models.set_project" 4 Always, Need::Role(Role::Admin);
+        3 SetBudget(_) "models.set_budget" 4 Always, Need::Role(Role::Admin);
+        4 Remove(_) "models.remove" 4 Always, Need::Role(Role::Admin);
+        // A viewer needs a project, which the domain checks.
+        5 Reserve(_) "models.reserve" 4 Never, Need::Role(Role::Viewer);
+        6 Extend(_) "models.extend" 4 Never, Need::Replica;
+        7 Settle(_) "models.settle" 4 Never, Need::Replica;
+        8 Expire(_) "models.expire" 4 Never, Need::Replica;
+    }
 }

@@ -8,6 +8,7 @@ mod authorities;
 mod dispatches;
 mod fleet;
 mod leases;
+mod models;
 mod people;
 mod schedules;
 mod steps;
@@ -85,6 +86,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     workers::check(r, &mut findings);
     leases::check(r, &mut findings);
     schedules::check(r, &mut findings);
+    models::check(r, &mut findings);
     vault::check(r, &mut findings);
     findings.found
 }

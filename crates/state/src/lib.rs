@@ -31,6 +31,7 @@ pub mod labels;
 pub mod leases;
 pub mod limits;
 mod meta;
+pub mod models;
 pub mod nodes;
 pub mod pairing;
 pub mod policy;

@@ -77,6 +77,20 @@ pub const SLOT_GAPS: usize = 128;
 pub const SLOT_OVERDUE: u64 = MINUTE;
 /// The least lateness that a schedule may allow: an election must cost no slot.
 pub const SLOT_WITHIN_MIN: u64 = 10_000;
+/// Providers of models. Each call reads all of them, and all projects and budgets.
+pub const PROVIDERS: usize = 64;
+/// Models of one provider.
+pub const PROVIDER_MODELS: usize = 64;
+/// Bytes of a model's name.
+pub const MODEL_NAME: usize = 128;
+/// Projects.
+pub const PROJECTS: usize = 128;
+/// Members of one project.
+pub const PROJECT_MEMBERS: usize = 128;
+/// Budgets.
+pub const BUDGETS: usize = 256;
+/// A model call whose replica is silent for so long is charged as reserved.
+pub const RESERVATION_TTL: u64 = MINUTE;
 /// Time between two scheduled backups.
 pub const BACKUP_EVERY: std::ops::RangeInclusive<u64> = MINUTE..=366 * DAY;
 /// Bytes of a backup's location, and of the cause of its failure.

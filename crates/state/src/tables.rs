@@ -16,7 +16,7 @@ use crate::ids::Id;
 use crate::read::{Read, Visit};
 use crate::{
     access, approvals, backup, ca, cluster, dedup, dispatch, egress, fleet, identity, journal, leases, meta,
-    nodes, pairing, policy, schedules, vault,
+    models, nodes, pairing, policy, schedules, vault,
 };
 
 /// Bookkeeping of the state machine: clock, position, hash, journal head.
@@ -256,6 +256,18 @@ pub const SCHEDULES_DUE: Table<Present> = Table::new(0x99, "schedules_due");
 pub const SCHEDULE_TOTALS: Table<schedules::Totals> = Table::new(0x9A, "schedule_totals");
 /// Schedules that are not paused by (the civil time up to which their slots are used up, name).
 pub const SCHEDULES_SETTLED: Table<Present> = Table::new(0x9B, "schedules_settled");
+/// Providers of models by name.
+pub const PROVIDERS: Table<models::Provider> = Table::new(0xA0, "providers");
+/// Projects by name.
+pub const PROJECTS: Table<models::Project> = Table::new(0xA1, "projects");
+/// Budgets by name.
+pub const BUDGETS: Table<models::Budget> = Table::new(0xA2, "budgets");
+/// Usages by (budget, holder).
+pub const BUDGET_USAGE: Table<models::Usage> = Table::new(0xA3, "budget_usage");
+/// Open model calls by id.
+pub const MODEL_CALLS: Table<models::Call> = Table::new(0xA4, "model_calls");
+/// Open model calls by (deadline, id).
+pub const MODEL_CALLS_DUE: Table<Present> = Table::new(0xA5, "model_calls_due");
 
 /// Tag and name of every table, in order of tags.
 pub const ALL: &[(u8, &str)] = &[
@@ -363,6 +375,12 @@ pub const ALL: &[(u8, &str)] = &[
     SCHEDULES_DUE.entry(),
     SCHEDULE_TOTALS.entry(),
     SCHEDULES_SETTLED.entry(),
+    PROVIDERS.entry(),
+    PROJECTS.entry(),
+    BUDGETS.entry(),
+    BUDGET_USAGE.entry(),
+    MODEL_CALLS.entry(),
+    MODEL_CALLS_DUE.entry(),
 ];
 
 // Tags rise strictly: no two tables share one.

@@ -22,6 +22,8 @@ mod leases;
 mod levels;
 #[path = "golden/lives.rs"]
 mod lives;
+#[path = "golden/models.rs"]
+mod models;
 #[path = "golden/policy.rs"]
 mod policy;
 #[path = "golden/records.rs"]
@@ -89,6 +91,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::shapes(&mut all);
     backup::samples(&mut all);
     schedules::samples(&mut all);
+    models::samples(&mut all);
     egress::samples(&mut all);
     fleet::records(&mut all);
     fleet::commands(&mut all);

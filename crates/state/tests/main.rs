@@ -21,6 +21,7 @@ mod golden;
 mod labels;
 mod leases;
 mod limits;
+mod models;
 mod props;
 mod requests;
 mod schedules;

@@ -65,6 +65,9 @@ fn play(steps: &[Step]) -> World {
         if steps.len().is_multiple_of(8) {
             crate::kit::schedules::step(&mut world, step.kind);
         }
+        if steps.len() % 8 == 4 {
+            crate::kit::models::step(&mut world, step.kind);
+        }
         let (actor, command) = command(&mut world, step);
         let request_id = id_at(world.at, (3 << 40) + world.index);
         let envelope = Envelope::new(request_id, actor, command);

@@ -13,6 +13,7 @@ mod console;
 mod guesses;
 mod json;
 mod login;
+mod models;
 mod oidc;
 mod openapi;
 mod problem;
@@ -71,6 +72,7 @@ fn router(
     let document = answer::Fixed::new(openapi::document(&calls, &forms).to_string());
     let (routes, _) = Gateway::new(control.clone()).node_routes(largest)?;
     let mut router = console::routes()
+        .merge(models::routes())
         .route(
             "/openapi.json",
             get(async move |asked: HeaderMap| document.answer(&asked)),

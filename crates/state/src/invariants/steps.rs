@@ -40,8 +40,13 @@ pub fn check_step(
 }
 
 /// Commands that change something without a row of the journal: renewals, of which there are thousands a second,
-/// and pieces of files.
-const UNSAID: [&str; 2] = ["leases.renew", "leases.put_artifact"];
+/// pieces of files, and reservations of model calls, whose settlement has the row.
+const UNSAID: [&str; 4] = [
+    "leases.renew",
+    "leases.put_artifact",
+    "models.reserve",
+    "models.extend",
+];
 
 fn effects_are_said(envelope: &Envelope, applied: &Applied, findings: &mut Findings) {
     let changes = applied.writes.keys().filter(|key| key[0] > BOOKKEEPING).count();

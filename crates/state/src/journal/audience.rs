@@ -79,6 +79,8 @@ pub const AUDIENCES: &[Audience] = &[
     operators("backup.schedule_removed", &[]),
     operators("backup.schedule_set", &[]),
     operators("backup.verified", &[]),
+    operators("budget.removed", &[]),
+    operators("budget.set", &[]),
     operators("ca.acknowledged", &[]),
     operators("ca.authority_certified", &[]),
     operators("ca.authority_retired", &[]),
@@ -231,6 +233,7 @@ pub const AUDIENCES: &[Audience] = &[
     ),
     // Why an operator did it is between operators: the worker is told that it ends.
     of("lease.revoked", Nodes::Device, &["device", "run", "fence"]),
+    operators("model.called", &[]),
     of(
         "node.attached",
         Nodes::Subject,
@@ -261,6 +264,10 @@ pub const AUDIENCES: &[Audience] = &[
     operators("policy.permitted", &[]),
     operators("policy.removed", &[]),
     operators("policy.set", &[]),
+    operators("project.removed", &[]),
+    operators("project.set", &[]),
+    operators("provider.removed", &[]),
+    operators("provider.set", &[]),
     of("run.cancelling", Nodes::Device, &["device", "lease", "fence"]),
     of(
         "run.file_arrived",

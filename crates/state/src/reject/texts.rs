@@ -459,6 +459,16 @@ pub enum Code {
     ScheduleForeign = 1702,
     /// Schedule … cannot start this: ….
     ScheduleCannotStart = 1703,
+    /// There is no … ….
+    NotConfigured = 1800,
+    /// Budget … allows …: … are used, calls under way hold …, and this one needs ….
+    BudgetSpent = 1801,
+    /// Budget … allows …: … are used, calls under way hold …, and this one needs ….
+    RateLimited = 1802,
+    /// … ….
+    NotInProject = 1803,
+    /// Project … has the budget ….
+    ProjectHasBudget = 1804,
 }
 
 impl Code {

@@ -18,6 +18,7 @@ pub mod commands;
 pub mod egress;
 pub mod fleet;
 pub mod large;
+pub mod models;
 pub mod policy;
 pub mod schedules;
 pub mod workers;

@@ -1,0 +1,199 @@
+//! `palyra model`: the cluster's language models, from this machine.
+
+pub(crate) mod budget;
+pub(crate) mod project;
+pub(crate) mod provider;
+mod proxy;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use clap::Subcommand;
+use palyra_client::{Class, Client};
+use palyra_openai::{Decoder, text};
+use palyra_proto::model::v1 as wire;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::failure::{Failure, PARTIAL, Result};
+use crate::output::table::{self, Column, column};
+use crate::output::{Record, note};
+use crate::session::Global;
+
+/// Bytes of a prompt from standard input, which has to fit a request.
+const PROMPT_MAX: u64 = 512 * 1024;
+
+/// What can be done with models.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Lists models, each with its providers in the order in which they are tried
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra model ls")]
+    Ls,
+    /// Asks a model, and prints the answer as it comes
+    #[command(after_help = "Example:\n  palyra model ask echo 'Good morning'")]
+    Ask {
+        /// The model
+        model: String,
+        /// The question, or - for standard input
+        prompt: String,
+        /// The project that it counts for, if you are in several
+        #[arg(long)]
+        project: Option<String>,
+    },
+    /// Serves the OpenAI API on loopback, as you, through any replica that answers
+    #[command(after_help = "Example:\n  palyra model proxy --port 7439")]
+    Proxy(proxy::Options),
+}
+
+#[derive(Serialize)]
+struct ModelView {
+    name: String,
+    providers: Vec<String>,
+}
+
+impl Record for ModelView {
+    const COLUMNS: &'static [Column] = &[column("NAME"), table::text("PROVIDERS")];
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+
+    fn cells(&self, _: u64) -> Vec<String> {
+        vec![self.name.clone(), self.providers.join(", ")]
+    }
+}
+
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    let session = global.open()?;
+    match verb {
+        Verb::Proxy(options) => return proxy::serve(global, session, options).await,
+        Verb::Ls => list(global, &session.client).await?,
+        Verb::Ask {
+            model,
+            prompt,
+            project,
+        } => {
+            let messages = json!([{"role": "user", "content": read_prompt(prompt)?}]);
+            let body = json!({"model": model, "messages": messages, "stream": global.output.is_table()});
+            let call = wire::CallModelRequest {
+                path: "chat/completions".to_owned(),
+                body: body.to_string().into(),
+                project: project.unwrap_or_default(),
+                ..Default::default()
+            };
+            ask(global, &session.client, call).await?;
+        }
+    }
+    session.close().await;
+    Ok(())
+}
+
+pub(crate) fn read_prompt(given: String) -> Result<String> {
+    if given != "-" {
+        return Ok(given);
+    }
+    let path = Path::new("-");
+    palyra_host::text::read_argument(path, PROMPT_MAX).map_err(|error| Failure::file("read", path, &error))
+}
+
+/// A model's text for a terminal: its lines and tabs stay, and no other control character does.
+pub(crate) fn printable(written: &str) -> String {
+    let line = |line: &str| {
+        line.trim_end_matches('\r')
+            .split('\t')
+            .map(table::harmless)
+            .collect::<Vec<_>>()
+            .join("\t")
+    };
+    written.split('\n').map(line).collect::<Vec<_>>().join("\n")
+}
+
+async fn list(global: &Global, client: &Client) -> Result {
+    let (answer, mut all) = (
+        client.list_providers().await?,
+        BTreeMap::<String, Vec<String>>::new(),
+    );
+    for provider in answer.providers {
+        for name in provider.models.iter().filter_map(|model| model.split('=').next()) {
+            all.entry(name.to_owned())
+                .or_default()
+                .push(provider.name.clone());
+        }
+    }
+    let all: Vec<_> = all
+        .into_iter()
+        .map(|(name, providers)| ModelView { name, providers })
+        .collect();
+    global.out().list(&all, answer.read.into())
+}
+
+async fn ask(global: &Global, client: &Client, call: wire::CallModelRequest) -> Result {
+    let mut pieces = client.call_model(call).await?;
+    let first = pieces.next().await?.unwrap_or_default();
+    let mut decoder = Decoder::new(first.headers.get("content-type").map_or("", String::as_str));
+    let (mut body, mut is_cut) = (Some(first.body), false);
+    loop {
+        let objects = decoder
+            .push(body.as_deref())
+            .map_err(|cause| Failure::local(Class::Internal, cause, "ask again"))?;
+        for object in objects {
+            refuse_error(first.status, &object)?;
+            global.out().plain(
+                &object,
+                &printable(text(&object["choices"][0]["delta"]["content"])),
+            )?;
+            is_cut |= object["choices"][0]["finish_reason"] == "length";
+        }
+        if body.is_none() {
+            break;
+        }
+        body = pieces.next().await?.map(|piece| piece.body);
+    }
+    if global.output.is_table() {
+        global.out().write("\n")?;
+    }
+    if is_cut {
+        note("the answer was cut at the limit of the model or of a budget: palyra budget ls");
+        return Err(Failure::Silent(PARTIAL));
+    }
+    Ok(())
+}
+
+fn refuse_error(status: u32, object: &Value) -> Result {
+    let Some(told) = object["error"]["message"].as_str() else {
+        return Ok(());
+    };
+    let class = match status {
+        400 | 413 | 422 => Class::Invalid,
+        401 | 403 => Class::Denied,
+        404 => Class::NotFound,
+        429 => Class::Exhausted,
+        _ => Class::Unavailable,
+    };
+    let ours = told
+        .split_once(": ")
+        .filter(|(code, _)| code.len() == 5 && code.starts_with('E'));
+    Err(
+        match ours.and_then(|(code, rest)| Some((code, rest.rsplit_once("; ")?))) {
+            Some((code, (cause, next))) => palyra_client::Error::new(class, code, cause)
+                .with_next(next)
+                .into(),
+            None => Failure::local(class, told, "change the question"),
+        },
+    )
+}
+
+fn removal(global: &Global, name: &str) -> wire::RemoveSettingRequest {
+    wire::RemoveSettingRequest {
+        request_id: global.request_id(),
+        name: name.to_owned(),
+    }
+}
+
+/// Prints that a provider, project or budget was set or removed.
+fn show_change(global: &Global, what: &str, name: &str, change: wire::SettingChange) -> Result {
+    let name = name.trim().to_lowercase();
+    global
+        .out()
+        .one(&json!({ "name": name }), change.write.into(), &[(what, name)])
+}

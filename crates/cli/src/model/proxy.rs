@@ -1,0 +1,160 @@
+//! `palyra model proxy`: the OpenAI API in plain HTTP on loopback, for clients that know one URL and no private root.
+//!
+//! Invariant: a web page cannot use it, neither across origins nor under a name that resolves to loopback.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::{Request, State};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use axum::routing::{get, post};
+use axum::serve::ListenerExt as _;
+use clap::Args;
+use futures::stream::{self, StreamExt as _};
+use palyra_client::{Class, Client};
+use palyra_openai::ApiError;
+use palyra_openai::front::{self, Pieces};
+use palyra_state::Digest;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+
+use crate::failure::{Failure, Result};
+use crate::output::note;
+use crate::session::{Global, Session};
+
+/// The largest request that a replica can be set to take.
+const BODY_MAX: usize = 64 << 20;
+/// The context is opened anew this often, which renews its certificate and learns of new replicas.
+const REOPEN: Duration = Duration::from_secs(60);
+
+/// Where the proxy listens, and for whom.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The port on 127.0.0.1; 0 takes a free one
+    #[arg(long, default_value_t = 7439)]
+    port: u16,
+    /// The project of calls that name none
+    #[arg(long)]
+    project: Option<String>,
+    /// The API key that clients must send; without it every user of this machine may call
+    #[arg(long, env = "PALYRA_PROXY_KEY", hide_env_values = true)]
+    key: Option<String>,
+}
+
+struct Proxy {
+    client: watch::Receiver<Client>,
+    options: Options,
+}
+
+pub(super) async fn serve(global: &Global, mut session: Session, options: Options) -> Result {
+    session.client.list_providers().await?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port))
+        .await
+        .map_err(|error| {
+            Failure::local(
+                Class::Precondition,
+                format!("cannot listen on port {}: {error}", options.port),
+                "choose another --port",
+            )
+        })?;
+    let url = format!("http://{}/v1", listener.local_addr()?);
+    global.out().plain(
+        &serde_json::json!({ "url": url }),
+        &format!("export OPENAI_BASE_URL={url}\n"),
+    )?;
+    if options.key.is_none() {
+        note("any API key is taken, from every user of this machine; to require one, set PALYRA_PROXY_KEY");
+    }
+    let (newest, client) = watch::channel(session.client.clone());
+    let router = front::GET
+        .iter()
+        .fold(Router::new(), |router, path| router.route(path, get(answer)));
+    let router = front::POST
+        .iter()
+        .fold(router, |router, path| router.route(path, post(answer)));
+    let router = router
+        .fallback(missing)
+        .with_state(Arc::new(Proxy { client, options }));
+    tokio::spawn(axum::serve(listener.tap_io(|socket| drop(socket.set_nodelay(true))), router).into_future());
+    loop {
+        session.close().await;
+        session = global.open()?;
+        newest.send_replace(session.client.clone());
+        tokio::time::sleep(REOPEN).await;
+    }
+}
+
+async fn missing() -> Response {
+    let message = format!("the paths are /v1/models, {}", front::POST.join(", "));
+    front::respond(Err(ApiError::new(404, "unknown_url", message)))
+        .await
+        .map(Body::from_stream)
+}
+
+async fn answer(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
+    front::respond(proxy.call(request).await)
+        .await
+        .map(Body::from_stream)
+}
+
+fn told(error: palyra_client::Error) -> ApiError {
+    ApiError::of_class(error.class.as_str(), &error.code, &error.message, &error.next)
+}
+
+impl Proxy {
+    fn admit(&self, headers: &HeaderMap) -> std::result::Result<(), ApiError> {
+        let header = |name| {
+            headers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+        };
+        let host = header("host")
+            .split(':')
+            .next()
+            .unwrap_or_default()
+            .to_lowercase();
+        let shown = header("authorization").split_once(' ').unwrap_or_default().1;
+        // Digests are compared, so that the time taken tells nothing of the key.
+        let digest = |key: &str| Digest::of(key.trim().as_bytes());
+        match self.options.key.as_deref().filter(|key| !key.trim().is_empty()) {
+            Some(key) if digest(key) != digest(shown) => Err(ApiError::new(
+                401,
+                "invalid_api_key",
+                "send the value of PALYRA_PROXY_KEY as the API key",
+            )),
+            None if headers.contains_key("origin")
+                || !["127.0.0.1", "localhost"].contains(&host.as_str()) =>
+            {
+                Err(ApiError::new(
+                    403,
+                    "forbidden_origin",
+                    "web pages and other host names need PALYRA_PROXY_KEY to be set",
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn call(&self, request: Request) -> std::result::Result<Pieces, ApiError> {
+        let (parts, body) = request.into_parts();
+        self.admit(&parts.headers)?;
+        let body = to_bytes(body, BODY_MAX)
+            .await
+            .map_err(|error| ApiError::new(413, "request_too_large", error.to_string()))?;
+        let mut call = front::call_of(&parts, body);
+        if call.project.is_empty() {
+            call.project = self.options.project.clone().unwrap_or_default();
+        }
+        let client = self.client.borrow().clone();
+        let pieces = client.call_model(call).await.map_err(told)?;
+        let pieces = stream::try_unfold(pieces, |mut pieces| async move {
+            Ok(pieces.next().await.map_err(told)?.map(|piece| (piece, pieces)))
+        });
+        Ok(pieces.boxed())
+    }
+}

@@ -1,0 +1,121 @@
+//! The model calls that this replica relays, where a repetition finds them; and the seam to providers' sockets.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use palyra_platform::{self as platform, Instant};
+use palyra_proto::model::v1::CallModelResponse;
+use palyra_state::Digest;
+use palyra_state::allowlist::{Allowlist, Target};
+use tokio::sync::watch;
+use zeroize::Zeroizing;
+
+use crate::base::error::Error;
+
+/// Calls that one replica relays at a time.
+const RUNNING_MAX: usize = 1_024;
+/// How long a finished answer waits for a retry: longer than the pauses of the usual clients.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+/// Finished answers that are kept, and the bytes of each.
+const KEPT_MAX: (usize, usize) = (256, 1 << 20);
+
+/// A POST of JSON to a provider whose name the egress policy allows.
+pub struct ProviderRequest {
+    /// Scheme, host and port.
+    pub target: Target,
+    /// The whole URL.
+    pub url: String,
+    /// The policy for the host's addresses; none when they must be loopback.
+    pub allowlist: Option<Allowlist>,
+    /// The cluster's own listeners, which are never called.
+    pub listeners: Vec<String>,
+    /// Name and value of the header with the key.
+    pub credential: Option<(String, Zeroizing<Vec<u8>>)>,
+    /// The JSON.
+    pub body: String,
+}
+
+/// A provider's response. Dropping it closes the connection.
+pub struct Upstream {
+    /// The HTTP status.
+    pub status: u16,
+    /// The content type.
+    pub content_type: String,
+    /// The body.
+    pub body: BoxStream<'static, Result<Bytes, String>>,
+}
+
+/// Sends a request, or says why it could not.
+pub type ProviderClient =
+    Box<dyn Fn(ProviderRequest) -> BoxFuture<'static, Result<Upstream, String>> + Send + Sync>;
+
+/// The response of a call so far.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) pieces: Vec<CallModelResponse>,
+    pub(crate) end: Option<Result<(), Error>>,
+}
+
+#[derive(Default)]
+pub(crate) struct ModelCalls {
+    pub(crate) client: OnceLock<ProviderClient>,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    running: BTreeMap<Digest, watch::Sender<Progress>>,
+    /// The oldest first.
+    finished: Vec<(Digest, Instant, watch::Receiver<Progress>)>,
+}
+
+/// The reader of a call, and its writer if the call is new.
+type Joined = (watch::Receiver<Progress>, Option<watch::Sender<Progress>>);
+
+impl ModelCalls {
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Only a retry gets a finished answer: anybody else who asks again wants a new one.
+    pub(crate) fn join(&self, key: Digest, is_retry: bool) -> Result<Joined, Error> {
+        let mut known = self.lock();
+        if let Some(running) = known.running.get(&key) {
+            return Ok((running.subscribe(), None));
+        }
+        if let Some((_, _, answer)) = known.finished.iter().rfind(|(kept, ..)| is_retry && *kept == key) {
+            return Ok((answer.clone(), None));
+        }
+        if known.running.len() >= RUNNING_MAX {
+            return Err(Error::Busy { what: "model calls" });
+        }
+        let (writer, reader) = watch::channel(Progress::default());
+        known.running.insert(key, writer.clone());
+        Ok((reader, Some(writer)))
+    }
+
+    /// Ends the joining of a call. `answered` has the bytes of an answer that is worth keeping.
+    pub(crate) fn finish(&self, key: Digest, answered: Option<usize>) {
+        let mut known = self.lock();
+        if let Some(writer) = known.running.remove(&key)
+            && answered.is_some_and(|bytes| bytes <= KEPT_MAX.1)
+        {
+            known.finished.push((key, platform::now(), writer.subscribe()));
+        }
+        if known.finished.len() > KEPT_MAX.0 {
+            known.finished.remove(0);
+        }
+    }
+
+    pub(crate) fn forget_old(&self) {
+        self.lock().finished.retain(|(_, at, _)| at.elapsed() < KEPT_FOR);
+    }
+
+    pub(crate) fn running(&self) -> usize {
+        self.lock().running.len()
+    }
+}

@@ -1,0 +1,185 @@
+//! Calls of language models. `relay` makes one; here a caller begins or joins it, and reads along.
+//!
+//! Invariant: the first piece is awaited before the call is answered, so a client may go elsewhere until then.
+
+mod budgets;
+mod providers;
+mod relay;
+mod upstream;
+
+use std::collections::BTreeMap;
+
+use futures::stream::{self, StreamExt as _};
+use palyra_openai::{ApiError, Request, front};
+use palyra_platform as platform;
+use palyra_proto::model::v1::{CallModelRequest, CallModelResponse};
+use palyra_state::access::Role;
+use palyra_state::{Actor, Code, Digest, Read, models};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::base::caller::{Answers, Origin};
+use crate::base::error::Error;
+use crate::components::model_calls::{Progress, ProviderClient};
+use crate::control::Control;
+
+/// A call, and whose it is.
+pub(crate) struct Order {
+    pub(crate) request: Request,
+    pub(crate) actor: Actor,
+    pub(crate) project: String,
+}
+
+impl Control {
+    /// Names the way to providers; the first one stays.
+    pub fn call_providers_with(&self, client: ProviderClient) {
+        let _ = self.model_calls().client.set(client);
+    }
+
+    /// How many model calls this replica relays.
+    #[must_use]
+    pub fn model_calls_running(&self) -> usize {
+        self.model_calls().running()
+    }
+
+    /// Answers a request of the OpenAI API. A refusal that any replica would give is a response too.
+    ///
+    /// # Errors
+    /// When the caller is not admitted, or another replica may do better.
+    pub async fn call_model(
+        &self,
+        origin: Origin,
+        call: CallModelRequest,
+    ) -> Result<Answers<CallModelResponse>, Error> {
+        let actor = self.admit_operator(&origin.peer, Role::Viewer)?.actor();
+        let only = |response| Ok(stream::iter([Ok(response)]).boxed());
+        if let Some(name) = call.path.strip_prefix("models") {
+            return only(listing(&self.read(None).await?.0, name.trim_start_matches('/')));
+        }
+        let request = match Request::parse(&call.path, &call.body) {
+            Ok(request) => request,
+            Err(error) => return only(error.into()),
+        };
+        let key = format!(
+            "{:?} {}",
+            (&actor, &call.project, &call.path, &call.idempotency_key),
+            Digest::of(&call.body)
+        );
+        let order = Order {
+            request,
+            actor,
+            project: providers::name_of(&call.project),
+        };
+        let mut pieces = self.join_call(
+            Digest::of(key.as_bytes()),
+            call.is_retry || !call.idempotency_key.is_empty(),
+            order,
+        )?;
+        let (first, control) = (pieces.next().await.transpose()?, self.clone());
+        let admitted = stream::iter(first.map(Ok))
+            .chain(pieces)
+            .map(move |piece| control.admit_operator(&origin.peer, Role::Viewer).and(piece));
+        // The stream ends at its first error, and so lets go of the call.
+        let until_error = stream::unfold(Some(admitted.boxed()), |pieces| async move {
+            let (piece, rest) = pieces?.into_future().await;
+            piece.map(|piece| {
+                let rest = piece.is_ok().then_some(rest);
+                (piece, rest)
+            })
+        });
+        Ok(until_error.boxed())
+    }
+
+    /// The pieces of the call under this key, which begins now unless it is known.
+    pub(crate) fn join_call(
+        &self,
+        key: Digest,
+        is_retry: bool,
+        order: Order,
+    ) -> Result<Answers<CallModelResponse>, Error> {
+        let (reader, writer) = self.model_calls().join(key, is_retry)?;
+        if let Some(writer) = writer {
+            platform::spawn(Box::pin(relay::run(self.clone(), key, order, writer))).detach();
+        }
+        Ok(read_along(reader))
+    }
+
+    /// An error as clients of the OpenAI API expect it.
+    #[must_use]
+    pub fn api_error(&self, error: &Error) -> ApiError {
+        let told = ApiError::of_class(
+            error.class().as_str(),
+            &error.code(),
+            &error.to_string(),
+            &error.next(),
+        );
+        let Error::Rejected(reject) = error else {
+            return told;
+        };
+        match (reject.kind(), reject.args.as_slice()) {
+            (Code::BudgetSpent, _) => ApiError::new(429, "insufficient_quota", told.message),
+            (Code::RateLimited, [_, _, _, held, _, until, _]) => {
+                // Tokens that other calls hold may be free at any moment.
+                let left = until
+                    .parse()
+                    .unwrap_or(0u64)
+                    .saturating_sub(self.civil_estimate());
+                let seconds = if held == "0" {
+                    left.div_ceil(1_000).max(1)
+                } else {
+                    2
+                };
+                ApiError {
+                    retry_after: Some(seconds),
+                    ..ApiError::new(429, "rate_limit_exceeded", told.message)
+                }
+            }
+            (Code::NotConfigured, _) => ApiError::new(404, "model_not_found", told.message),
+            (Code::TokenUnknown | Code::TokenExpired | Code::OperatorRemoved, _) => {
+                ApiError::new(401, "invalid_api_key", told.message)
+            }
+            _ => told,
+        }
+    }
+}
+
+fn read_along(reader: watch::Receiver<Progress>) -> Answers<CallModelResponse> {
+    let pieces = stream::unfold(Some((reader, 0)), |place| async move {
+        let (mut reader, at) = place?;
+        let piece = match reader
+            .wait_for(|progress| progress.pieces.len() > at || progress.end.is_some())
+            .await
+        {
+            Ok(progress) if at < progress.pieces.len() => Ok(progress.pieces[at].clone()),
+            Ok(progress) => Err(progress.end.clone()?.err()?),
+            Err(_) => Err(Error::Unavailable { leader_hint: None }),
+        };
+        let next = piece.is_ok().then_some((reader, at + 1));
+        Some((piece, next))
+    });
+    pieces.fuse().boxed()
+}
+
+/// All models, or the one of this name.
+fn listing(view: &dyn Read, name: &str) -> CallModelResponse {
+    let mut all = BTreeMap::new();
+    for provider in models::providers(view) {
+        for offer in provider.models {
+            let model = json!({"id": offer.name, "object": "model", "created": 0, "owned_by": provider.name});
+            all.entry(offer.name).or_insert(model);
+        }
+    }
+    match all.remove(name) {
+        Some(model) => front::json(200, &model),
+        None if name.is_empty() => front::json(
+            200,
+            &json!({"object": "list", "data": Value::from_iter(all.into_values())}),
+        ),
+        None => ApiError::new(
+            404,
+            "model_not_found",
+            "there is no such model; GET /v1/models lists them",
+        )
+        .into(),
+    }
+}

@@ -1,0 +1,199 @@
+//! The calls about providers.
+
+use palyra_proto::model::v1 as wire;
+use palyra_state::allowlist::Target;
+use palyra_state::models::{self, Kind, Offer, Provider};
+use palyra_state::{Command, limits};
+
+use super::upstream::clearance;
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::control::Control;
+
+/// The word that stands for the test provider in place of a URL.
+const TEST: &str = "test";
+/// A provider's silence, unless it is set: a local model may have to be loaded first.
+const TIMEOUT: u64 = 2 * limits::MINUTE;
+
+pub(super) type Change = Result<wire::SettingChange, Error>;
+
+pub(super) fn name_of(typed: &str) -> String {
+    typed.trim().to_lowercase()
+}
+
+/// The base URL, also of one that was pasted with its route. An error repeats nothing of it, since it may hold a key.
+fn base_url(typed: &str, loopback: bool) -> Result<String, Error> {
+    let url = typed
+        .trim()
+        .trim_end_matches('/')
+        .trim_end_matches("/chat/completions");
+    if url.eq_ignore_ascii_case(TEST) {
+        return Ok(String::new());
+    }
+    let wrong = |cause: &str| Error::invalid("url", cause, "write it as https://api.example.com/v1");
+    let target = Target::from_url(url).map_err(|denial| wrong(&denial.message))?;
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%:/[]@".contains(&byte);
+    if !["http", "https"].contains(&target.scheme.as_str()) || !url.bytes().all(is_plain) {
+        return Err(wrong(
+            "it has another scheme than http or https, a query, or odd characters",
+        ));
+    }
+    let is_loopback = target
+        .host
+        .address()
+        .map_or(target.host.as_str() == "localhost", |address| {
+            address.is_loopback()
+        });
+    match (is_loopback, loopback) {
+        (true, false) => Err(Error::invalid(
+            "url",
+            "the egress policy allows no loopback",
+            "add --loopback if the server runs on each replica's machine",
+        )),
+        (false, true) => Err(Error::invalid(
+            "loopback",
+            "the URL is not on loopback",
+            "leave out --loopback",
+        )),
+        _ if url.matches('/').count() == 2 => Ok(format!("{url}/v1")),
+        _ => Ok(url.to_owned()),
+    }
+}
+
+impl Control {
+    pub(super) async fn change_setting(&self, caller: &Caller, request_id: &str, command: Command) -> Change {
+        let written = self
+            .propose(self.request_id(request_id)?, caller.actor(), command)
+            .await?;
+        Ok(wire::SettingChange {
+            write: Some(written.info),
+        })
+    }
+
+    pub(super) async fn remove_setting(
+        &self,
+        caller: &Caller,
+        kind: Kind,
+        request: wire::RemoveSettingRequest,
+    ) -> Change {
+        let command = models::Remove {
+            kind: kind.into(),
+            name: name_of(&request.name),
+        };
+        self.change_setting(caller, &request.request_id, command.into())
+            .await
+    }
+
+    pub(crate) async fn set_provider(&self, caller: &Caller, request: wire::SetProviderRequest) -> Change {
+        let offer = |typed: &String| {
+            let (name, upstream) = typed.split_once('=').unwrap_or((typed, typed));
+            Offer {
+                name: name.trim().to_owned(),
+                upstream: upstream.trim().to_owned(),
+            }
+        };
+        let provider = Provider {
+            name: name_of(&request.name),
+            url: base_url(&request.url, request.loopback)?,
+            models: request.models.iter().map(offer).collect(),
+            secret: request.secret.trim().to_owned(),
+            priority: request.priority,
+            loopback: request.loopback,
+            timeout_ms: match request.timeout_ms {
+                0 => TIMEOUT,
+                asked @ ..=limits::HOUR => asked,
+                _ => {
+                    return Err(Error::invalid(
+                        "timeout_ms",
+                        "it is more than an hour",
+                        "give a shorter one",
+                    ));
+                }
+            },
+        };
+        // A key that was pasted in place of its secret's name must not enter the log.
+        if !provider.secret.is_empty()
+            && palyra_state::vault::secret(&self.read(None).await?.0, &provider.secret).is_none()
+        {
+            let next = "store the key first, for the tool provider.NAME: palyra secret set --help";
+            return Err(Error::invalid("secret", "the vault has none of this name", next));
+        }
+        self.change_setting(
+            caller,
+            &request.request_id,
+            models::SetProvider { provider }.into(),
+        )
+        .await
+    }
+
+    pub(crate) async fn remove_provider(
+        &self,
+        caller: &Caller,
+        request: wire::RemoveSettingRequest,
+    ) -> Change {
+        self.remove_setting(caller, Kind::Provider, request).await
+    }
+
+    pub(crate) async fn list_providers(
+        &self,
+        _: &Caller,
+        request: wire::ListSettingsRequest,
+    ) -> Result<wire::ListProvidersResponse, Error> {
+        let (view, read) = self.read(request.read).await?;
+        let typed = |Offer { name, upstream }| {
+            if name == upstream {
+                name
+            } else {
+                format!("{name}={upstream}")
+            }
+        };
+        let info = |it: Provider| wire::ProviderInfo {
+            problem: clearance(&view, &it)
+                .err()
+                .filter(|_| !it.url.is_empty())
+                .unwrap_or_default(),
+            name: it.name,
+            url: if it.url.is_empty() {
+                TEST.to_owned()
+            } else {
+                it.url
+            },
+            models: it.models.into_iter().map(typed).collect(),
+            secret: it.secret,
+            priority: it.priority,
+            loopback: it.loopback,
+            timeout_ms: it.timeout_ms,
+        };
+        Ok(wire::ListProvidersResponse {
+            providers: models::providers(&view).into_iter().map(info).collect(),
+            read: Some(read),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::base_url;
+
+    #[test]
+    fn a_url_is_taken_as_people_paste_it() {
+        for typed in [
+            "https://a.test",
+            " https://a.test/v1/\r\n",
+            "https://a.test/v1/chat/completions",
+        ] {
+            assert_eq!(base_url(typed, false).unwrap(), "https://a.test/v1");
+        }
+        for typed in [
+            "a.test",
+            "ftp://a.test",
+            "https://a.test/v1?key=canary",
+            "https://u:canary@a.test",
+            "http://[::1]",
+        ] {
+            assert!(!base_url(typed, false).unwrap_err().to_string().contains("canary"));
+        }
+        assert!(base_url("http://LOCALHOST:11434", true).is_ok());
+        assert!(base_url("https://a.test", true).is_err());
+    }
+}

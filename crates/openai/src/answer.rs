@@ -1,0 +1,178 @@
+//! What a client gets of a provider's objects.
+
+use serde_json::{Value, json};
+
+use crate::completion::Completion;
+use crate::responses::Response;
+use crate::{Request, Route, embeddings, items, objects, take, tokens_of_chunk};
+
+/// One provider's answer to a request.
+#[derive(Debug)]
+pub struct Answer<'a> {
+    request: &'a Request,
+    id: String,
+    created: u64,
+    completion: Completion,
+    response: Response,
+    embeddings: Value,
+    /// The provider's newest report.
+    usage: Value,
+    /// The estimate of the chunks so far.
+    counted: u32,
+    /// The chunks so far that had any text.
+    written: u32,
+    is_cut: bool,
+}
+
+impl<'a> Answer<'a> {
+    /// `created` is in seconds since the Unix epoch.
+    #[must_use]
+    pub fn new(request: &'a Request, call_id: &str, created: u64) -> Answer<'a> {
+        Answer {
+            request,
+            id: format!("chatcmpl-{call_id}"),
+            created,
+            completion: Completion::default(),
+            response: Response::new(request, call_id, created),
+            embeddings: Value::Null,
+            usage: Value::Null,
+            counted: 0,
+            written: 0,
+            is_cut: false,
+        }
+    }
+
+    /// Takes an object of the provider, and returns the events for a client that streams.
+    pub fn push(&mut self, mut chunk: Value) -> String {
+        let usage = take(&mut chunk, "usage");
+        if usage.is_object() {
+            self.usage = usage;
+        }
+        chunk["model"] = self.request.model.as_str().into();
+        if self.request.route == Route::Embeddings {
+            self.embeddings = chunk;
+            return String::new();
+        }
+        // A provider that does not stream sends the whole message.
+        for choice in objects(chunk.get_mut("choices")).filter(|choice| choice["delta"].is_null()) {
+            choice["delta"] = take(choice, "message");
+        }
+        self.counted = self.counted.saturating_add(tokens_of_chunk(&chunk));
+        self.written += tokens_of_chunk(&chunk).min(1);
+        self.label(&mut chunk);
+        self.completion.add(&mut chunk);
+        let events = match items(&chunk["choices"]) {
+            [] => String::new(),
+            [first, ..] if self.request.route == Route::Responses => self.response.add(&first["delta"]),
+            _ => self.chat_events(chunk),
+        };
+        if self.request.streams {
+            events
+        } else {
+            String::new()
+        }
+    }
+
+    fn label(&self, chunk: &mut Value) {
+        chunk["id"] = self.id.as_str().into();
+        chunk["object"] = "chat.completion.chunk".into();
+        chunk["created"] = self.created.into();
+        chunk["model"] = self.request.model.as_str().into();
+    }
+
+    /// A finish reason gets a chunk of its own, because some clients drop the delta beside it.
+    fn chat_events(&self, mut chunk: Value) -> String {
+        let ends: Vec<_> = objects(chunk.get_mut("choices"))
+.filter(|choice| !choice["finish_reason"].is_null() && choice["delta"] != json!({}))
+.map(|choice| json!({"index": choice["index"], "delta": {}, "finish_reason": choice["finish_reason"].take()}))
+.collect();
+        let last = if ends.is_empty() {
+            String::new()
+        } else {
+            self.event(json!({"choices": ends}))
+        };
+        self.event(chunk) + &last
+    }
+
+    fn event(&self, mut chunk: Value) -> String {
+        self.label(&mut chunk);
+        format!("data: {chunk}\n\n")
+    }
+
+    /// Whether the provider has ended every choice. After `[DONE]` any text will do.
+    #[must_use]
+    pub fn is_whole(&self, is_done: bool) -> bool {
+        self.embeddings["data"].is_array()
+            || self.completion.unfinished().is_empty()
+            || (is_done && self.counted > 0)
+    }
+
+    /// Whether this chunk is past the request's limit. Some providers ignore `max_completion_tokens`.
+    #[must_use]
+    pub fn overruns_with(&self, chunk: &Value) -> bool {
+        self.written >= self.request.answer_tokens && tokens_of_chunk(chunk) > 0
+    }
+
+    /// Tokens of prompt and answer so far, by estimate.
+    #[must_use]
+    pub fn estimated_tokens(&self) -> u32 {
+        self.request.prompt_tokens.saturating_add(self.counted)
+    }
+
+    /// Tokens as the provider reports them. A report of zero, or one from before the answer's end, is none.
+    #[must_use]
+    pub fn reported_tokens(&self) -> Option<u32> {
+        let count = |name| self.usage[name].as_u64().unwrap_or(0);
+        let total =
+            count("total_tokens").max(count("prompt_tokens").saturating_add(count("completion_tokens")));
+        (total > 0 && !self.is_cut && self.is_whole(false)).then(|| total.try_into().unwrap_or(u32::MAX))
+    }
+
+    /// The last events, or the whole body. An answer that is cut ends as one that has reached its length.
+    pub fn end(&mut self, is_cut: bool) -> String {
+        self.is_cut = is_cut;
+        if self.request.route == Route::Embeddings {
+            embeddings::encode(
+                &mut self.embeddings,
+                self.request.body["encoding_format"] == "base64",
+            );
+            self.embeddings["usage"] = self.final_usage();
+            return self.embeddings.to_string();
+        }
+        let reason = if is_cut { "length" } else { "stop" };
+        let ends = self
+            .completion
+            .unfinished()
+            .into_iter()
+            .map(|index| json!({"index": index, "finish_reason": reason}));
+        let mut events = self.push(json!({"choices": ends.collect::<Value>()}));
+        let whole = self.completion.whole(self.final_usage());
+        if self.request.route == Route::Responses {
+            let (last, response) = self.response.end(&whole);
+            return if self.request.streams {
+                events + &last
+            } else {
+                response.to_string()
+            };
+        }
+        if self.request.body["stream_options"]["include_usage"] == true {
+            events += &self.event(json!({"choices": [], "usage": whole["usage"]}));
+        }
+        if self.request.streams {
+            events + "data: [DONE]\n\n"
+        } else {
+            whole.to_string()
+        }
+    }
+
+    fn final_usage(&self) -> Value {
+        if self.reported_tokens().is_some() {
+            return self.usage.clone();
+        }
+        json!({
+            "prompt_tokens": self.request.prompt_tokens,
+            "completion_tokens": self.counted,
+            "total_tokens": self.estimated_tokens(),
+        })
+    }
+}

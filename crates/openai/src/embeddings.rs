@@ -1,0 +1,31 @@
+//! Embeddings in the encoding that the client asked for, which some providers ignore.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::Value;
+
+use crate::objects;
+
+/// Base64 holds little-endian floats of 32 bits.
+pub(crate) fn encode(answer: &mut Value, as_base64: bool) {
+    for vector in objects(answer.get_mut("data")).map(|item| &mut item["embedding"]) {
+        match vector {
+            Value::Array(numbers) if as_base64 => {
+                let bytes = numbers
+                    .iter()
+                    .flat_map(|number| (number.as_f64().unwrap_or(f64::NAN) as f32).to_le_bytes());
+                *vector = BASE64_STANDARD.encode(bytes.collect::<Vec<_>>()).into();
+            }
+            Value::String(text) if !as_base64 => {
+                if let Ok(bytes) = BASE64_STANDARD.decode(text) {
+                    *vector = bytes
+                        .as_chunks()
+                        .0
+                        .iter()
+                        .map(|number| f32::from_le_bytes(*number))
+                        .collect();
+                }
+            }
+            _ => {}
+        }
+    }
+}

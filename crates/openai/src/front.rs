@@ -1,0 +1,89 @@
+//! Between HTTP and `CallModel`, for a replica's listener and for the proxy on loopback.
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use http::request::Parts;
+use http::{HeaderName, Response, StatusCode};
+use palyra_proto::model::v1::{CallModelRequest, CallModelResponse};
+use serde_json::Value;
+
+use crate::{ApiError, EVENT_STREAM, JSON};
+
+/// The paths that are read.
+pub const GET: [&str; 2] = ["/v1/models", "/v1/models/{*name}"];
+/// The paths that call a model.
+pub const POST: [&str; 3] = ["/v1/chat/completions", "/v1/responses", "/v1/embeddings"];
+
+/// The pieces of a response.
+pub type Pieces = BoxStream<'static, Result<CallModelResponse, ApiError>>;
+
+/// The call for a request to one of the paths.
+#[must_use]
+pub fn call_of(parts: &Parts, body: Bytes) -> CallModelRequest {
+    let header = |name| {
+        let value = parts
+            .headers
+            .get(name)
+            .map(|value| String::from_utf8_lossy(value.as_bytes()));
+        value.unwrap_or_default().trim().to_owned()
+    };
+    // A model's name may have a slash, which clients escape.
+    let path = parts.uri.path().trim_start_matches("/v1/").replace('+', "%2B");
+    CallModelRequest {
+        path: form_urlencoded::parse(path.as_bytes())
+            .map(|(path, _)| path)
+            .collect(),
+        body,
+        project: header("openai-project"),
+        idempotency_key: header("idempotency-key"),
+        is_retry: header("x-stainless-retry-count")
+            .parse()
+            .is_ok_and(|count: u32| count > 0),
+    }
+}
+
+/// A whole response.
+#[must_use]
+pub fn json(status: u16, body: &Value) -> CallModelResponse {
+    CallModelResponse {
+        status: status.into(),
+        headers: [("content-type".to_owned(), JSON.to_owned())].into(),
+        body: body.to_string().into(),
+    }
+}
+
+/// The HTTP response. A later failure becomes the last event of a stream, and breaks any other body off.
+pub async fn respond(
+    called: Result<Pieces, ApiError>,
+) -> Response<BoxStream<'static, Result<Bytes, String>>> {
+    let (first, rest) = called
+        .unwrap_or_else(|error| stream::iter([Err(error)]).boxed())
+        .fuse()
+        .into_future()
+        .await;
+    let first = first.unwrap_or_else(|| Err(ApiError::new(503, "no_answer", "the replica gave no answer")));
+    let first = first.unwrap_or_else(CallModelResponse::from);
+    let streams = first
+        .headers
+        .get("content-type")
+        .is_some_and(|kind| kind == EVENT_STREAM);
+    let rest = rest.map(move |piece| match piece {
+        Ok(piece) => Ok(piece.body),
+        Err(error) if streams => Ok(error.to_event().into()),
+        Err(error) => Err(error.message),
+    });
+    let mut response = Response::new(stream::iter([Ok(first.body)]).chain(rest).boxed());
+    *response.status_mut() = StatusCode::from_u16(first.status as u16).unwrap_or(StatusCode::BAD_GATEWAY);
+    let fixed = [("cache-control", "no-store"), ("x-accel-buffering", "no")];
+    for (name, value) in first
+        .headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .chain(fixed)
+    {
+        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse()) {
+            response.headers_mut().insert(name, value);
+        }
+    }
+    response
+}

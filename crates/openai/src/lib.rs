@@ -1,0 +1,58 @@
+//! The OpenAI API as data: requests, streams of chunks, answers and errors.
+//!
+//! What never lives here: sockets, clocks and budgets. Invariant: a field that is not known here passes unchanged.
+
+mod answer;
+mod completion;
+mod embeddings;
+mod error;
+mod events;
+pub mod front;
+mod request;
+mod responses;
+pub mod test_provider;
+#[cfg(test)]
+mod tests;
+mod tokens;
+
+pub use answer::Answer;
+pub use error::ApiError;
+pub use events::Decoder;
+pub use request::{Request, Route};
+pub use tokens::tokens_of_chunk;
+
+use serde_json::Value;
+
+/// The content type of a whole answer.
+pub const JSON: &str = "application/json";
+/// The content type of a streamed answer.
+pub const EVENT_STREAM: &str = "text/event-stream";
+
+/// The elements of an array; none for any other value.
+#[must_use]
+pub fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// The text of a string; empty for any other value.
+#[must_use]
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// The objects of an array. Indexing any other value for writing would panic.
+fn objects(value: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
+    value
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+        .filter(|item| item.is_object())
+}
+
+/// Removes a field, and returns its value or null.
+fn take(object: &mut Value, name: &str) -> Value {
+    object
+        .as_object_mut()
+        .and_then(|fields| fields.shift_remove(name))
+        .unwrap_or_default()
+}

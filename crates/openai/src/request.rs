@@ -1,0 +1,122 @@
+//! A client's request, and what a provider gets of it.
+
+use serde_json::{Value, json};
+
+use crate::events::without_mark;
+use crate::{ApiError, items, responses, text, tokens};
+
+/// Tokens that a chat template may add to a prompt, such as a default system message.
+const TEMPLATE: usize = 32;
+
+/// The ways to call a model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// `chat/completions`.
+    Chat,
+    /// `responses`, which providers get as a chat.
+    Responses,
+    /// `embeddings`.
+    Embeddings,
+}
+
+/// A checked request.
+#[derive(Clone, Debug)]
+pub struct Request {
+    /// Its route.
+    pub route: Route,
+    /// The model, as the client wrote it.
+    pub model: String,
+    /// Whether the client wants a stream.
+    pub streams: bool,
+    /// The estimate of its prompt.
+    pub prompt_tokens: u32,
+    /// The most that its answer may have.
+    pub answer_tokens: u32,
+    /// A request for a chat or for embeddings.
+    pub(crate) body: Value,
+    /// The settings that a response repeats.
+    pub(crate) settings: Value,
+}
+
+impl Request {
+    /// Reads the body of a request to `path`, which follows `/v1/`.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn parse(path: &str, body: &[u8]) -> Result<Request, ApiError> {
+        let route = match path {
+            "chat/completions" => Route::Chat,
+            "responses" => Route::Responses,
+            "embeddings" => Route::Embeddings,
+            _ => {
+                return Err(ApiError::new(
+                    404,
+                    "unknown_url",
+                    "use chat/completions, responses, embeddings or models",
+                ));
+            }
+        };
+        let mut body: Value = serde_json::from_slice(without_mark(body))
+            .map_err(|cause| ApiError::invalid(format!("the body is no JSON: {cause}")))?;
+        let model = text(&body["model"]).trim().to_owned();
+        if model.is_empty() {
+            return Err(ApiError::invalid(
+                "the body names no `model`; GET /v1/models lists them",
+            ));
+        }
+        if !matches!(body["stream"], Value::Null | Value::Bool(_)) {
+            return Err(ApiError::invalid("`stream` is true or false, without quotes"));
+        }
+        let settings = if route == Route::Responses {
+            responses::into_chat(&mut body)?
+        } else {
+            Value::Null
+        };
+        let (prompt, answer) = match route {
+            Route::Embeddings if text(&body["input"]).is_empty() && items(&body["input"]).is_empty() => {
+                return Err(ApiError::invalid("`input` is a text or a list, and not empty"));
+            }
+            Route::Embeddings => (tokens::of_prompt(&body) + 2 * items(&body["input"]).len(), 0),
+            _ if items(&body["messages"]).is_empty() => {
+                return Err(ApiError::invalid("`messages` is a list, and not empty"));
+            }
+            _ => (
+                tokens::of_prompt(&body) + TEMPLATE,
+                max_tokens(&body).saturating_mul(body["n"].as_u64().unwrap_or(1).max(1)),
+            ),
+        };
+        Ok(Request {
+            route,
+            model,
+            streams: route != Route::Embeddings && body["stream"] == true,
+            prompt_tokens: prompt.try_into().unwrap_or(u32::MAX),
+            answer_tokens: answer.try_into().unwrap_or(u32::MAX),
+            body,
+            settings,
+        })
+    }
+
+    /// Path and body for a provider. A chat always streams, so that it can be counted and stopped on its way.
+    #[must_use]
+    pub fn for_provider(&self, model: &str) -> (&'static str, Value) {
+        let mut body = self.body.clone();
+        body["model"] = model.into();
+        if self.route == Route::Embeddings {
+            return ("embeddings", body);
+        }
+        body["stream"] = true.into();
+        if !body["stream_options"].is_object() {
+            body["stream_options"] = json!({});
+        }
+        body["stream_options"]["include_usage"] = true.into();
+        ("chat/completions", body)
+    }
+}
+
+pub(crate) fn max_tokens(chat: &Value) -> u64 {
+    chat["max_completion_tokens"]
+        .as_u64()
+        .or(chat["max_tokens"].as_u64())
+        .filter(|most| *most > 0)
+        .unwrap_or(u64::MAX)
+}

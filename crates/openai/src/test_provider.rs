@@ -1,0 +1,125 @@
+//! The deterministic provider, which needs no server. It repeats the user's last message, and a word is a token.
+//!
+//! Lines of that message steer it: `/call NAME JSON`, `/count N`, `/slow MS`, `/break N`.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::request::max_tokens;
+use crate::{items, text};
+
+/// The most words of an answer.
+const WORDS_MAX: u64 = 10_000;
+/// The most inputs that are embedded.
+const INPUTS_MAX: usize = 2_048;
+const DIMENSIONS: usize = 16;
+
+/// The objects that answer a request to `path`, and the pause before each.
+#[must_use]
+pub fn answer(path: &str, body: &Value) -> (Vec<Value>, Duration) {
+    if path == "embeddings" {
+        return (vec![embed(&body["input"])], Duration::ZERO);
+    }
+    let messages = items(&body["messages"]);
+    let turn = &messages[messages
+        .iter()
+        .rposition(|one| one["role"] == "user")
+        .unwrap_or(0)..];
+    let prompt = turn.first().map(content).unwrap_or_default();
+    let lines = |verb: &'static str| {
+        prompt
+            .lines()
+            .filter_map(move |line| Some(line.trim().strip_prefix(verb)?.trim()))
+    };
+    let number = |verb| lines(verb).find_map(|rest| rest.parse::<u64>().ok());
+    let results: Vec<_> = turn
+        .iter()
+        .filter(|one| one["role"] == "tool")
+        .map(content)
+        .collect();
+    let (mut deltas, mut reason) = match (lines("/call ").nth(results.len()), number("/count ")) {
+        (Some(call), _) => (tool_call(call), "tool_calls"),
+        (None, Some(last)) => (
+            words(
+                &(1..=last.min(WORDS_MAX))
+                    .map(|at| format!("{at} "))
+                    .collect::<String>(),
+            ),
+            "stop",
+        ),
+        (None, None) if results.is_empty() => (words(&prompt), "stop"),
+        (None, None) => (words(&results.join("\n")), "stop"),
+    };
+    let most = max_tokens(body).min(WORDS_MAX) as usize;
+    if deltas.len() > most {
+        deltas.truncate(most);
+        reason = "length";
+    }
+    let read = messages
+        .iter()
+        .map(|one| content(one).split_whitespace().count())
+        .sum();
+    let mut chunks: Vec<_> = deltas
+        .iter()
+        .map(|delta| json!({"choices": [{"delta": delta}]}))
+        .collect();
+    match number("/break ") {
+        Some(after) => chunks.truncate(after as usize),
+        None => {
+            chunks.push(json!({"choices": [{"finish_reason": reason}], "usage": usage(read, deltas.len())}))
+        }
+    }
+    (chunks, Duration::from_millis(number("/slow ").unwrap_or(0)))
+}
+
+fn usage(read: usize, written: usize) -> Value {
+    json!({"prompt_tokens": read, "completion_tokens": written, "total_tokens": read + written})
+}
+
+fn content(message: &Value) -> String {
+    let parts = items(&message["content"]).iter().map(|part| text(&part["text"]));
+    parts.chain([text(&message["content"])]).collect()
+}
+
+fn words(all: &str) -> Vec<Value> {
+    all.split_inclusive(' ')
+        .take(WORDS_MAX as usize + 1)
+        .map(|word| json!({"content": word}))
+        .collect()
+}
+
+fn tool_call(line: &str) -> Vec<Value> {
+    let (name, arguments) = line.split_once(' ').unwrap_or((line, "{}"));
+    [json!({"name": name}), json!({"arguments": arguments})]
+        .map(|function| json!({"tool_calls": [{"index": 0, "function": function}]}))
+        .into()
+}
+
+/// Each word counts in one dimension, so texts with the same words lie close.
+fn embed(input: &Value) -> Value {
+    let inputs = match items(input) {
+        [] | [Value::Number(_), ..] => std::slice::from_ref(input),
+        all => all,
+    };
+    if inputs.len() > INPUTS_MAX {
+        return json!({"error": {"message": format!("there are more than {INPUTS_MAX} inputs")}});
+    }
+    let (mut data, mut read) = (Vec::new(), 0);
+    for (index, input) in inputs.iter().enumerate() {
+        let mut vector = [0f32; DIMENSIONS];
+        for word in input
+            .to_string()
+            .split(|one: char| !one.is_alphanumeric())
+            .filter(|word| !word.is_empty())
+        {
+            vector[word.bytes().map(usize::from).sum::<usize>() % DIMENSIONS] += 1.0;
+            read += 1;
+        }
+        let length = vector.iter().map(|one| one * one).sum::<f32>().sqrt().max(1.0);
+        data.push(
+            json!({"object": "embedding", "index": index, "embedding": vector.map(|one| one / length)}),
+        );
+    }
+    json!({"object": "list", "data": data, "usage": usage(read, 0)})
+}

@@ -1,0 +1,243 @@
+//! The account of a call: reserved before it begins, extended while it streams, settled at its end.
+
+use super::rules::check_model;
+use super::{Budget, Call, Charge, EACH, Expire, Extend, Reserve, Settle, Usage, Window, budgets, projects};
+use crate::access::{self, Role};
+use crate::policy::Principal;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::reply::{Counted, Reply};
+use crate::tables::{BUDGET_USAGE, BUDGETS, MODEL_CALLS, MODEL_CALLS_DUE, OPERATORS, PROVIDERS, Text};
+use crate::txn::Txn;
+use crate::{check, limits, vault};
+
+/// Admins that a refusal names.
+const ADMINS_NAMED: usize = 3;
+
+/// A budget with one holder's usage in the present window.
+struct Account {
+    budget: Budget,
+    usage: Usage,
+}
+
+impl Account {
+    fn open(txn: &Txn<'_>, budget: Budget, holder: &str, civil_at: u64) -> Account {
+        let stored = BUDGET_USAGE.get(txn, (Text(&budget.name), holder));
+        let usage = Usage {
+            holder: holder.to_owned(),
+            ..stored.unwrap_or_default()
+        }
+        .at(budget.window(), civil_at);
+        Account { budget, usage }
+    }
+
+    /// The accounts of a call, without those whose budget was removed or counts something else by now.
+    fn of(txn: &Txn<'_>, call: &Call, civil_at: u64) -> Vec<Account> {
+        let open = |charge: &Charge| {
+            let budget = BUDGETS
+                .get(txn, charge.budget.as_str())
+                .filter(|budget| budget.serial == charge.serial)?;
+            Some(Account::open(txn, budget, &charge.holder, civil_at))
+        };
+        call.charges.iter().filter_map(open).collect()
+    }
+
+    fn room(&self) -> u64 {
+        self.budget.tokens.map_or(u64::MAX, |limit| {
+            limit.saturating_sub(self.usage.spent + self.usage.reserved)
+        })
+    }
+
+    fn store(&self, txn: &mut Txn<'_>) {
+        txn.put(
+            &BUDGET_USAGE,
+            (Text(&self.budget.name), self.usage.holder.as_str()),
+            &self.usage,
+        );
+    }
+
+    fn refusal(&self, txn: &Txn<'_>, least: u64) -> Option<Reject> {
+        let Account { budget, usage } = self;
+        let (unit, limit, used, held, needed) = match (budget.requests, budget.tokens) {
+            (Some(limit), _) if usage.requests >= limit => ("requests", limit, usage.requests, 0, 1),
+            (_, Some(limit)) if self.room() < least => ("tokens", limit, usage.spent, usage.reserved, least),
+            _ => return None,
+        };
+        let may_pass_soon = used + needed <= limit || (budget.window() == Window::Minute && needed <= limit);
+        let code = if may_pass_soon {
+            Code::RateLimited
+        } else {
+            Code::BudgetSpent
+        };
+        let allowance = format!("{limit} {unit} per {}", budget.window().as_str());
+        Some(Reject::new(
+            code,
+            [
+                &budget.name,
+                &allowance,
+                &used,
+                &held,
+                &needed,
+                &usage.until,
+                &admins(txn),
+            ],
+        ))
+    }
+}
+
+fn admins(r: &dyn Read) -> String {
+    let all = OPERATORS.list(r, (), usize::MAX).into_iter();
+    let admins = all.filter(|one| one.role() == Role::Admin && access::active(r, &one.name).is_ok());
+    admins
+        .take(ADMINS_NAMED)
+        .map(|one| one.name)
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+fn name_of(who: &Principal) -> String {
+    format!("{}/{}", who.operator, who.token)
+        .trim_end_matches('/')
+        .to_owned()
+}
+
+/// The project that a principal's call counts for. A member cannot call outside of its projects and their budgets.
+pub(crate) fn project_of(r: &dyn Read, who: &Principal, named: &str) -> Result<String, Reject> {
+    let (name, all) = (name_of(who), projects(r));
+    let listing = |member: &String| -> Vec<&str> {
+        all.iter()
+            .filter(|one| one.members.contains(member))
+            .map(|one| one.name.as_str())
+            .collect()
+    };
+    // A token that is a member by its own name does not reach its operator's other projects.
+    let own = Some(listing(&name))
+        .filter(|own| !own.is_empty())
+        .unwrap_or_else(|| listing(&who.operator));
+    let cause = match (named, own.as_slice()) {
+        ("", []) if who.role() > Role::Viewer => return Ok(String::new()),
+        ("", [only]) => return Ok((*only).to_owned()),
+        ("", []) => "is a viewer, and in no project".to_owned(),
+        ("", _) => format!("is in several projects and names none: {}", own.join(", ")),
+        _ if own.contains(&named) => return Ok(named.to_owned()),
+        _ => format!("is not in the project {}", check::quoted(named)),
+    };
+    Err(Reject::new(Code::NotInProject, [&name, &cause]))
+}
+
+pub(super) fn reserve(txn: &mut Txn<'_>, command: &Reserve) -> Result<Reply, Reject> {
+    if let Some(known) = MODEL_CALLS.get(txn, command.call_id) {
+        return Ok(Reply::Counted(Counted {
+            count: known.reserved,
+        }));
+    }
+    let who = Principal::of(txn, txn.actor)
+        .ok_or_else(|| Reject::new(Code::NotAllowed, [txn.actor, &"models.reserve"]))?;
+    check_model(txn, &command.model)?;
+    let mut call = Call {
+        id: command.call_id,
+        principal: name_of(&who),
+        project: project_of(txn, &who, &command.project)?,
+        model: command.model.clone(),
+        ..Call::default()
+    };
+    let applies = |budget: &Budget| {
+        ["", EACH, &who.operator, &call.principal].contains(&budget.principal.as_str())
+            && ["", &call.project].contains(&budget.project.as_str())
+            && ["", &call.model].contains(&budget.model.as_str())
+    };
+    let open = |budget: Budget| {
+        let holder = if budget.principal == EACH {
+            &who.operator
+        } else {
+            ""
+        };
+        Account::open(txn, budget, holder, command.civil_at)
+    };
+    let mut accounts: Vec<_> = budgets(txn).into_iter().filter(applies).map(open).collect();
+    // A lasting refusal comes first, so that the client does not wait for a passing one in vain.
+    let refusals = accounts
+        .iter()
+        .filter_map(|account| account.refusal(txn, command.least.into()));
+    if let Some(refusal) = refusals.min_by_key(|refusal| refusal.kind() == Code::RateLimited) {
+        return Err(refusal);
+    }
+    for Account { budget, usage } in &mut accounts {
+        usage.requests += 1;
+        call.charges.push(Charge {
+            budget: budget.name.clone(),
+            serial: budget.serial,
+            holder: usage.holder.clone(),
+        });
+    }
+    Ok(hold(txn, call, accounts, command.wanted.max(command.least)))
+}
+
+pub(super) fn extend(txn: &mut Txn<'_>, command: &Extend) -> Reply {
+    let Some(call) = MODEL_CALLS.get(txn, command.call_id) else {
+        return Reply::Counted(Counted { count: 0 });
+    };
+    txn.delete(&MODEL_CALLS_DUE, (call.deadline_at, call.id));
+    let accounts = Account::of(txn, &call, command.civil_at);
+    hold(txn, call, accounts, command.wanted)
+}
+
+fn hold(txn: &mut Txn<'_>, mut call: Call, accounts: Vec<Account>, wanted: u32) -> Reply {
+    let more = accounts
+        .iter()
+        .map(Account::room)
+        .fold(wanted.saturating_sub(call.reserved).into(), u64::min);
+    for mut account in accounts {
+        account.usage.reserved += more;
+        account.store(txn);
+    }
+    call.reserved += more as u32;
+    call.deadline_at = txn.now + limits::RESERVATION_TTL;
+    txn.put(&MODEL_CALLS, call.id, &call);
+    txn.mark(&MODEL_CALLS_DUE, (call.deadline_at, call.id));
+    Reply::Counted(Counted { count: call.reserved })
+}
+
+pub(super) fn settle(txn: &mut Txn<'_>, command: &Settle) {
+    let Some(call) = MODEL_CALLS.get(txn, command.call_id) else {
+        return;
+    };
+    for mut account in Account::of(txn, &call, command.civil_at) {
+        account.usage.reserved -= u64::from(call.reserved);
+        account.usage.spent += u64::from(command.tokens);
+        account.store(txn);
+    }
+    txn.delete(&MODEL_CALLS, call.id);
+    txn.delete(&MODEL_CALLS_DUE, (call.deadline_at, call.id));
+    if let Some(provider) = PROVIDERS.get(txn, command.provider.as_str()) {
+        vault::note_use(txn, &provider.secret);
+    }
+    let detail = [
+        ("principal", call.principal),
+        ("project", call.project),
+        ("model", call.model),
+        ("provider", command.provider.clone()),
+        ("tokens", command.tokens.to_string()),
+        ("estimated", command.is_estimate.to_string()),
+        ("outcome", command.outcome.clone()),
+    ];
+    txn.emit("model.called", call.id, detail);
+}
+
+pub(super) fn expire(txn: &mut Txn<'_>, command: &Expire) -> Reply {
+    let due = MODEL_CALLS_DUE.due(txn, txn.now, limits::FIRE_BATCH);
+    for &call_id in &due {
+        let lost = Settle {
+            call_id,
+            tokens: MODEL_CALLS.get(txn, call_id).map_or(0, |call| call.reserved),
+            is_estimate: true,
+            provider: String::new(),
+            outcome: "unknown".to_owned(),
+            civil_at: command.civil_at,
+        };
+        settle(txn, &lost);
+    }
+    Reply::Counted(Counted {
+        count: due.len() as u32,
+    })
+}

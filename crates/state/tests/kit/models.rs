@@ -1,0 +1,111 @@
+//! The model `m`, the project `p` with root in it, and the budget `b` of 1,000 tokens a day.
+
+use palyra_state::models::{
+    self, Budget, Expire, Extend, Kind, Offer, Project, Provider, Remove, Reserve, SetBudget, SetProject,
+    SetProvider, Settle, Window,
+};
+use palyra_state::{Actor, Command, Id};
+
+use super::{World, id_at, operator};
+
+pub const VERBS: [&str; 8] = [
+    "set_provider",
+    "set_project",
+    "set_budget",
+    "remove",
+    "reserve",
+    "extend",
+    "settle",
+    "expire",
+];
+
+pub fn call(number: u64) -> Id {
+    id_at(1, number)
+}
+
+pub fn budget(change: impl FnOnce(&mut Budget)) -> SetBudget {
+    let mut budget = Budget {
+        name: "b".to_owned(),
+        window: Window::Day.into(),
+        tokens: Some(1_000),
+        ..Budget::default()
+    };
+    change(&mut budget);
+    SetBudget { budget, reset: false }
+}
+
+pub fn project(name: &str, member: &str) -> SetProject {
+    SetProject {
+        project: Project {
+            name: name.to_owned(),
+            members: vec![member.to_owned()],
+        },
+    }
+}
+
+pub fn reserve(number: u64, civil_at: u64) -> Reserve {
+    Reserve {
+        call_id: call(number),
+        model: "m".to_owned(),
+        least: 100,
+        wanted: 600,
+        civil_at,
+        ..Reserve::default()
+    }
+}
+
+pub fn settle(number: u64, tokens: u32, civil_at: u64) -> Settle {
+    Settle {
+        call_id: call(number),
+        tokens,
+        is_estimate: true,
+        provider: "one".to_owned(),
+        outcome: "cut".to_owned(),
+        civil_at,
+    }
+}
+
+pub fn command(verb: &str, number: u64) -> Command {
+    match verb.trim_start_matches("models.") {
+        "set_provider" => {
+            let models = vec![Offer {
+                name: "m".to_owned(),
+                upstream: "theirs".to_owned(),
+            }];
+            let provider = Provider {
+                name: "one".to_owned(),
+                url: "http://localhost/v1".to_owned(),
+                models,
+                secret: "key".to_owned(),
+                priority: 1,
+                loopback: true,
+                timeout_ms: 1_000,
+            };
+            SetProvider { provider }.into()
+        }
+        "set_project" => project("p", "root").into(),
+        "set_budget" => budget(|it| it.principal = ["", models::EACH][number as usize % 2].to_owned()).into(),
+        "remove" => Remove {
+            kind: Kind::Budget.into(),
+            name: "b".to_owned(),
+        }
+        .into(),
+        "reserve" => reserve(number, 1).into(),
+        "extend" => Extend {
+            call_id: call(number),
+            wanted: 900,
+            civil_at: 1,
+        }
+        .into(),
+        "settle" => settle(number, 50, 1).into(),
+        "expire" => Expire { civil_at: 1 }.into(),
+        _ => panic!("no such command: {verb}"),
+    }
+}
+
+/// A step of a random history.
+pub fn step(world: &mut World, chance: u8) {
+    let at = usize::from(chance) % VERBS.len();
+    let actor = if at < 5 { operator("root") } else { Actor::System };
+    world.run(actor, command(VERBS[at], u64::from(chance / 8 % 3)));
+}
