@@ -37,7 +37,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Work",
         &["job", "run", "schedule", "worker", "lease", "grant", "approval"],
     ),
-    ("Models", &["model", "provider", "project", "budget"]),
+    ("Models", &["model", "task", "provider", "project", "budget"]),
     ("Egress and secrets", &["egress", "secret", "vault"]),
     (
         "Cluster",
@@ -130,6 +130,9 @@ pub(crate) enum Command {
     /// Limits on the tokens and requests of model calls
     #[command(subcommand, alias = "budgets")]
     Budget(crate::model::budget::Verb),
+    /// A model that works with jobs and runs as its tools
+    #[command(subcommand, alias = "tasks")]
+    Task(crate::task::Verb),
     /// The whole state in one sealed file, and the way back
     #[command(subcommand)]
     Backup(crate::backup::Verb),

@@ -12,6 +12,7 @@ use palyra_proto::dispatch::v1::ListRequest;
 use palyra_proto::node::v1::{ListDevicesRequest, ListNodesRequest};
 use palyra_proto::pairing::v1::{ListCodesRequest, ListRequestsRequest};
 use palyra_proto::run::v1::{ListLeasesRequest, ListRunsRequest};
+use palyra_proto::task::v1::ListTasksRequest;
 use palyra_proto::worker::v1::ListWorkersRequest;
 
 use crate::failure::Result;
@@ -37,6 +38,7 @@ pub(crate) enum Kind {
     Schedule,
     Secret,
     Session,
+    Task,
     Token,
     Tool,
     Worker,
@@ -66,6 +68,7 @@ impl Kind {
             ("session", "id") => Kind::Session,
             ("job", "id") => Kind::Job,
             ("run", "id") => Kind::Run,
+            ("task", "id") => Kind::Task,
             ("lease", "id") => Kind::Lease,
             ("approval", "id") => Kind::Approval,
             ("grant", "id") | ("run", "grant") => Kind::Grant,
@@ -165,6 +168,14 @@ pub(crate) async fn devices_like(client: &Client, text: &str) -> Result<Vec<Know
     ))
 }
 
+async fn tasks(client: &Client) -> Result<Vec<Known>> {
+    Ok(all!(client.list_tasks(ListTasksRequest {}).tasks, |task| known(
+        task.id,
+        String::new(),
+        task.state
+    )))
+}
+
 /// What there is, oldest first where it has a time.
 pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Known>> {
     let every = || "all".to_owned();
@@ -194,6 +205,7 @@ pub(crate) async fn list(client: &Client, kind: Kind) -> Result<Vec<Known>> {
             String::new(),
             format!("{} {}", run.tool, run.state)
         )),
+        Kind::Task => tasks(client).await?,
         Kind::Lease => all!(
             client.list_leases(ListLeasesRequest { state: every() }).leases,
             |lease| known(lease.id, String::new(), format!("{} {}", lease.tool, lease.state))

@@ -44,6 +44,7 @@ mod secret;
 mod session;
 mod settings;
 mod short;
+mod task;
 mod token;
 mod top;
 mod vault;
@@ -113,6 +114,7 @@ async fn run(cli: Cli) -> Result {
         Command::Provider(verb) => model::provider::run(&global, verb).await,
         Command::Project(verb) => model::project::run(&global, verb).await,
         Command::Budget(verb) => model::budget::run(&global, verb).await,
+        Command::Task(verb) => task::run(&global, verb).await,
         Command::Ca(verb) => ca::run(&global, verb).await,
         Command::Pairing(verb) => pairing::run(&global, verb).await,
         Command::Node(verb) => node::run(&global, verb).await,

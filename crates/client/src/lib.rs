@@ -34,6 +34,7 @@ mod runs;
 mod schedules;
 mod services;
 mod story;
+mod tasks;
 mod tokens;
 mod vault;
 mod workers;

@@ -275,6 +275,13 @@ calls! {
         BackfillSchedule      Operator unary  backfill_schedule;
         RemoveSchedule        Operator unary  remove_schedule;
     }
+    "palyra.task.v1.TaskService" {
+        ListTasks             Viewer   unary  list_tasks;
+        GetTask               Viewer   unary  get_task;
+        ReadTape              Operator unary  read_tape;
+        StartTask             Operator unary  start_task;
+        CancelTask            Operator unary  cancel_task;
+    }
     "palyra.vault.v1.SecretService" {
         SetSecret             Admin    unary  set_secret;
         ListSecrets           Viewer   unary  list_secrets;

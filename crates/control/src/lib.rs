@@ -58,6 +58,7 @@ mod schedules;
 mod search;
 mod sessions;
 mod sign_in;
+mod tasks;
 mod tokens;
 mod vault;
 mod workers;

@@ -7,6 +7,7 @@ mod models;
 mod reconcile;
 mod schedules;
 mod sweep;
+mod tasks;
 mod watch;
 
 use std::sync::Arc;

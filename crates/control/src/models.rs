@@ -14,7 +14,7 @@ use palyra_openai::{ApiError, Request, front};
 use palyra_platform as platform;
 use palyra_proto::model::v1::{CallModelRequest, CallModelResponse};
 use palyra_state::access::Role;
-use palyra_state::{Actor, Code, Digest, Read, models};
+use palyra_state::{Actor, Code, Digest, Id, Read, models};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -28,6 +28,7 @@ pub(crate) struct Order {
     pub(crate) request: Request,
     pub(crate) actor: Actor,
     pub(crate) project: String,
+    pub(crate) task_id: Option<Id>,
 }
 
 impl Control {
@@ -69,6 +70,7 @@ impl Control {
             request,
             actor,
             project: providers::name_of(&call.project),
+            task_id: None,
         };
         let mut pieces = self.join_call(
             Digest::of(key.as_bytes()),

@@ -33,6 +33,7 @@ package!(peer, "palyra.peer.v1");
 package!(policy, "palyra.policy.v1");
 package!(schedule, "palyra.schedule.v1");
 package!(model, "palyra.model.v1");
+package!(task, "palyra.task.v1");
 package!(vault, "palyra.vault.v1");
 package!(quic, "palyra.quic.v1");
 package!(run, "palyra.run.v1");

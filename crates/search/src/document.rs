@@ -1,7 +1,7 @@
 //! The text that a row of the journal is found by.
 
 use palyra_state::journal::audience;
-use palyra_state::{Id, Read, Row, dispatch, identity, leases};
+use palyra_state::{Id, Read, Row, dispatch, identity, leases, tasks};
 use serde_json::Value;
 
 /// What every operator may read, and what is hidden from viewers.
@@ -14,7 +14,7 @@ pub(crate) fn of(state: &dyn Read, row: &Row) -> (String, String) {
         .and_then(|id| identity::device(state, id))
         .map(|device| device.name)
         .unwrap_or_default();
-    let output = output(state, row);
+    let (output, taped) = (output(state, row), taped(state, row));
     let shown = [&seen.actor, &seen.action, &seen.subject, &name, &output]
         .into_iter()
         .chain(seen.detail.values());
@@ -22,7 +22,8 @@ pub(crate) fn of(state: &dyn Read, row: &Row) -> (String, String) {
         .detail
         .iter()
         .filter(|(name, _)| !seen.detail.contains_key(*name))
-        .map(|(_, value)| value);
+        .map(|(_, value)| value)
+        .chain([&taped]);
     (
         lines(shown),
         lines(hidden.chain((row.actor != seen.actor).then_some(&row.actor))),
@@ -56,6 +57,22 @@ pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
     );
     text += &String::from_utf8_lossy(&tail.unwrap_or_default());
     text.extend(error.map(|error| format!("\n{}", error.message)));
+    without_colours(&text)
+}
+
+/// The text of the tape's entry that a row announces, which viewers may not read.
+pub(crate) fn taped(state: &dyn Read, row: &Row) -> String {
+    let mut text = String::new();
+    if row.action.starts_with("task.")
+        && let (Some(id), Ok(number @ 1..)) = (Id::parse(&row.subject), row.detail("entry").parse::<u32>())
+    {
+        for entry in tasks::tape(state, id, number - 1, 1) {
+            flatten(
+                &serde_json::from_str(&entry.text).unwrap_or_else(|_| entry.text.into()),
+                &mut text,
+            );
+        }
+    }
     without_colours(&text)
 }
 

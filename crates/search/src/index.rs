@@ -137,10 +137,18 @@ impl Index {
             .map_or(Ok(Some(i64::MAX)), |at| id_before(&self.0, at))?
             .unwrap_or(0);
         let mut find = self.0.prepare(FIND)?;
+        let readable = |row: &Row| {
+            let taped = if is_viewer {
+                String::new()
+            } else {
+                document::taped(state, row)
+            };
+            document::output(state, row) + &taped
+        };
         let mut hits = Vec::new();
         for at in find.query_map(params![query.expression(is_viewer), newest, limit], cursor_of)? {
             hits.extend(row_at(state, at?).map(|row| Hit {
-                excerpt: query.excerpt(&document::output(state, &row)),
+                excerpt: query.excerpt(&readable(&row)),
                 row: if is_viewer {
                     audience::for_viewer(&row)
                 } else {

@@ -195,7 +195,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 }
 
 /// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups,
-/// schedules, model calls, the search index, and the way back in for admins.
+/// schedules, model calls, tasks, the search index, and the way back in for admins.
 fn chores(
     dir: &Path,
     replica: Replica,
@@ -208,6 +208,7 @@ fn chores(
     let scheduling = Box::pin(control.clone().run_schedules());
     control.call_providers_with(crate::providers::client());
     let accounting = Box::pin(control.clone().keep_model_calls());
+    let driving = Box::pin(control.clone().run_tasks());
     let indexing = crate::search::serve(dir, &control, replica.clone());
     let telling = own::tell_changes(replica);
     let announcing = own::announce_certificate(control, Arc::clone(&tls));
@@ -220,6 +221,7 @@ fn chores(
             scheduling,
             indexing,
             accounting,
+            driving,
             tls.keep_fresh()
         )
     };

@@ -6,6 +6,7 @@
 //! decisions of one that is removed or loses the role.
 
 mod company;
+pub(crate) mod owner;
 mod rules;
 mod tokens;
 

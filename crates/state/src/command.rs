@@ -12,7 +12,8 @@ pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
 use crate::{
-    access, approvals, ca, cluster, dispatch, fleet, leases, limits, models, nodes, pairing, policy, vault,
+    access, approvals, ca, cluster, dispatch, fleet, leases, limits, models, nodes, pairing, policy, tasks,
+    vault,
 };
 
 /// A request: who asks for what, under which request id.
@@ -143,6 +144,7 @@ impl Command {
             Command::Policy(command) => command.action.is_some(),
             Command::Backup(command) => command.action.is_some(),
             Command::Models(command) => command.action.as_ref().is_some_and(models_is_known),
+            Command::Tasks(command) => command.action.as_ref().is_some_and(tasks_is_known),
             Command::Schedules(command) => command.action.is_some(),
             Command::Egress(command) => command.action.is_some(),
             Command::Vault(command) => command.action.as_ref().is_some_and(vault_is_known),
@@ -154,6 +156,13 @@ fn models_is_known(action: &models::Action) -> bool {
     match action {
         models::Action::SetBudget(command) => models::Window::is_valid(command.budget.window),
         models::Action::Remove(command) => models::Kind::is_valid(command.kind),
+        _ => true,
+    }
+}
+
+fn tasks_is_known(action: &tasks::Action) -> bool {
+    match action {
+        tasks::Action::Append(command) => tasks::Kind::is_valid(command.kind),
         _ => true,
     }
 }

@@ -293,9 +293,16 @@ commands! {
         3 SetBudget(_) "models.set_budget" 4 Always, Need::Role(Role::Admin);
         4 Remove(_) "models.remove" 4 Always, Need::Role(Role::Admin);
         // A viewer needs a project, which the domain checks.
-        5 Reserve(_) "models.reserve" 4 Never, Need::Role(Role::Viewer);
+        5 Reserve(command) "models.reserve" 4 Never,
+            if command.task_id.is_none() { Need::Role(Role::Viewer) } else { Need::Replica };
         6 Extend(_) "models.extend" 4 Never, Need::Replica;
         7 Settle(_) "models.settle" 4 Never, Need::Replica;
         8 Expire(_) "models.expire" 4 Never, Need::Replica;
+    }
+    26 Tasks tasks {
+        1 Start(_) "tasks.start" 4 Always, Need::Role(Role::Operator);
+        2 Cancel(_) "tasks.cancel" 4 Always, Need::Role(Role::Operator);
+        3 Claim(_) "tasks.claim" 4 Never, Need::Replica;
+        4 Append(_) "tasks.append" 4 Never, Need::Replica;
     }
 }

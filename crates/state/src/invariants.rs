@@ -12,6 +12,7 @@ mod models;
 mod people;
 mod schedules;
 mod steps;
+mod tasks;
 mod trust;
 mod vault;
 mod workers;
@@ -87,6 +88,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     leases::check(r, &mut findings);
     schedules::check(r, &mut findings);
     models::check(r, &mut findings);
+    tasks::check(r, &mut findings);
     vault::check(r, &mut findings);
     findings.found
 }

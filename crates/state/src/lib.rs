@@ -40,6 +40,7 @@ mod reject;
 pub mod reply;
 pub mod schedules;
 pub mod tables;
+pub mod tasks;
 mod txn;
 pub mod vault;
 

@@ -91,6 +91,22 @@ pub const PROJECT_MEMBERS: usize = 128;
 pub const BUDGETS: usize = 256;
 /// A model call whose replica is silent for so long is charged as reserved.
 pub const RESERVATION_TTL: u64 = MINUTE;
+/// Tasks that are kept.
+pub const TASKS: u64 = 10_000;
+/// Tasks that have not ended.
+pub const TASKS_OPEN: usize = 256;
+/// Tools of one task.
+pub const TASK_TOOLS: usize = 32;
+/// The longest task, whose grants live until its deadline.
+pub const TASK_TIMEOUT_MAX: u64 = GRANT_TTL_MAX;
+/// Entries of one tape.
+pub const TAPE_ENTRIES: u32 = 1_000;
+/// Bytes of an entry's text, and of a task's spec.
+pub const TAPE_TEXT: usize = 64 * 1024;
+/// Bytes of one tape: more than most models read.
+pub const TAPE_BYTES: u64 = 1024 * 1024;
+/// Bytes of all tapes, above which a new task displaces ended ones.
+pub const TAPES_BYTES: u64 = 256 * TAPE_BYTES;
 /// Time between two scheduled backups.
 pub const BACKUP_EVERY: std::ops::RangeInclusive<u64> = MINUTE..=366 * DAY;
 /// Bytes of a backup's location, and of the cause of its failure.

@@ -9,7 +9,8 @@ mod window;
 
 pub use crate::commands::models::{Action, Command};
 
-pub(crate) use rules::apply;
+pub(crate) use calls::project_of;
+pub(crate) use rules::{apply, check_model};
 pub use window::Window;
 
 use crate::ids::Id;
@@ -240,6 +241,9 @@ pub struct Reserve {
     /// The civil time.
     #[prost(uint64, tag = "6")]
     pub civil_at: u64,
+    /// The task whose owner calls; the actor is then a replica.
+    #[prost(message, optional, tag = "7")]
+    pub task_id: Option<Id>,
 }
 
 /// Raises a reservation as far as there is room, and moves its deadline. Actor: replica. Reply: `Counted`.

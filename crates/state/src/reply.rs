@@ -80,6 +80,9 @@ pub enum Reply {
     /// A secret has a new version.
     #[prost(message, tag = "40")]
     SecretSet(SecretSet),
+    /// A task was accepted.
+    #[prost(message, tag = "41")]
+    TaskStarted(TaskStarted),
 }
 
 impl Reply {
@@ -445,4 +448,12 @@ pub struct SecretSet {
     /// Its number.
     #[prost(uint64, tag = "1")]
     pub version: u64,
+}
+
+/// A task was accepted.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct TaskStarted {
+    /// Its id, as it was first named.
+    #[prost(message, required, tag = "1")]
+    pub task_id: Id,
 }

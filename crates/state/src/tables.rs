@@ -16,7 +16,7 @@ use crate::ids::Id;
 use crate::read::{Read, Visit};
 use crate::{
     access, approvals, backup, ca, cluster, dedup, dispatch, egress, fleet, identity, journal, leases, meta,
-    models, nodes, pairing, policy, schedules, vault,
+    models, nodes, pairing, policy, schedules, tasks, vault,
 };
 
 /// Bookkeeping of the state machine: clock, position, hash, journal head.
@@ -268,6 +268,18 @@ pub const BUDGET_USAGE: Table<models::Usage> = Table::new(0xA3, "budget_usage");
 pub const MODEL_CALLS: Table<models::Call> = Table::new(0xA4, "model_calls");
 /// Open model calls by (deadline, id).
 pub const MODEL_CALLS_DUE: Table<Present> = Table::new(0xA5, "model_calls_due");
+/// Tasks by id.
+pub const TASKS: Table<tasks::Task> = Table::new(0xA8, "tasks");
+/// Their specs by id.
+pub const TASK_SPECS: Table<tasks::Spec> = Table::new(0xA9, "task_specs");
+/// Entries of tapes by (task, number).
+pub const TAPES: Table<tasks::Entry> = Table::new(0xAA, "tapes");
+/// Open tasks by id.
+pub const TASKS_OPEN: Table<Present> = Table::new(0xAB, "tasks_open");
+/// Ended tasks by (time, id).
+pub const TASKS_ENDED: Table<Present> = Table::new(0xAC, "tasks_ended");
+/// Number and size of the tasks.
+pub const TASK_TOTALS: Table<tasks::Totals> = Table::new(0xAD, "task_totals");
 
 /// Tag and name of every table, in order of tags.
 pub const ALL: &[(u8, &str)] = &[
@@ -381,6 +393,12 @@ pub const ALL: &[(u8, &str)] = &[
     BUDGET_USAGE.entry(),
     MODEL_CALLS.entry(),
     MODEL_CALLS_DUE.entry(),
+    TASKS.entry(),
+    TASK_SPECS.entry(),
+    TAPES.entry(),
+    TASKS_OPEN.entry(),
+    TASKS_ENDED.entry(),
+    TASK_TOTALS.entry(),
 ];
 
 // Tags rise strictly: no two tables share one.

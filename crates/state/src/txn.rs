@@ -12,7 +12,7 @@ use prost::Message;
 
 use crate::actor::Actor;
 use crate::check::cut;
-use crate::ids::Id;
+use crate::ids::{Digest, Id};
 use crate::limits;
 use crate::read::{Read, Visit, Writes};
 use crate::tables::{Key, Present, Table};
@@ -105,6 +105,15 @@ impl<'a> Txn<'a> {
             self.drafts.push(draft);
         }
         Ok(done)
+    }
+
+    /// An id for the `what` that this entry makes, the same on every replica.
+    pub(crate) fn new_id(&self, what: &str) -> Id {
+        let digest = Digest::of(format!("{what} {} {}", self.index, self.request_id).as_bytes());
+        let mut bytes = [0; 16];
+        bytes[..6].copy_from_slice(&self.now.to_be_bytes()[2..]);
+        bytes[6..].copy_from_slice(&digest.to_bytes()[..10]);
+        Id::from_bytes(bytes)
     }
 
     /// Whether anything happened so far.

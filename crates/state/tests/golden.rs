@@ -32,6 +32,8 @@ mod records;
 mod replies;
 #[path = "golden/schedules.rs"]
 mod schedules;
+#[path = "golden/tasks.rs"]
+mod tasks;
 #[path = "golden/vault.rs"]
 mod vault;
 
@@ -92,6 +94,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     backup::samples(&mut all);
     schedules::samples(&mut all);
     models::samples(&mut all);
+    tasks::samples(&mut all);
     egress::samples(&mut all);
     fleet::records(&mut all);
     fleet::commands(&mut all);

@@ -26,5 +26,6 @@ mod props;
 mod requests;
 mod schedules;
 mod scripts;
+mod tasks;
 mod vault;
 mod workers;

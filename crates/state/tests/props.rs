@@ -67,6 +67,7 @@ fn play(steps: &[Step]) -> World {
         }
         if steps.len() % 8 == 4 {
             crate::kit::models::step(&mut world, step.kind);
+            crate::kit::tasks::step(&mut world, step.kind);
         }
         let (actor, command) = command(&mut world, step);
         let request_id = id_at(world.at, (3 << 40) + world.index);

@@ -14,7 +14,7 @@ use crate::output::table::{Style, column, draw, facts};
 use crate::session::Global;
 
 /// The lost replicas may have run or used these.
-const ENDED: &str = "open runs, jobs that may run only once, grants and pairing codes";
+const ENDED: &str = "open tasks and runs, jobs that may run only once, grants and pairing codes";
 
 /// What is recovered.
 #[derive(Debug, Args)]

@@ -294,6 +294,14 @@ pub(crate) fn lease_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     })
 }
 
+/// The task that a selector names: its id, or a prefix of one.
+pub(crate) fn task_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
+    by_prefix("task", selector, |first, last| {
+        let found = palyra_state::tables::TASKS.between(view, first, last, SHOWN + 1);
+        found.iter().map(|task| task.id).collect()
+    })
+}
+
 fn by_prefix(
     kind: &'static str,
     selector: &str,

@@ -8,11 +8,12 @@ const MIB: u64 = 1 << 20;
 /// A mean sync of this length takes more than half of the shortest election timeout.
 const SLOW_SYNC_US: u64 = 250_000;
 /// The commands that bring new work. All others go on, so that running work ends and access can be revoked.
-const NEW_WORK: [&str; 5] = [
+const NEW_WORK: [&str; 6] = [
     "approvals.create_grant",
     "dispatch.submit",
     "leases.start_run",
     "pairing.mint_code",
+    "tasks.start",
     "vault.set_secret",
 ];
 

@@ -143,6 +143,7 @@ impl Relay<'_> {
             request,
             actor,
             project,
+            task_id,
         } = self.order;
         let with_answer = |most| {
             request
@@ -153,6 +154,7 @@ impl Relay<'_> {
             call_id,
             model: request.model.clone(),
             project: project.clone(),
+            task_id: *task_id,
             least: with_answer(1),
             wanted: with_answer(STEP),
             civil_at: control.civil_time().await?,

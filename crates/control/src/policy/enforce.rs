@@ -10,7 +10,7 @@ use palyra_policy::{Action, Decision};
 use palyra_state::dispatch::Submit;
 use palyra_state::leases::{self, StartRun};
 use palyra_state::policy::{self, Permit, Principal, Resource, Verdict};
-use palyra_state::{Actor, Code, Command, Id, Read, fleet, limits, schedules};
+use palyra_state::{Actor, Code, Command, Id, Read, fleet, limits, schedules, tasks};
 
 use crate::base::error::Error;
 use crate::components::evaluator::{Evaluator, Usage};
@@ -55,11 +55,30 @@ impl Governed for StartRun {
 
 impl Governed for schedules::Set {
     fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
-        match &mut self.spec.target {
-            Some(schedules::Target::Job(job)) => job.judge(view, evaluator, principal),
-            Some(schedules::Target::Run(run)) => run.judge(view, evaluator, principal),
-            None => {}
+        if let Some(target) = &mut self.spec.target {
+            judge_target(target, view, evaluator, principal);
         }
+    }
+}
+
+impl Governed for tasks::Start {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        for target in self.spec.tools.iter_mut().filter_map(|tool| tool.target.as_mut()) {
+            judge_target(target, view, evaluator, principal.clone());
+        }
+    }
+}
+
+/// Adds the verdict to a job or run.
+pub(crate) fn judge_target(
+    target: &mut schedules::Target,
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    principal: Principal,
+) {
+    match target {
+        schedules::Target::Job(job) => job.judge(view, evaluator, principal),
+        schedules::Target::Run(run) => run.judge(view, evaluator, principal),
     }
 }
 

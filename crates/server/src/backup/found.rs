@@ -150,6 +150,7 @@ fn ended(rows: &[Row]) -> BTreeMap<String, usize> {
     let kinds = [
         ("jobs", "dispatch.finished"),
         ("runs", "run."),
+        ("tasks", "task.finished"),
         ("grants", "grant.revoked"),
         ("pairing_codes", "pairing.code_revoked"),
     ];

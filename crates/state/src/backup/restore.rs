@@ -276,5 +276,6 @@ fn end_single_uses(txn: &mut Txn<'_>) -> Result<(), Reject> {
     }
     crate::schedules::on_restore(txn);
     dispatch::on_restore(txn, REASON);
+    crate::tasks::on_restore(txn, REASON);
     Ok(())
 }

@@ -8,11 +8,16 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::tables::{BUDGET_USAGE, BUDGETS, PROJECTS, PROVIDERS, Table, Text};
 use crate::txn::Txn;
-use crate::{access, check, limits};
+use crate::{access, check, limits, tasks};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
-        Action::Reserve(command) => return calls::reserve(txn, command),
+        Action::Reserve(command) => {
+            return match command.task_id {
+                Some(id) => tasks::as_owner(txn, id, |txn| calls::reserve(txn, command)),
+                None => calls::reserve(txn, command),
+            };
+        }
         Action::Extend(command) => return Ok(calls::extend(txn, command)),
         Action::Expire(command) => return Ok(calls::expire(txn, command)),
         Action::Settle(command) => calls::settle(txn, command),
@@ -131,7 +136,7 @@ fn check_budget(txn: &Txn<'_>, budget: &Budget) -> Result<(), Reject> {
     }
 }
 
-pub(super) fn check_model(txn: &Txn<'_>, model: &str) -> Result<(), Reject> {
+pub(crate) fn check_model(txn: &Txn<'_>, model: &str) -> Result<(), Reject> {
     let is_served = providers(txn)
         .iter()
         .flat_map(|provider| &provider.models)

@@ -469,6 +469,12 @@ pub enum Code {
     NotInProject = 1803,
     /// Project … has the budget ….
     ProjectHasBudget = 1804,
+    /// There is no task ….
+    NoSuchTask = 1900,
+    /// Task … is over: ….
+    TaskEnded = 1901,
+    /// … tasks are open, which is the limit.
+    TooManyTasks = 1902,
 }
 
 impl Code {

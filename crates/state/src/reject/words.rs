@@ -531,4 +531,13 @@ const LATER: &[Text] = &[
     (Code::ProjectHasBudget, Class::Precondition,
      "project {0} has the budget {1}",
      "remove that first: `palyra budget rm {1}`"),
+    (Code::NoSuchTask, Class::NotFound,
+     "there is no task {0}",
+     "run `palyra task ls`"),
+    (Code::TaskEnded, Class::Precondition,
+     "task {0} is over: {1}",
+     "see `palyra task tape {0}`"),
+    (Code::TooManyTasks, Class::Exhausted,
+     "{0} tasks are open, which is the limit",
+     "wait, or cancel some: `palyra task ls --state running`"),
 ];

@@ -2,7 +2,7 @@
 
 use super::store::{new_id, put};
 use super::{Fire, Firing, Gap, Overlap, Schedule, Slot, Target, Waiting, schedule, schedules};
-use crate::access::{self, Role};
+use crate::access::owner::loss_of_rights;
 use crate::dispatch::{self, Dispatch, Submit};
 use crate::ids::Id;
 use crate::leases::{self, Run, StartRun};
@@ -223,14 +223,8 @@ pub(super) fn stopped(it: &Schedule, cause: &str) -> Reject {
 
 /// Refuses a schedule whose owner could not start its work by hand any more.
 pub(super) fn check_owner(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
-    let owner = access::active(txn, &it.owner);
-    if !owner.is_ok_and(|owner| owner.role() >= Role::Operator && owner.created_at <= it.set_at) {
-        return Err(stopped(it, "its owner was removed, or has lost the role"));
-    }
-    let checked = it
-        .token
-        .map_or(Ok(()), |key| access::check_token(txn, key, &it.owner, txn.now));
-    checked.map_err(|_| stopped(it, "the token that made it has ended"))
+    loss_of_rights(txn, &it.owner, it.token, it.set_at, txn.now)
+        .map_or(Ok(()), |cause| Err(stopped(it, cause)))
 }
 
 fn remember(it: &mut Schedule, slot: Slot) {

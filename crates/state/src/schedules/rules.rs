@@ -5,10 +5,8 @@ use super::{
     Action, Backfill, Gap, Pause, Remove, Resume, Schedule, Set, Spec, Target, Trigger, Waiting, fire,
     schedule,
 };
-use crate::access::{self, Role};
-use crate::actor::Actor;
-use crate::ids::Fingerprint;
-use crate::policy::Principal;
+use crate::access::Role;
+use crate::access::owner::caller;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::tables::SCHEDULE_TOTALS;
@@ -34,16 +32,6 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
 fn known(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
     check::text("the reason", reason, limits::REASON_MAX)?;
     schedule(txn, name).ok_or_else(|| Reject::new(Code::NoSuchSchedule, [&check::quoted(name)]))
-}
-
-/// The caller, and its token where that may do less than its operator.
-fn caller(txn: &Txn<'_>) -> Result<(Principal, Option<Fingerprint>), Reject> {
-    let (Some(who), Actor::Operator { name, fingerprint }) = (Principal::of(txn, txn.actor), txn.actor)
-    else {
-        return Err(Reject::new(Code::NotAllowed, [txn.actor, &"schedules.set"]));
-    };
-    let is_whole = who.token.is_empty() && access::active(txn, name)?.role() == who.role();
-    Ok((who, (!is_whole).then_some(*fingerprint)))
 }
 
 /// The schedule, for a caller who has its rights already or is an admin.

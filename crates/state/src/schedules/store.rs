@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::Schedule;
-use crate::ids::{Digest, Id};
+use crate::ids::Id;
 use crate::limits;
 use crate::read::Read;
 use crate::tables::{SCHEDULES, SCHEDULES_DUE, SCHEDULES_SETTLED};
@@ -91,15 +91,5 @@ pub(super) fn put(txn: &mut Txn<'_>, name: &str, after: Option<&Schedule>) {
 
 /// An id for the `what` that this entry makes for a schedule.
 pub(super) fn new_id(txn: &Txn<'_>, it: &Schedule, what: &str) -> Id {
-    let digest = Digest::of(
-        format!(
-            "{what} {} {} {} {}",
-            it.name, it.started, txn.index, txn.request_id
-        )
-        .as_bytes(),
-    );
-    let mut bytes = [0; 16];
-    bytes[..6].copy_from_slice(&txn.now.to_be_bytes()[2..]);
-    bytes[6..].copy_from_slice(&digest.to_bytes()[..10]);
-    Id::from_bytes(bytes)
+    txn.new_id(&format!("{what} {} {}", it.name, it.started))
 }

@@ -21,6 +21,7 @@ pub mod large;
 pub mod models;
 pub mod policy;
 pub mod schedules;
+pub mod tasks;
 pub mod workers;
 
 /// When every test begins.

@@ -158,6 +158,7 @@ fn command_of(args: &mut Args<'_>, name: &str) -> Command {
         "backup" => kit::backup::command(args.world, name, &args.text("device")),
         "schedules" => kit::schedules::command(args.world, name, "node-0002"),
         "models" => kit::models::command(name, 0),
+        "tasks" => kit::tasks::command(args.world, name),
         "egress" => egress_script::command(args, name),
         "fleet" => fleet_script::command(args, name),
         _ => panic!("no such domain: {name}"),

@@ -1,0 +1,133 @@
+//! `palyra task start`.
+
+use std::time::Duration;
+
+use clap::Args;
+use palyra_client::Client;
+use palyra_proto::dispatch::v1::InvokeRequest;
+use palyra_proto::run::v1::StartRequest;
+use palyra_proto::task::v1::{StartTaskRequest, TaskTool};
+
+use crate::failure::{Failure, Result};
+use crate::model::read_prompt;
+use crate::node::parse_label;
+use crate::output::note;
+use crate::output::time::{millis, parse_limit};
+use crate::run::start::{limits, params, scope};
+use crate::session::Global;
+
+/// What is asked, and what the model may use.
+#[derive(Debug, Args)]
+pub(crate) struct Start {
+    /// What is asked, or - for standard input
+    prompt: String,
+    /// The model
+    #[arg(long)]
+    model: String,
+    /// The system message
+    #[arg(long, visible_alias = "system", value_name = "TEXT")]
+    instructions: Option<String>,
+    /// A capability that the model may invoke without asking; several. SCHEMA is JSON or @FILE
+    #[arg(long = "capability", value_name = "NODE:NAME[=SCHEMA]")]
+    capabilities: Vec<String>,
+    /// A tool that the model may run, each time after an approval; several
+    #[arg(long = "tool", value_name = "NAME[=SCHEMA]")]
+    tools: Vec<String>,
+    /// Where runs may write, as for `palyra run start`; several
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label, requires = "tools")]
+    scope: Vec<(String, String)>,
+    /// What runs may use, as for `palyra run start`; several
+    #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label, requires = "tools")]
+    limits: Vec<(String, String)>,
+    /// The project that it counts for, if you are in several
+    #[arg(long)]
+    project: Option<String>,
+    /// The most calls of the model
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
+    max_turns: u32,
+    /// How long the task may take, approvals included; at most 7d
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_limit)]
+    deadline: Duration,
+    /// Print the task once it is accepted, instead of its tape
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// The name, and a tool with the schema that follows it.
+fn with_schema(typed: &str) -> Result<(&str, TaskTool)> {
+    let Some((name, schema)) = typed.split_once('=') else {
+        return Ok((typed.trim(), TaskTool::default()));
+    };
+    let schema = if schema.starts_with('@') {
+        String::from_utf8_lossy(&params(Some(schema))?).into_owned()
+    } else {
+        schema.to_owned()
+    };
+    Ok((
+        name.trim(),
+        TaskTool {
+            schema,
+            ..TaskTool::default()
+        },
+    ))
+}
+
+impl Start {
+    fn tools(&self) -> Result<Vec<TaskTool>> {
+        let mut all = Vec::new();
+        for typed in &self.capabilities {
+            let (name, tool) = with_schema(typed)?;
+            let (node, capability) = name.rsplit_once([':', '/']).ok_or_else(|| {
+                Failure::usage(
+                    format!("--capability {name} names no node"),
+                    format!("write it as NODE:{name}"),
+                )
+            })?;
+            let job = InvokeRequest {
+                device_id: node.trim().to_owned(),
+                capability: capability.trim().to_owned(),
+                ..Default::default()
+            };
+            all.push(TaskTool {
+                job: Some(job),
+                ..tool
+            });
+        }
+        for typed in &self.tools {
+            let (name, tool) = with_schema(typed)?;
+            let run = StartRequest {
+                tool: name.to_owned(),
+                scope: scope(&self.scope)?,
+                limits: limits(&self.limits)?,
+                ..Default::default()
+            };
+            all.push(TaskTool {
+                run: Some(run),
+                ..tool
+            });
+        }
+        Ok(all)
+    }
+}
+
+pub(super) async fn run(global: &Global, client: &Client, it: Start) -> Result {
+    let request = StartTaskRequest {
+        request_id: global.request_id(),
+        tools: it.tools()?,
+        model: it.model,
+        prompt: read_prompt(it.prompt)?,
+        instructions: it.instructions.unwrap_or_default(),
+        project: it.project.unwrap_or_default(),
+        max_turns: it.max_turns,
+        timeout_ms: millis(it.deadline),
+    };
+    let change = client.start_task(request).await?;
+    if it.no_wait {
+        return super::show(global, change.task, change.write.into());
+    }
+    let id = change.task.unwrap_or_default().id;
+    note(&format!(
+        "the task goes on if you leave; to end it: palyra task cancel {id}"
+    ));
+    super::tape::print(global, client, &id, true).await
+}

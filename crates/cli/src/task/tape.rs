@@ -1,0 +1,161 @@
+//! A task's tape: printed, followed through any replica, and verified.
+
+use std::path::Path;
+
+use palyra_client::Client;
+use palyra_openai::{items, text};
+use palyra_proto::task::v1::{ReadTapeRequest, TapeEntry};
+use palyra_state::{limits, tasks};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::failure::{Failure, PROBLEMS, Result};
+use crate::model::printable;
+use crate::output::table::{Column, column};
+use crate::output::{Record, note};
+use crate::session::Global;
+
+/// One wait for further entries. A replica that has lost its quorum is left after it.
+const WAIT_MS: u64 = 5_000;
+/// Bytes of a saved tape, in which JSON may take six for one.
+const FILE_MAX: u64 = 16 * limits::TAPE_BYTES;
+/// The column at which an entry's text begins.
+const INDENT: usize = 19;
+
+#[derive(Serialize, Deserialize)]
+struct EntryView {
+    task: String,
+    number: u32,
+    at_ms: u64,
+    kind: String,
+    tool: String,
+    work_id: String,
+    text: String,
+    hash: String,
+}
+
+impl EntryView {
+    fn new(task: &str, it: TapeEntry) -> EntryView {
+        EntryView {
+            task: task.to_owned(),
+            number: it.number,
+            at_ms: it.at_ms,
+            kind: it.kind,
+            tool: it.tool,
+            work_id: it.work_id,
+            text: it.text,
+            hash: it.hash,
+        }
+    }
+
+    fn told(&self) -> String {
+        match self.kind.as_str() {
+            "model_answer" => {
+                let message: Value = serde_json::from_str(&self.text).unwrap_or_default();
+                let names: Vec<_> = items(&message["tool_calls"])
+                    .iter()
+                    .map(|call| text(&call["function"]["name"]))
+                    .collect();
+                // The last answer is the text of the next entry.
+                if names.is_empty() {
+                    String::new()
+                } else {
+                    format!("{}\ncalls {}", text(&message["content"]), names.join(", "))
+                }
+            }
+            "approval" => format!(
+                "{} {}\npalyra approval describe {}",
+                self.tool, self.text, self.work_id
+            ),
+            "job" | "run" => format!("{} {} {}", self.work_id, self.tool, self.text),
+            _ => self.text.clone(),
+        }
+    }
+
+    fn print(&self, global: &Global) -> Result {
+        if !global.output.is_table() {
+            return global.out().row(self);
+        }
+        // Further lines are indented, so that a model's text cannot pose as an entry.
+        let told = printable(self.told().trim()).replace('\n', &format!("\n{:INDENT$}", ""));
+        let line = format!("{:INDENT$}{told}", format!("{:>3}  {}", self.number, self.kind));
+        global.out().write(&format!("{}\n", line.trim_end()))
+    }
+}
+
+impl Record for EntryView {
+    const COLUMNS: &'static [Column] = &[column("ENTRY"), column("KIND")];
+
+    fn key(&self) -> String {
+        self.number.to_string()
+    }
+
+    fn cells(&self, _: u64) -> Vec<String> {
+        vec![self.key(), self.kind.clone()]
+    }
+}
+
+pub(super) async fn print(global: &Global, client: &Client, id: &str, follow: bool) -> Result {
+    let mut request = ReadTapeRequest {
+        id: id.to_owned(),
+        wait_ms: WAIT_MS,
+        ..Default::default()
+    };
+    loop {
+        let answer = client.read_tape(request.clone()).await?;
+        let task = answer.task.unwrap_or_default();
+        for entry in answer.entries {
+            request.after = entry.number;
+            EntryView::new(&task.id, entry).print(global)?;
+        }
+        match (follow, task.state.as_str()) {
+            (false, _) | (_, "succeeded") => return Ok(()),
+            (_, "accepted" | "running") => request.id = task.id,
+            (_, "failed") => return Err(Failure::Silent(1)),
+            _ => return Err(Failure::Silent(7)),
+        }
+    }
+}
+
+pub(super) fn verify(global: &Global, file: &Path) -> Result {
+    let saved = palyra_host::text::read_argument(file, FILE_MAX)
+        .map_err(|error| Failure::file("read", file, &error))?;
+    let no_tape = |cause: String| {
+        Failure::usage(
+            format!("{} is no tape: {cause}", file.display()),
+            "save one: palyra task tape ID -o jsonl",
+        )
+    };
+    let entries: serde_json::Result<Vec<EntryView>> =
+        serde_json::Deserializer::from_str(&saved).into_iter().collect();
+    let entries = entries.map_err(|cause| no_tape(cause.to_string()))?;
+    let last = entries.last().ok_or_else(|| no_tape("it is empty".to_owned()))?;
+    let mut previous = &last.task;
+    for it in &entries {
+        let fields = [&it.kind, &it.tool, &it.work_id, &it.text].map(String::as_str);
+        // Only the last field may have lines, or text could move between fields under one hash.
+        let is_formed = it.task == last.task && !fields[..3].concat().contains('\n');
+        if !is_formed || tasks::link(previous, it.number, it.at_ms, fields).to_string() != it.hash {
+            note(&format!(
+                "entry {} was changed, or one before it is missing",
+                it.number
+            ));
+            return Err(Failure::Silent(PROBLEMS));
+        }
+        previous = &it.hash;
+    }
+    let EntryView {
+        task,
+        number,
+        kind,
+        hash,
+        ..
+    } = last;
+    let told = format!(
+        "the chain holds up to entry {number} ({kind}); if that is all, the journal has it:\npalyra search {hash}\n"
+    );
+    global.out().plain(
+        &json!({"task": task, "entries": number, "last": kind, "hash": hash}),
+        &printable(&told),
+    )
+}

@@ -1,0 +1,147 @@
+//! The jobs, approvals and runs of a task. The model chooses a tool and its input, and the spec everything else.
+
+use super::tape::{record, record_step};
+use super::{Append, Kind, Task, Tool, spec};
+use crate::approvals::{self, CreateGrant, RevokeGrant, Risk};
+use crate::dispatch::{self, Submit};
+use crate::ids::Id;
+use crate::leases::StartRun;
+use crate::reject::{Code, Reject};
+use crate::schedules::Target;
+use crate::txn::Txn;
+use crate::{Command, check, limits};
+
+/// Bytes of a function's name in the OpenAI API.
+const NAME_MAX: usize = 64;
+
+fn work(target: Target, id: Id, input: &str) -> Command {
+    let input = input.to_owned().into();
+    match target {
+        Target::Job(job) => Submit {
+            dispatch_id: id,
+            payload: input,
+            ..job
+        }
+        .into(),
+        Target::Run(run) => StartRun {
+            run_id: id,
+            params: input,
+            ..run
+        }
+        .into(),
+    }
+}
+
+/// Each tool is tried and dropped, so that a mistake shows before any token is spent. The grant is checked last.
+pub(super) fn check_tools(txn: &Txn<'_>, tools: &[Tool]) -> Result<(), Reject> {
+    check::count("the list of tools", tools.len(), limits::TASK_TOOLS)?;
+    for (at, tool) in tools.iter().enumerate() {
+        check::filled("a tool's name", &tool.name, NAME_MAX)?;
+        if tools[..at].iter().any(|other| other.name == tool.name) {
+            return Err(check::invalid(
+                "the list of tools",
+                &format_args!("it has {} twice", tool.name),
+            ));
+        }
+        let target = tool
+            .target
+            .clone()
+            .filter(|target| !matches!(target, Target::Run(run) if run.inputs.is_some()));
+        let target =
+            target.ok_or_else(|| check::invalid("a tool", &"it is a job, or a run without input files"))?;
+        let trial = &mut Txn::new(txn, txn.index, txn.now, txn.actor, txn.request_id);
+        match work(target, txn.new_id("trial"), "{}").apply(trial) {
+            Err(reject) if reject.kind() != Code::NoGrant => return Err(reject),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Work that is refused becomes a result, so that the model may try something else. Only a stale verdict is an error.
+pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Result<(), Reject> {
+    let (kind, earlier) = (command.kind(), it.work.take());
+    let Some(Tool {
+        name,
+        target: Some(target),
+        ..
+    }) = spec(txn, it.id)
+        .tools
+        .into_iter()
+        .find(|tool| tool.name == command.tool)
+    else {
+        record(txn, &mut it, kind, &command.text);
+        return Ok(());
+    };
+    if kind == Kind::ToolResult {
+        record_step(txn, &mut it, kind, (&name, earlier), &command.text);
+        return Ok(());
+    }
+    // A run has had its id since its approval was asked for.
+    let id = earlier.unwrap_or_else(|| txn.new_id("work"));
+    match txn.nested(&it.actor(), |txn| begin(txn, &it, target, id, command)) {
+        Ok(shown) => {
+            it.work = Some(id);
+            record_step(txn, &mut it, kind, (&name, Some(shown)), &command.text);
+        }
+        Err(reject) if reject.kind() == Code::VerdictStale => return Err(reject),
+        Err(reject) => {
+            stop(txn, id);
+            let told = format!("refused: {}: {}", reject.code(), reject.message());
+            record_step(txn, &mut it, Kind::ToolResult, (&name, None), &told);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the approval, job or run that the entry names.
+fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &Append) -> Result<Id, Reject> {
+    let (Kind::Approval, Target::Run(run)) = (command.kind(), &target) else {
+        target.verdict().clone_from(&command.verdict);
+        return work(target, id, &command.text).apply(txn).map(|_| id);
+    };
+    let network = if run.limits.is_some_and(|limits| limits.network) {
+        "with"
+    } else {
+        "without"
+    };
+    let params = command.text.replace(char::is_control, " ");
+    let summary = format!(
+        "task {}, {network} a network; a model wrote {} bytes of parameters: {params}",
+        it.id,
+        params.len()
+    );
+    let asked = CreateGrant {
+        grant_id: txn.new_id("grant"),
+        run_id: id,
+        tool: run.tool.clone(),
+        session: it.id.to_string(),
+        ttl_ms: it.deadline_at - txn.now,
+        summary: check::cut(summary, limits::SUMMARY_MAX),
+        risk: Risk::High.into(),
+        approval_id: txn.new_id("approval"),
+    };
+    Command::from(asked).apply(txn)?;
+    Ok(approvals::grant_of_run(txn, id).unwrap_or_default().approval_id)
+}
+
+/// Cancels a job, or a run with its grant and approval.
+pub(super) fn stop(txn: &mut Txn<'_>, work: Id) {
+    let reason = "its task does not wait for it any more".to_owned();
+    crate::leases::cancel_by_grant(txn, work, &reason);
+    let command: Command = match approvals::grant_of_run(txn, work) {
+        Some(grant) => RevokeGrant {
+            grant_id: grant.id,
+            reason,
+            cancel_run: false,
+        }
+        .into(),
+        None => dispatch::Cancel {
+            dispatch_id: work,
+            reason,
+        }
+        .into(),
+    };
+    // Work that has ended refuses, and needs nothing.
+    let _ = txn.nested(txn.actor, |txn| command.apply(txn));
+}

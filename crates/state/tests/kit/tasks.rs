@@ -1,0 +1,93 @@
+//! Tasks of the model `m`, whose tool `sum` is a run.
+
+use palyra_state::leases::StartRun;
+use palyra_state::schedules::Target;
+use palyra_state::tasks::{Append, Cancel, Claim, Kind, Spec, Start, Task, Tool};
+use palyra_state::{Actor, Command, limits, tables};
+
+use super::{World, id_at, operator};
+
+pub const VERBS: [&str; 4] = ["start", "cancel", "claim", "append"];
+
+pub fn newest(world: &World) -> Task {
+    tables::TASKS
+        .list(&world.state, (), usize::MAX)
+        .pop()
+        .unwrap_or_default()
+}
+
+pub fn start(world: &World) -> Start {
+    let run = StartRun {
+        tool: "sum".to_owned(),
+        ..StartRun::default()
+    };
+    let tool = Tool {
+        name: "sum".to_owned(),
+        description: "Adds.".to_owned(),
+        schema: "{}".to_owned(),
+        target: Some(Target::Run(run)),
+    };
+    Start {
+        task_id: id_at(1, world.index),
+        model: "m".to_owned(),
+        spec: Spec {
+            project: String::new(),
+            tools: vec![tool],
+            max_turns: 9,
+        },
+        instructions: "Be brief.".to_owned(),
+        prompt: "Add.".to_owned(),
+        timeout_ms: limits::HOUR,
+        driver: 1,
+    }
+}
+
+pub fn append(world: &World, kind: Kind) -> Append {
+    let it = newest(world);
+    Append {
+        task_id: it.id,
+        epoch: it.epoch,
+        number: it.entries + 1,
+        kind: kind.into(),
+        tool: "sum".to_owned(),
+        text: "[1,2]".to_owned(),
+        verdict: None,
+    }
+}
+
+pub fn command(world: &World, verb: &str) -> Command {
+    let it = newest(world);
+    match verb.trim_start_matches("tasks.") {
+        "start" => start(world).into(),
+        "cancel" => Cancel {
+            task_id: it.id,
+            reason: "why".to_owned(),
+        }
+        .into(),
+        "claim" => Claim {
+            task_id: it.id,
+            epoch: it.epoch,
+            driver: 1,
+        }
+        .into(),
+        "append" => append(
+            world,
+            if it.work.is_some() {
+                Kind::Run
+            } else {
+                Kind::Approval
+            },
+        )
+        .into(),
+        _ => panic!("no such command: {verb}"),
+    }
+}
+
+/// A step of a random history.
+pub fn step(world: &mut World, chance: u8) {
+    let at = usize::from(chance % 5).min(3);
+    world.run(
+        if at < 2 { operator("root") } else { Actor::System },
+        command(world, VERBS[at]),
+    );
+}

@@ -1,0 +1,132 @@
+//! A step is taken once, with its owner's rights, and ends with its task.
+
+use palyra_state::access::{RemoveOperator, Role};
+use palyra_state::approvals::{self, GrantState};
+use palyra_state::models::Reserve;
+use palyra_state::tasks::{self, Append, Kind, State};
+use palyra_state::{Actor, limits, tables};
+
+use crate::kit::tasks::{append, command, newest, start};
+use crate::kit::{World, commands, models, operator};
+
+fn claim(world: &mut World) {
+    world.accept(Actor::System, command(world, "claim"));
+}
+
+/// Ann's task.
+fn running() -> World {
+    let mut world = World::born();
+    world.raise_level(4);
+    world.accept(operator("root"), commands::add_operator("ann", Role::Operator));
+    world.accept(operator("root"), models::command("set_provider", 0));
+    world.accept(operator("ann"), start(&world));
+    claim(&mut world);
+    world
+}
+
+fn last_text(world: &World) -> String {
+    tasks::tape(&world.state, newest(world).id, 0, usize::MAX)
+        .pop()
+        .unwrap()
+        .text
+}
+
+#[test]
+fn a_step_is_taken_once_and_by_the_present_driver() {
+    let mut world = running();
+    let former = newest(&world).epoch;
+    claim(&mut world);
+    let step = append(&world, Kind::Approval);
+    assert!(
+        world
+            .accept(
+                Actor::System,
+                Append {
+                    epoch: former,
+                    ..step.clone()
+                }
+            )
+            .rows
+            .is_empty()
+    );
+    assert_eq!(
+        world.accept(Actor::System, step.clone()).rows[0].actor,
+        "operator/ann"
+    );
+    assert!(world.accept(Actor::System, step).rows.is_empty());
+}
+
+#[test]
+fn a_run_without_a_decision_is_refused_to_the_model() {
+    let mut world = running();
+    for kind in [Kind::Approval, Kind::Run] {
+        world.accept(Actor::System, append(&world, kind));
+    }
+    assert!(last_text(&world).starts_with("refused: "));
+    assert!(tables::RUNS.list(&world.state, (), 1).is_empty());
+}
+
+#[test]
+fn every_end_takes_the_open_step_along() {
+    for end in [State::Cancelled, State::TimedOut, State::Failed] {
+        let mut world = running();
+        world.accept(Actor::System, append(&world, Kind::Approval));
+        let run = newest(&world).work.unwrap();
+        match end {
+            State::Cancelled => drop(world.accept(operator("root"), command(&world, "cancel"))),
+            State::TimedOut => world.advance(limits::HOUR),
+            _ => drop(world.accept(
+                operator("root"),
+                RemoveOperator {
+                    name: "ann".to_owned(),
+                    ..Default::default()
+                },
+            )),
+        }
+        world.refuse(
+            "E1901",
+            Actor::System,
+            Reserve {
+                task_id: Some(newest(&world).id),
+                ..models::reserve(1, 1)
+            },
+        );
+        claim(&mut world);
+        assert_eq!(newest(&world).state(), end);
+        assert_eq!(
+            approvals::grant_of_run(&world.state, run).unwrap().state(),
+            GrantState::Revoked
+        );
+    }
+}
+
+#[test]
+fn model_calls_count_for_the_owner_and_only_replicas_make_them() {
+    let mut world = running();
+    let call = Reserve {
+        task_id: Some(newest(&world).id),
+        ..models::reserve(1, 1)
+    };
+    assert!(world.run(operator("root"), call.clone()).reply.is_err());
+    world.accept(Actor::System, call);
+    assert_eq!(
+        world.accept(Actor::System, models::settle(1, 5, 1)).rows[0].detail("principal"),
+        "ann"
+    );
+}
+
+#[test]
+fn a_full_tape_ends_its_task() {
+    let mut world = running();
+    for _ in 0..20 {
+        world.accept(
+            Actor::System,
+            Append {
+                text: "x".repeat(limits::TAPE_TEXT),
+                ..append(&world, Kind::ToolResult)
+            },
+        );
+    }
+    assert_eq!(last_text(&world), "its tape is full");
+    assert!(newest(&world).bytes <= limits::TAPE_BYTES);
+}
