@@ -130,6 +130,10 @@ mod tests {
             "says what a credential's file holds",
         ),
         ("palyra.node.v1.FleetService.GetNodes", "a stream both ways"),
+        (
+            "palyra.model.v1.ModelService.CallModel",
+            "has the paths of the OpenAI API",
+        ),
     ];
     /// Services of nodes, strangers and replicas.
     const OF_MACHINES: &[&str] = &[
