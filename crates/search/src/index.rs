@@ -110,7 +110,7 @@ impl Index {
                 shown,
                 hidden
             ])?;
-            (last, bytes) = (row, bytes + shown.len());
+            (last, bytes) = (row, bytes + shown.len() + hidden.len());
             if bytes > BATCH.1 {
                 break;
             }

@@ -19,7 +19,7 @@ impl Query {
     /// # Errors
     /// The cause.
     pub fn parse(text: &str) -> Result<Query, String> {
-        let text = text.replace(char::is_control, " ");
+        let text = text.replace(char::is_control, " ").replace("\"*", "*\"");
         let mut terms = Vec::new();
         for (at, part) in text.split(['"', '“', '”', '„']).enumerate() {
             if at % 2 == 1 {
@@ -64,7 +64,7 @@ impl Query {
             .iter()
             .map(|term| term.trim_end_matches('*').to_lowercase())
             .collect();
-        let around = |line: &str| {
+        let around = |line: &str, terms: &[String]| {
             let lower = line.to_lowercase();
             let before = lower[..terms.iter().find_map(|term| lower.find(term))?]
                 .chars()
@@ -76,6 +76,15 @@ impl Query {
                     .collect(),
             )
         };
-        output.lines().find_map(around).unwrap_or_default()
+        // The words of a phrase may have other signs between them in the output.
+        let first_words: Vec<_> = terms
+            .iter()
+            .filter_map(|term| term.split(' ').next())
+            .map(str::to_owned)
+            .collect();
+        [terms, first_words]
+            .iter()
+            .find_map(|terms| output.lines().find_map(|line| around(line, terms)))
+            .unwrap_or_default()
     }
 }

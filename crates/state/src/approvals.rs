@@ -16,10 +16,11 @@ mod queries;
 mod rules;
 mod schedules;
 mod store;
+mod summary;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use grants::{operator_gone, use_grant};
+pub(crate) use grants::{create as create_grant, end_session, operator_gone, use_grant};
 pub(crate) use pairings::{check_pairing, close_pairing, open_pairing};
 pub use queries::{
     approval, approval_status, approvals, approvals_by_prefix, approvals_by_state, due_approvals, due_grants,
@@ -29,6 +30,7 @@ pub(crate) use rules::apply;
 pub use schedules::allows_schedule;
 pub(crate) use schedules::{end_of_schedule, grant_for_schedule, open_for_schedule};
 pub(crate) use store::{approval_due, grant_due, live_key, standing_key};
+pub(crate) use summary::summary_of;
 
 pub use crate::commands::approvals::{Action, Command};
 use crate::ids::Id;

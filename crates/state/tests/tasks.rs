@@ -130,3 +130,45 @@ fn a_full_tape_ends_its_task() {
     assert_eq!(last_text(&world), "its tape is full");
     assert!(newest(&world).bytes <= limits::TAPE_BYTES);
 }
+
+#[test]
+fn a_decision_sees_a_cut_and_covers_nothing_beside_its_task() {
+    let mut world = running();
+    world.accept(
+        Actor::System,
+        Append {
+            text: " ".repeat(limits::SUMMARY_MAX),
+            ..append(&world, Kind::Approval)
+        },
+    );
+    let grant = approvals::grant_of_run(&world.state, newest(&world).work.unwrap()).unwrap();
+    let asked = |world: &World| approvals::approval(&world.state, grant.approval_id).unwrap();
+    assert!(asked(&world).prompt.summary.starts_with("CUT SHORT"));
+    world.accept(
+        operator("root"),
+        approvals::Decide {
+            approval_id: grant.approval_id,
+            allow: true,
+            scope: approvals::Scope::Session.into(),
+            ..Default::default()
+        },
+    );
+    let by_hand = approvals::CreateGrant {
+        grant_id: world.id("g"),
+        run_id: world.id("r"),
+        approval_id: world.id("a"),
+        tool: grant.tool,
+        session: grant.session,
+        ..Default::default()
+    };
+    assert!(
+        world
+            .run(operator("ann"), by_hand)
+            .reply
+            .unwrap_err()
+            .message()
+            .contains("a task's")
+    );
+    world.accept(operator("root"), command(&world, "cancel"));
+    assert_eq!(asked(&world).state(), approvals::ApprovalState::Withdrawn);
+}

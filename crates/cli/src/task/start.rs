@@ -48,6 +48,9 @@ pub(crate) struct Start {
     /// How long the task may take, approvals included; at most 7d
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_limit)]
     deadline: Duration,
+    /// How long each job or run may take; without it as long as one by hand
+    #[arg(long, value_name = "DURATION", value_parser = parse_limit)]
+    step_timeout: Option<Duration>,
     /// Print the task once it is accepted, instead of its tape
     #[arg(long)]
     no_wait: bool,
@@ -74,7 +77,7 @@ fn with_schema(typed: &str) -> Result<(&str, TaskTool)> {
 
 impl Start {
     fn tools(&self) -> Result<Vec<TaskTool>> {
-        let mut all = Vec::new();
+        let (mut all, timeout_ms) = (Vec::new(), self.step_timeout.map_or(0, millis));
         for typed in &self.capabilities {
             let (name, tool) = with_schema(typed)?;
             let (node, capability) = name.rsplit_once([':', '/']).ok_or_else(|| {
@@ -84,6 +87,7 @@ impl Start {
                 )
             })?;
             let job = InvokeRequest {
+                timeout_ms,
                 device_id: node.trim().to_owned(),
                 capability: capability.trim().to_owned(),
                 ..Default::default()
@@ -96,6 +100,7 @@ impl Start {
         for typed in &self.tools {
             let (name, tool) = with_schema(typed)?;
             let run = StartRequest {
+                timeout_ms,
                 tool: name.to_owned(),
                 scope: scope(&self.scope)?,
                 limits: limits(&self.limits)?,

@@ -151,8 +151,9 @@ pub(super) fn verify(global: &Global, file: &Path) -> Result {
         hash,
         ..
     } = last;
+    let verdict = format!("the chain holds up to entry {number} ({kind}), whose hash is {hash}");
     let told = format!(
-        "the chain holds up to entry {number} ({kind}); if that is all, the journal has it:\npalyra search {hash}\n"
+        "{verdict}\nthe tape is whole and true if the cluster has the same: palyra task get {task}\n"
     );
     global.out().plain(
         &json!({"task": task, "entries": number, "last": kind, "hash": hash}),

@@ -29,14 +29,14 @@ impl Control {
     /// Drives tasks until this replica stops.
     pub async fn run_tasks(self) {
         let (mut drivers, mut leading) = (BTreeMap::<_, Driver>::new(), None);
-        while !self.is_stopping() {
+        while !self.is_draining() {
             platform::sleep(LOOK).await;
             leading = self
                 .acts_as_leader()
                 .then(|| leading.unwrap_or_else(platform::now));
             let mut open = self.replica().look(tasks::open_tasks);
             drivers.retain(|id, driver| open.iter().any(|it| (it.id, it.epoch) == (*id, driver.epoch)));
-            if self.check_fresh().is_err() || self.is_draining() {
+            if self.check_fresh().is_err() {
                 continue;
             }
             // The claim of a task that has lapsed ends it.

@@ -12,7 +12,24 @@ use crate::reply::{GrantCreated, Reply};
 use crate::txn::Txn;
 use crate::{check, leases, limits, vault};
 
-pub(super) fn create(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
+/// A grant by hand must not use the decisions that were made for the runs of a task.
+pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
+    if Id::parse(&command.session).is_some_and(|id| crate::tables::TASKS.has(txn, id)) {
+        return Err(check::invalid("the session", &"it is a task's"));
+    }
+    create(txn, command)
+}
+
+/// Withdraws the decisions that cover one session of this asker.
+pub(crate) fn end_session(txn: &mut Txn<'_>, asker: &str, session: &str, reason: &str) {
+    for known in standing_of(txn, asker) {
+        if known.scope() == super::Scope::Session && known.session == session {
+            decide::end(txn, known, ApprovalState::Withdrawn, reason);
+        }
+    }
+}
+
+pub(crate) fn create(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
     let Actor::Operator { name, .. } = txn.actor else {
         return Err(Reject::new(
             Code::NotAllowed,

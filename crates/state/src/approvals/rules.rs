@@ -8,7 +8,7 @@ use crate::{check, limits, tables};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
-        Action::CreateGrant(command) => grants::create(txn, command),
+        Action::CreateGrant(command) => grants::create_by_hand(txn, command),
         Action::RevokeGrant(command) => grants::revoke(txn, command),
         Action::Decide(command) => decide::decide(txn, command),
         Action::Withdraw(command) => decide::withdraw(txn, command),

@@ -32,24 +32,14 @@ pub(crate) fn open_for_schedule(
             .iter()
             .map(|usage| format!(", with the secret {}", usage.name)),
     );
-    let network = if run.limits.is_some_and(|limits| limits.network) {
-        "with"
-    } else {
-        "without"
-    };
-    let params = String::from_utf8_lossy(&run.params).replace(char::is_control, " ");
-    let summary = format!(
-        "schedule {}, {network} a network; {} bytes of parameters: {params}",
-        it.name,
-        params.len()
+    let whole = format!("palyra schedule describe {}", it.name);
+    let summary = super::summary_of(
+        &format!("schedule {}", it.name),
+        run,
+        &String::from_utf8_lossy(&run.params),
+        &whole,
     );
-    let mut prompt = decide::grant_prompt(
-        title,
-        Risk::High,
-        &check::cut(summary, limits::SUMMARY_MAX),
-        false,
-        0,
-    );
+    let mut prompt = decide::grant_prompt(title, Risk::High, &summary, false, 0);
     "Allow every run, until the schedule changes".clone_into(&mut prompt.options[0].label);
     let new = Approval {
         id,

@@ -100,16 +100,9 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
         target.verdict().clone_from(&command.verdict);
         return work(target, id, &command.text).apply(txn).map(|_| id);
     };
-    let network = if run.limits.is_some_and(|limits| limits.network) {
-        "with"
-    } else {
-        "without"
-    };
-    let params = command.text.replace(char::is_control, " ");
-    let summary = format!(
-        "task {}, {network} a network; a model wrote {} bytes of parameters: {params}",
-        it.id,
-        params.len()
+    let (origin, whole) = (
+        format!("chosen by a model in task {}", it.id),
+        format!("palyra task tape {}", it.id),
     );
     let asked = CreateGrant {
         grant_id: txn.new_id("grant"),
@@ -117,11 +110,11 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
         tool: run.tool.clone(),
         session: it.id.to_string(),
         ttl_ms: it.deadline_at - txn.now,
-        summary: check::cut(summary, limits::SUMMARY_MAX),
+        summary: approvals::summary_of(&origin, run, &command.text, &whole),
         risk: Risk::High.into(),
         approval_id: txn.new_id("approval"),
     };
-    Command::from(asked).apply(txn)?;
+    approvals::create_grant(txn, &asked)?;
     Ok(approvals::grant_of_run(txn, id).unwrap_or_default().approval_id)
 }
 

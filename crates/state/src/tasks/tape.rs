@@ -5,7 +5,7 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::tables::{TAPES, TASK_SPECS, TASK_TOTALS, TASKS, TASKS_ENDED, TASKS_OPEN};
 use crate::txn::Txn;
-use crate::{check, limits};
+use crate::{approvals, check, limits};
 
 /// What an entry records, and what its text is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
@@ -169,6 +169,12 @@ pub(super) fn record_step(
     if let Some(state) = kind.end() {
         (it.state, it.ended_at) = (state.into(), txn.now);
         txn.delete(&TASKS_OPEN, it.id);
+        approvals::end_session(
+            txn,
+            &it.actor().to_string(),
+            &it.id.to_string(),
+            "its task has ended",
+        );
         txn.mark(&TASKS_ENDED, (it.ended_at, it.id));
         txn.emit(
             "task.finished",
