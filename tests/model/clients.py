@@ -1,6 +1,7 @@
 """The packages `openai` and `langchain-openai`, unchanged. The argument names the part to run."""
 
 import os
+import select
 import signal
 import sys
 import urllib.request
@@ -55,8 +56,10 @@ def conformance():
     assert len(OpenAIEmbeddings(model="echo", check_embedding_ctx_length=False, **VIA_PROXY).embed_query("a")) == 16
 
 
-def kill(replica):
-    os.kill(int(Path(f"r{replica}.pid").read_text().split()[0]), signal.SIGKILL)
+def kill(replica, how=signal.SIGKILL):
+    process = os.pidfd_open(int(Path(f"r{replica}.pid").read_text().split()[0]))
+    signal.pidfd_send_signal(process, how)
+    assert select.select([process], [], [], 180)[0], "the replica does not end"
 
 
 def served_by():
@@ -87,6 +90,14 @@ def killed_in_a_stream():
     kill(victim := stream.response.headers["palyra-served-by"])
     raises(openai.APIError, list, stream)
     assert served_by() != victim
+
+
+def stopped_in_a_stream():
+    stream = proxy.chat.completions.create(model="echo", messages=asking("/count 9999\n/slow 100"), stream=True)
+    kill(stream.response.headers["palyra-served-by"], signal.SIGTERM)
+    raises(openai.APIError, list, stream)
+    (row,) = until(lambda: palyra("search", stream.response.headers["x-request-id"])["items"])
+    assert row["detail"]["outcome"] == "failed", row
 
 
 def local_model():

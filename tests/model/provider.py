@@ -19,7 +19,7 @@ class Provider(BaseHTTPRequestHandler):
         self.wfile.write(f"data:{json.dumps(chunk)}\r\n\r\n".encode())
 
     def refuse(self, status):
-        body = json.dumps({"error": {"message": self.headers["Authorization"], "code": "theirs"}}).encode()
+        body = json.dumps({"error": {"message": self.headers["Authorization"][:-1], "code": "theirs"}}).encode()
         self.send_response(status)
         self.send_header("Content-Length", len(body))
         self.end_headers()

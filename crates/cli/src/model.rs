@@ -131,7 +131,7 @@ async fn ask(global: &Global, client: &Client, call: wire::CallModelRequest) -> 
     let mut pieces = client.call_model(call).await?;
     let first = pieces.next().await?.unwrap_or_default();
     let mut decoder = Decoder::new(first.headers.get("content-type").map_or("", String::as_str));
-    let (mut body, mut is_cut) = (Some(first.body), false);
+    let (mut body, mut cut) = (Some(first.body), None);
     loop {
         let objects = decoder
             .push(body.as_deref())
@@ -142,7 +142,13 @@ async fn ask(global: &Global, client: &Client, call: wire::CallModelRequest) -> 
                 &object,
                 &printable(text(&object["choices"][0]["delta"]["content"])),
             )?;
-            is_cut |= object["choices"][0]["finish_reason"] == "length";
+            if object["choices"][0]["finish_reason"] == "length" {
+                cut = Some(printable(
+                    object[palyra_openai::CUT]
+                        .as_str()
+                        .unwrap_or("it is as long as the model allows"),
+                ));
+            }
         }
         if body.is_none() {
             break;
@@ -152,8 +158,8 @@ async fn ask(global: &Global, client: &Client, call: wire::CallModelRequest) -> 
     if global.output.is_table() {
         global.out().write("\n")?;
     }
-    if is_cut {
-        note("the answer was cut at the limit of the model or of a budget: palyra budget ls");
+    if let Some(cause) = cut {
+        note(&format!("the answer was cut: {cause}"));
         return Err(Failure::Silent(PARTIAL));
     }
     Ok(())

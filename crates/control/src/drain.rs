@@ -28,7 +28,9 @@ impl Control {
     pub async fn shutdown(&self) {
         // Before the sessions are listed: an attach that is not among them sees this.
         self.begin_drain();
+        let deadline = platform::now() + self.timings().drain;
         self.leave_all().await;
+        self.model_calls().drain(deadline).await;
         let patience = self.timings().call_timeout / 2;
         let mut changed = self.registry().watch();
         let known = async { while self.registry().unsettled() > 0 && changed.changed().await.is_ok() {} };

@@ -8,13 +8,14 @@ mod relay;
 mod upstream;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use palyra_openai::{ApiError, Request, front};
 use palyra_platform as platform;
 use palyra_proto::model::v1::{CallModelRequest, CallModelResponse};
 use palyra_state::access::Role;
-use palyra_state::{Actor, Code, Digest, Id, Read, models};
+use palyra_state::{Actor, Code, Digest, Id, Read, Reject, models};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -22,6 +23,9 @@ use crate::base::caller::{Answers, Origin};
 use crate::base::error::Error;
 use crate::components::model_calls::{Progress, ProviderClient};
 use crate::control::Control;
+
+/// A caller who waits is admitted anew this often, so that a revoked token stops spending.
+const RECHECK: Duration = Duration::from_secs(1);
 
 /// A call, and whose it is.
 pub(crate) struct Order {
@@ -72,24 +76,35 @@ impl Control {
             project: providers::name_of(&call.project),
             task_id: None,
         };
-        let mut pieces = self.join_call(
+        let pieces = self.join_call(
             Digest::of(key.as_bytes()),
             call.is_retry || !call.idempotency_key.is_empty(),
             order,
         )?;
-        let (first, control) = (pieces.next().await.transpose()?, self.clone());
-        let admitted = stream::iter(first.map(Ok))
-            .chain(pieces)
-            .map(move |piece| control.admit_operator(&origin.peer, Role::Viewer).and(piece));
-        // The stream ends at its first error, and so lets go of the call.
-        let until_error = stream::unfold(Some(admitted.boxed()), |pieces| async move {
-            let (piece, rest) = pieces?.into_future().await;
-            piece.map(|piece| {
-                let rest = piece.is_ok().then_some(rest);
-                (piece, rest)
-            })
-        });
-        Ok(until_error.boxed())
+        let mut pieces = self.clone().while_admitted(origin, pieces);
+        let first = pieces.next().await.transpose()?;
+        Ok(stream::iter(first.map(Ok)).chain(pieces).boxed())
+    }
+
+    /// The pieces up to the first error, after which the call is let go.
+    fn while_admitted(
+        self,
+        origin: Origin,
+        pieces: Answers<CallModelResponse>,
+    ) -> Answers<CallModelResponse> {
+        let admitted = stream::try_unfold(
+            (self, origin, pieces),
+            |(control, origin, mut pieces)| async move {
+                loop {
+                    let waited = platform::timeout(RECHECK, pieces.next()).await;
+                    control.admit_operator(&origin.peer, Role::Viewer)?;
+                    if let Ok(piece) = waited {
+                        return Ok(piece.transpose()?.map(|piece| (piece, (control, origin, pieces))));
+                    }
+                }
+            },
+        );
+        admitted.fuse().boxed()
     }
 
     /// The pieces of the call under this key, which begins now unless it is known.
@@ -99,6 +114,9 @@ impl Control {
         is_retry: bool,
         order: Order,
     ) -> Result<Answers<CallModelResponse>, Error> {
+        if self.is_draining() {
+            return Err(Error::Unavailable { leader_hint: None });
+        }
         let (reader, writer) = self.model_calls().join(key, is_retry)?;
         if let Some(writer) = writer {
             platform::spawn(Box::pin(relay::run(self.clone(), key, order, writer))).detach();
@@ -120,16 +138,16 @@ impl Control {
         };
         match (reject.kind(), reject.args.as_slice()) {
             (Code::BudgetSpent, _) => ApiError::new(429, "insufficient_quota", told.message),
-            (Code::RateLimited, [_, _, _, held, _, until, _]) => {
+            (Code::RateLimited, [.., until, _]) => {
                 // Tokens that other calls hold may be free at any moment.
                 let left = until
                     .parse()
                     .unwrap_or(0u64)
                     .saturating_sub(self.civil_estimate());
-                let seconds = if held == "0" {
-                    left.div_ceil(1_000).max(1)
-                } else {
+                let seconds = if is_only_held(reject) {
                     2
+                } else {
+                    left.div_ceil(1_000).max(1)
                 };
                 ApiError {
                     retry_after: Some(seconds),
@@ -143,6 +161,19 @@ impl Control {
             _ => told,
         }
     }
+}
+
+/// Whether a budget would have room without the reservations of other calls.
+fn is_only_held(refusal: &Reject) -> bool {
+    let number = |at: usize| {
+        refusal
+            .args
+            .get(at)
+            .and_then(|arg| arg.split(' ').next()?.parse().ok())
+            .unwrap_or(0u64)
+    };
+    let (limit, used, needed) = (number(1), number(2), number(4));
+    used + needed <= limit
 }
 
 fn read_along(reader: watch::Receiver<Progress>) -> Answers<CallModelResponse> {

@@ -22,6 +22,8 @@ pub struct Answer<'a> {
     /// The chunks so far that had any text.
     written: u32,
     is_cut: bool,
+    /// Events before the first text. They wait, so that another provider may still take over.
+    held: String,
 }
 
 impl<'a> Answer<'a> {
@@ -39,6 +41,7 @@ impl<'a> Answer<'a> {
             counted: 0,
             written: 0,
             is_cut: false,
+            held: String::new(),
         }
     }
 
@@ -67,9 +70,12 @@ impl<'a> Answer<'a> {
             _ => self.chat_events(chunk),
         };
         if self.request.streams {
-            events
-        } else {
+            self.held += &events;
+        }
+        if self.counted == 0 {
             String::new()
+        } else {
+            std::mem::take(&mut self.held)
         }
     }
 
@@ -102,8 +108,11 @@ impl<'a> Answer<'a> {
     /// Whether the provider has ended every choice. After `[DONE]` any text will do.
     #[must_use]
     pub fn is_whole(&self, is_done: bool) -> bool {
+        let has_all = is_done
+            || self.usage.is_object()
+            || self.completion.choices() >= self.request.body["n"].as_u64().unwrap_or(1);
         self.embeddings["data"].is_array()
-            || self.completion.unfinished().is_empty()
+            || (has_all && self.completion.unfinished().is_empty())
             || (is_done && self.counted > 0)
     }
 
@@ -113,24 +122,31 @@ impl<'a> Answer<'a> {
         self.written >= self.request.answer_tokens && tokens_of_chunk(chunk) > 0
     }
 
-    /// Tokens of prompt and answer so far, by estimate.
+    /// Tokens of prompt and answer so far: the estimate, or the provider's running figure if that is higher.
     #[must_use]
     pub fn estimated_tokens(&self) -> u32 {
-        self.request.prompt_tokens.saturating_add(self.counted)
+        self.request
+            .prompt_tokens
+            .saturating_add(self.counted)
+            .max(self.last_report())
+    }
+
+    fn last_report(&self) -> u32 {
+        let count = |name| self.usage[name].as_u64().unwrap_or(0);
+        let total =
+            count("total_tokens").max(count("prompt_tokens").saturating_add(count("completion_tokens")));
+        total.try_into().unwrap_or(u32::MAX)
     }
 
     /// Tokens as the provider reports them. A report of zero, or one from before the answer's end, is none.
     #[must_use]
     pub fn reported_tokens(&self) -> Option<u32> {
-        let count = |name| self.usage[name].as_u64().unwrap_or(0);
-        let total =
-            count("total_tokens").max(count("prompt_tokens").saturating_add(count("completion_tokens")));
-        (total > 0 && !self.is_cut && self.is_whole(false)).then(|| total.try_into().unwrap_or(u32::MAX))
+        Some(self.last_report()).filter(|total| *total > 0 && !self.is_cut && self.is_whole(false))
     }
 
-    /// The last events, or the whole body. An answer that is cut ends as one that has reached its length.
-    pub fn end(&mut self, is_cut: bool) -> String {
-        self.is_cut = is_cut;
+    /// The last events, or the whole body. An answer with a cause for its `cut` ends as one that is too long.
+    pub fn end(&mut self, cut: Option<&str>) -> String {
+        self.is_cut = cut.is_some();
         if self.request.route == Route::Embeddings {
             embeddings::encode(
                 &mut self.embeddings,
@@ -139,13 +155,17 @@ impl<'a> Answer<'a> {
             self.embeddings["usage"] = self.final_usage();
             return self.embeddings.to_string();
         }
-        let reason = if is_cut { "length" } else { "stop" };
+        let reason = if self.is_cut { "length" } else { "stop" };
         let ends = self
             .completion
             .unfinished()
             .into_iter()
             .map(|index| json!({"index": index, "finish_reason": reason}));
-        let mut events = self.push(json!({"choices": ends.collect::<Value>()}));
+        let mut last = json!({"choices": ends.collect::<Value>()});
+        if let Some(cause) = cut {
+            last[crate::CUT] = cause.into();
+        }
+        let mut events = self.push(last) + &self.held;
         let whole = self.completion.whole(self.final_usage());
         if self.request.route == Route::Responses {
             let (last, response) = self.response.end(&whole);

@@ -39,6 +39,10 @@ impl Completion {
         keep_newest(&mut self.fields, chunk, "choices");
     }
 
+    pub(crate) fn choices(&self) -> u64 {
+        self.choices.len() as u64
+    }
+
     /// The choices without a finish reason. A completion has at least one choice.
     pub(crate) fn unfinished(&self) -> Vec<u64> {
         let open = self

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 /// Bytes of one event or whole body: 2,048 embeddings of 3,072 dimensions fit, in base64.
-const OBJECT_MAX: usize = 48 << 20;
+const OBJECT_MAX: usize = 64 << 20;
 
 /// Takes a body in pieces of any size.
 #[derive(Debug, Default)]
@@ -76,6 +76,8 @@ impl Decoder {
             }
             data => match serde_json::from_slice(data) {
                 Ok(object @ Value::Object(_)) => Ok(Some(object)),
+                // Some providers put their error into a list.
+                Ok(list) if list[0]["error"].is_object() => Ok(Some(list[0].clone())),
                 _ => Err("its answer is no JSON object".to_owned()),
             },
         }

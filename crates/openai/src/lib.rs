@@ -28,6 +28,9 @@ pub const JSON: &str = "application/json";
 /// The content type of a streamed answer.
 pub const EVENT_STREAM: &str = "text/event-stream";
 
+/// The field of an answer, or of its last chunk, that says why it was cut here.
+pub const CUT: &str = "palyra_cut";
+
 /// The elements of an array; none for any other value.
 #[must_use]
 pub fn items(value: &Value) -> &[Value] {

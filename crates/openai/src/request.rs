@@ -7,6 +7,10 @@ use crate::{ApiError, items, responses, text, tokens};
 
 /// Tokens that a chat template may add to a prompt, such as a default system message.
 const TEMPLATE: usize = 32;
+/// Copies of a request that exist at once: as parsed, for the provider, on its way there, and in a response's settings.
+const COPIES: usize = 4;
+/// Bytes of one parsed JSON value with its key.
+const VALUE: usize = 128;
 
 /// The ways to call a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +36,8 @@ pub struct Request {
     pub prompt_tokens: u32,
     /// The most that its answer may have.
     pub answer_tokens: u32,
+    /// Bytes of memory that it and its copies may take.
+    pub footprint: usize,
     /// A request for a chat or for embeddings.
     pub(crate) body: Value,
     /// The settings that a response repeats.
@@ -56,6 +62,8 @@ impl Request {
                 ));
             }
         };
+        let footprint =
+            COPIES * (body.len() + VALUE * body.iter().filter(|byte| b",[{".contains(byte)).count());
         let mut body: Value = serde_json::from_slice(without_mark(body))
             .map_err(|cause| ApiError::invalid(format!("the body is no JSON: {cause}")))?;
         let model = text(&body["model"]).trim().to_owned();
@@ -81,11 +89,12 @@ impl Request {
                 return Err(ApiError::invalid("`messages` is a list, and not empty"));
             }
             _ => (
-                tokens::of_prompt(&body) + TEMPLATE,
+                tokens::of_chat(&body) + TEMPLATE,
                 max_tokens(&body).saturating_mul(body["n"].as_u64().unwrap_or(1).max(1)),
             ),
         };
         Ok(Request {
+            footprint,
             route,
             model,
             streams: route != Route::Embeddings && body["stream"] == true,

@@ -21,7 +21,7 @@ fn relayed(request: &Request, chunks: Vec<Value>, is_cut: bool) -> Vec<Value> {
         .into_iter()
         .map(|chunk| answer.push(chunk))
         .collect::<String>()
-        + &answer.end(is_cut);
+        + &answer.end(is_cut.then_some("why"));
     let mut decoder = Decoder::new(if request.streams { EVENT_STREAM } else { JSON });
     [
         decoder.push(Some(body.as_bytes())).unwrap(),
@@ -162,6 +162,24 @@ fn embeddings_come_as_they_were_asked_for() {
         let answer = relayed(&asked, vec![json!({"data": [{"embedding": sent}]})], false);
         assert_eq!(answer[0]["data"][0]["embedding"], *seen);
     }
+}
+
+#[test]
+fn no_text_passes_for_an_attachment() {
+    let long = "1".repeat(9_000);
+    let estimate = |part| tokens::of_chat(&json!({"type": "file", "messages": [{"content": [part]}]}));
+    assert!(estimate(json!({"type": "file", "file": long})) < 3_000);
+    assert!(estimate(json!({"type": "file", "text": long})) > 9_000);
+}
+
+#[test]
+fn an_answer_is_neither_begun_without_text_nor_whole_without_all_choices() {
+    let asked = request("chat/completions", json!({"stream": true, "n": 2}));
+    let mut answer = Answer::new(&asked, "C", 7);
+    assert_eq!(answer.push(json!({"choices": [{"finish_reason": "stop"}]})), "");
+    assert!(!answer.is_whole(false));
+    answer.push(json!({"usage": {"total_tokens": 5_000}}));
+    assert_eq!(answer.estimated_tokens(), 5_000);
 }
 
 /// The value with each of its parts in turn replaced by one of each type.

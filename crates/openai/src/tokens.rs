@@ -6,6 +6,19 @@ use crate::items;
 
 /// An image, sound or file, whose bytes say little about its tokens.
 const ATTACHMENT: usize = 2_000;
+const ATTACHED: [&str; 3] = ["image_url", "input_audio", "file"];
+
+/// Tokens of a chat. Only the payload of a message's part counts as an attachment, or any text could pose as one.
+pub(crate) fn of_chat(chat: &Value) -> usize {
+    let parts = items(&chat["messages"])
+        .iter()
+        .flat_map(|message| items(&message["content"]));
+    let payloads =
+        parts.filter_map(|part| part.get(part["type"].as_str().filter(|kind| ATTACHED.contains(kind))?));
+    payloads.fold(of_prompt(chat), |tokens, payload| {
+        tokens - of_prompt(payload) + ATTACHMENT
+    })
+}
 
 /// Tokens of a prompt, on the high side: letters merge into tokens, where digits, signs and other scripts may not.
 pub(crate) fn of_prompt(value: &Value) -> usize {
@@ -19,9 +32,6 @@ pub(crate) fn of_prompt(value: &Value) -> usize {
     match value {
         Value::String(text) => of_text(text),
         Value::Array(all) => all.iter().map(of_prompt).sum(),
-        Value::Object(_) if matches!(value["type"].as_str(), Some("image_url" | "input_audio" | "file")) => {
-            ATTACHMENT
-        }
         Value::Object(fields) => fields
             .iter()
             .map(|(name, value)| of_text(name) + of_prompt(value))

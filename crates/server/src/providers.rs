@@ -99,6 +99,10 @@ async fn send(call: ProviderRequest) -> Result<Upstream> {
     });
     Ok(Upstream {
         status: parts.status.as_u16(),
+        retry_after: parts
+            .headers
+            .get(header::RETRY_AFTER)
+            .and_then(|seconds| seconds.to_str().ok()?.parse().ok()),
         content_type: content_type.unwrap_or_default().to_owned(),
         body: body.boxed(),
     })

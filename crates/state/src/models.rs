@@ -10,6 +10,7 @@ mod window;
 pub use crate::commands::models::{Action, Command};
 
 pub(crate) use calls::project_of;
+pub use calls::shortage;
 pub(crate) use rules::{apply, check_model};
 pub use window::Window;
 
@@ -56,6 +57,9 @@ pub struct Provider {
     /// How long it may be silent.
     #[prost(uint64, tag = "7")]
     pub timeout_ms: u64,
+    /// Tokens of an answer that are reserved at a time.
+    #[prost(uint32, tag = "8")]
+    pub step: u32,
 }
 
 /// Principals whose calls are counted together.
@@ -235,7 +239,7 @@ pub struct Reserve {
     /// Tokens without which it cannot begin.
     #[prost(uint32, tag = "4")]
     pub least: u32,
-    /// Tokens that it gets if there is room.
+    /// Tokens that it gets, unless the budget has less left.
     #[prost(uint32, tag = "5")]
     pub wanted: u32,
     /// The civil time.

@@ -27,9 +27,17 @@ fn used(world: &World) -> (u64, u64) {
 #[test]
 fn reservations_share_the_room_and_repetitions_change_nothing() {
     let mut world = limited(|_| {});
-    for number in [1, 1, 2] {
+    for number in [1, 1] {
         world.accept(operator("ann"), reserve(number, 1));
     }
+    world.refuse("E1802", operator("ann"), reserve(2, 1));
+    world.accept(
+        operator("ann"),
+        Reserve {
+            wanted: 300,
+            ..reserve(2, 1)
+        },
+    );
     world.accept(Actor::System, command("extend", 1));
     assert_eq!(used(&world), (0, 1_000));
     world.refuse("E1802", operator("ann"), reserve(3, 1));
@@ -73,7 +81,13 @@ fn a_window_never_goes_back_and_open_calls_cross_it() {
     world.accept(operator("ann"), reserve(1, 1));
     world.accept(Actor::System, settle(1, 400, 1));
     world.accept(operator("ann"), reserve(2, 1));
-    world.accept(operator("ann"), reserve(3, DAY));
+    world.accept(
+        operator("ann"),
+        Reserve {
+            wanted: 400,
+            ..reserve(3, DAY)
+        },
+    );
     assert_eq!(used(&world), (0, 1_000));
     world.accept(Actor::System, settle(3, 400, DAY));
     world.accept(Actor::System, settle(2, 600, 1));
@@ -87,15 +101,9 @@ fn a_window_never_goes_back_and_open_calls_cross_it() {
 
 #[test]
 fn a_new_limit_keeps_the_counts_unless_they_are_reset() {
-    let mut world = limited(|it| it.requests = Some(1));
-    let raised = budget(|it| it.requests = Some(2));
-    world.accept(
-        operator("ann"),
-        Reserve {
-            wanted: 0,
-            ..reserve(1, 1)
-        },
-    );
+    let mut world = limited(|it| (it.tokens, it.requests) = (None, Some(1)));
+    let raised = budget(|it| (it.tokens, it.requests) = (None, Some(2)));
+    world.accept(operator("ann"), reserve(1, 1));
     world.accept(operator("root"), raised.clone());
     world.accept(operator("ann"), reserve(2, 1));
     world.refuse("E1801", operator("ann"), reserve(3, 1));
@@ -137,7 +145,7 @@ fn a_budget_counts_whom_it_names() {
 
 #[test]
 fn calls_stay_within_the_callers_projects() {
-    let (mut world, within) = (limited(|_| {}), |name: &str| Reserve {
+    let (mut world, within) = (limited(|it| it.tokens = Some(9_000)), |name: &str| Reserve {
         project: name.to_owned(),
         ..reserve(1, 1)
     });

@@ -56,6 +56,9 @@ pub(crate) struct Set {
     /// How long it may be silent before it counts as failed
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_limit)]
     idle_timeout: Duration,
+    /// Tokens of an answer that budgets reserve at a time; more for hidden reasoning
+    #[arg(long, value_name = "TOKENS", default_value_t = 512)]
+    step: u32,
 }
 
 #[derive(Serialize)]
@@ -67,6 +70,7 @@ struct ProviderView {
     priority: u32,
     loopback: bool,
     timeout_ms: u64,
+    step: u32,
     problem: String,
 }
 
@@ -80,6 +84,7 @@ impl From<wire::ProviderInfo> for ProviderView {
             priority: it.priority,
             loopback: it.loopback,
             timeout_ms: it.timeout_ms,
+            step: it.step,
             problem: it.problem,
         }
     }
@@ -143,6 +148,7 @@ async fn set(global: &Global, client: &Client, it: Set) -> Result {
         priority: it.priority,
         loopback: it.loopback,
         timeout_ms: millis(it.idle_timeout),
+        step: it.step,
     };
     show_change(global, "provider", &it.name, client.set_provider(request).await?)?;
     let all = client.list_providers().await.unwrap_or_default().providers;

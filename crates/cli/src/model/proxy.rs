@@ -50,7 +50,7 @@ struct Proxy {
     options: Options,
 }
 
-pub(super) async fn serve(global: &Global, mut session: Session, options: Options) -> Result {
+pub(super) async fn serve(global: &Global, session: Session, options: Options) -> Result {
     session.client.list_providers().await?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port))
         .await
@@ -80,11 +80,19 @@ pub(super) async fn serve(global: &Global, mut session: Session, options: Option
         .fallback(missing)
         .with_state(Arc::new(Proxy { client, options }));
     tokio::spawn(axum::serve(listener.tap_io(|socket| drop(socket.set_nodelay(true))), router).into_future());
+    session.close().await;
     loop {
-        session.close().await;
-        session = global.open()?;
-        newest.send_replace(session.client.clone());
         tokio::time::sleep(REOPEN).await;
+        match global.open() {
+            Ok(session) => {
+                newest.send_replace(session.client.clone());
+                session.close().await;
+            }
+            Err(failure) => note(&format!(
+                "going on with the context as it was: {}",
+                failure.words()
+            )),
+        }
     }
 }
 
@@ -102,6 +110,17 @@ async fn answer(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
 }
 
 fn told(error: palyra_client::Error) -> ApiError {
+    // A replica answers every other fault of a request in the form of the OpenAI API itself.
+    if error.class == Class::Invalid {
+        return ApiError::new(
+            413,
+            "request_too_large",
+            format!(
+                "{}; `limits.message` in palyrad.toml sets the size",
+                error.message
+            ),
+        );
+    }
     ApiError::of_class(error.class.as_str(), &error.code, &error.message, &error.next)
 }
 

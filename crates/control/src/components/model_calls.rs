@@ -1,6 +1,7 @@
 //! The model calls that this replica relays, where a repetition finds them; and the seam to providers' sockets.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -18,6 +19,10 @@ use crate::base::error::Error;
 
 /// Calls that one replica relays at a time.
 const RUNNING_MAX: usize = 1_024;
+/// Bytes that their requests and answers may take together.
+const MEMORY_MAX: usize = 1 << 30;
+/// How long calls that were cut off may take to settle, and the pause between two looks at them.
+const SETTLING: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 /// How long a finished answer waits for a retry: longer than the pauses of the usual clients.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 /// Finished answers that are kept, and the bytes of each.
@@ -45,6 +50,8 @@ pub struct Upstream {
     pub status: u16,
     /// The content type.
     pub content_type: String,
+    /// The seconds in `Retry-After`.
+    pub retry_after: Option<u64>,
     /// The body.
     pub body: BoxStream<'static, Result<Bytes, String>>,
 }
@@ -64,6 +71,10 @@ pub(crate) struct Progress {
 pub(crate) struct ModelCalls {
     pub(crate) client: OnceLock<ProviderClient>,
     known: Mutex<Known>,
+    /// Bytes that running calls hold.
+    memory: AtomicUsize,
+    /// Becomes true when a stopping replica waits for its calls no longer.
+    pub(crate) cut_off: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -76,7 +87,45 @@ struct Known {
 /// The reader of a call, and its writer if the call is new.
 type Joined = (watch::Receiver<Progress>, Option<watch::Sender<Progress>>);
 
+/// The memory of one call, which is free again when this is dropped.
+pub(crate) struct Share<'a> {
+    all: &'a AtomicUsize,
+    bytes: usize,
+}
+
+impl Share<'_> {
+    /// Whether there is room for so many bytes in all.
+    pub(crate) fn grow_to(&mut self, bytes: usize) -> bool {
+        let more = bytes.saturating_sub(self.bytes);
+        self.bytes += more;
+        self.all.fetch_add(more, Ordering::Relaxed) + more <= MEMORY_MAX
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 impl ModelCalls {
+    pub(crate) fn share(&self) -> Share<'_> {
+        Share {
+            all: &self.memory,
+            bytes: 0,
+        }
+    }
+
+    /// Lets calls finish until `deadline`, and has the others settle while the log still takes entries.
+    pub(crate) async fn drain(&self, deadline: Instant) {
+        for until in [deadline, deadline + SETTLING.0] {
+            while self.running() > 0 && platform::now() < until {
+                platform::sleep(SETTLING.1).await;
+            }
+            self.cut_off.send_replace(true);
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -117,5 +166,20 @@ impl ModelCalls {
 
     pub(crate) fn running(&self) -> usize {
         self.lock().running.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_share_the_memory_and_give_it_back() {
+        let calls = ModelCalls::default();
+        let mut first = calls.share();
+        assert!(first.grow_to(1) && first.grow_to(MEMORY_MAX));
+        assert!(!calls.share().grow_to(1));
+        drop(first);
+        assert!(calls.share().grow_to(MEMORY_MAX));
     }
 }

@@ -14,6 +14,8 @@ use crate::control::Control;
 const TEST: &str = "test";
 /// A provider's silence, unless it is set: a local model may have to be loaded first.
 const TIMEOUT: u64 = 2 * limits::MINUTE;
+/// A provider's step, unless it is set: some seconds of a fast model.
+pub(super) const STEP: u32 = 512;
 
 pub(super) type Change = Result<wire::SettingChange, Error>;
 
@@ -98,6 +100,7 @@ impl Control {
             models: request.models.iter().map(offer).collect(),
             secret: request.secret.trim().to_owned(),
             priority: request.priority,
+            step: if request.step == 0 { STEP } else { request.step },
             loopback: request.loopback,
             timeout_ms: match request.timeout_ms {
                 0 => TIMEOUT,
@@ -161,6 +164,7 @@ impl Control {
             models: it.models.into_iter().map(typed).collect(),
             secret: it.secret,
             priority: it.priority,
+            step: it.step,
             loopback: it.loopback,
             timeout_ms: it.timeout_ms,
         };

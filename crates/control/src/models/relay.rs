@@ -1,7 +1,7 @@
 //! One model call: reserve, ask the providers in turn, count what passes, settle.
 //!
-//! Invariants: no chunk reaches the client before its tokens are reserved; another provider is asked only while the
-//! client has nothing; the answer's end follows its settlement.
+//! Invariants: no chunk of a provider's stream reaches the client before its tokens are reserved; another provider is
+//! asked only while the client has nothing; the answer's end follows its settlement.
 
 use std::time::Duration;
 
@@ -13,14 +13,15 @@ use palyra_state::models::{self, Extend, Provider, Reserve, Settle};
 use palyra_state::{Actor, Command, Digest, Id, Reply, limits};
 use tokio::sync::watch;
 
-use super::Order;
+use super::providers::STEP;
 use super::upstream::Fault;
+use super::{Order, is_only_held};
 use crate::base::error::Error;
-use crate::components::model_calls::Progress;
+use crate::components::model_calls::{Progress, Share};
 use crate::control::Control;
 
-/// Tokens of an answer that are reserved at a time: some seconds of a fast model.
-const STEP: u32 = 512;
+/// How long an answer pauses for tokens that other calls hold, and the pause between two tries.
+const CONTENTION: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(500));
 /// How long a call outlives its last reader, so that a client's retry can join it.
 const GRACE: Duration = Duration::from_secs(3);
 /// How long an entry is proposed again, which outlasts an election; and the pause in between.
@@ -36,6 +37,8 @@ struct Relay<'a> {
     order: &'a Order,
     progress: &'a watch::Sender<Progress>,
     reserved: u32,
+    step: u32,
+    memory: Share<'a>,
     /// Bytes that the client has got.
     sent: usize,
     /// The settlement, should the call end now.
@@ -53,6 +56,12 @@ pub(super) async fn run(control: Control, key: Digest, order: Order, progress: w
         order: &order,
         progress: &progress,
         reserved: 0,
+        step: offering(&control, &order)
+            .iter()
+            .map(|(provider, _)| provider.step)
+            .max()
+            .unwrap_or(STEP),
+        memory: control.model_calls().share(),
         sent: 0,
         account,
     };
@@ -66,13 +75,47 @@ pub(super) async fn run(control: Control, key: Digest, order: Order, progress: w
         Err(Fault::Cluster(error)) if error.is_retryable() => end = Err(error),
         Err(Fault::Cluster(error)) => relay.refuse(control.api_error(&error)),
         Err(Fault::Request(error)) => relay.refuse(error),
-        Err(Fault::Provider(causes)) => {
-            let message =
-                format!("{NO_PROVIDER}: the model gave no whole answer: {causes}; see `palyra provider ls`");
-            relay.refuse(ApiError::new(502, NO_PROVIDER, message));
-        }
+        Err(Fault::Provider(causes)) => relay.refuse(unanswered(502, &causes, 1)),
+        Err(Fault::Throttled(causes, seconds)) => relay.refuse(unanswered(429, &causes, seconds)),
     }
     progress.send_modify(|progress| progress.end = Some(end));
+}
+
+fn unanswered(status: u16, causes: &str, retry_after: u64) -> ApiError {
+    let message =
+        format!("{NO_PROVIDER}: the model gave no whole answer: {causes}; see `palyra provider ls`");
+    ApiError {
+        retry_after: Some(retry_after),
+        ..ApiError::new(status, NO_PROVIDER, message)
+    }
+}
+
+/// The providers of the call's model, each with its own name for it.
+fn offering(control: &Control, order: &Order) -> Vec<(Provider, String)> {
+    let with_name = |provider: Provider| {
+        let name = provider
+            .models
+            .iter()
+            .find(|offer| offer.name == order.request.model)?
+            .upstream
+            .clone();
+        Some((provider, name))
+    };
+    control
+        .replica()
+        .look(models::providers)
+        .into_iter()
+        .filter_map(with_name)
+        .collect()
+}
+
+/// Goes on proposing a settlement through an outage, after which the call would be charged as reserved.
+async fn settle_later(control: Control, account: Settle) {
+    while !control.is_stopping()
+        && persist(&control, control.as_replica(), account.clone().into())
+            .await
+            .is_err_and(|error| error.is_retryable())
+    {}
 }
 
 /// Proposes a command whose repetition changes nothing, and returns the tokens that the call holds.
@@ -145,6 +188,12 @@ impl Relay<'_> {
             project,
             task_id,
         } = self.order;
+        if !self.memory.grow_to(request.footprint) {
+            return Err(Error::Busy {
+                what: "bytes in model calls",
+            }
+            .into());
+        }
         let with_answer = |most| {
             request
                 .prompt_tokens
@@ -156,10 +205,10 @@ impl Relay<'_> {
             project: project.clone(),
             task_id: *task_id,
             least: with_answer(1),
-            wanted: with_answer(STEP),
+            wanted: with_answer(self.step),
             civil_at: control.civil_time().await?,
         };
-        let mut stopping = control.stopping();
+        let mut cut_off = control.model_calls().cut_off.subscribe();
         let outcome = match persist(control, actor.clone(), reserve.into()).await {
             Err(refusal) if !refusal.is_retryable() => return Err(refusal.into()),
             // The reservation may be in the log.
@@ -172,7 +221,7 @@ impl Relay<'_> {
                         "abandoned".clone_into(&mut self.account.outcome);
                         Err(Fault::Provider("its client had left".to_owned()))
                     }
-                    _ = stopping.wait_for(|stops| *stops) => Err(Error::Unavailable { leader_hint: None }.into()),
+                    _ = cut_off.wait_for(|is_cut| *is_cut) => Err(Error::Unavailable { leader_hint: None }.into()),
                     error = renew(control, call_id) => Err(error.into()),
                     () = platform::sleep(CALL_MAX) => Err(Fault::Provider("it took more than an hour".to_owned())),
                     outcome = Box::pin(self.ask_in_turn()) => outcome,
@@ -181,33 +230,33 @@ impl Relay<'_> {
         };
         self.account.civil_at = control.civil_estimate();
         if let Err(error) = persist(control, control.as_replica(), self.account.clone().into()).await {
-            tracing::warn!(%call_id, %error, "a model call is not settled, and will be charged as reserved");
+            tracing::warn!(%call_id, %error, "a model call is not settled yet");
+            platform::spawn(settle_later(control.clone(), self.account.clone())).detach();
         }
         outcome
     }
 
     async fn ask_in_turn(&mut self) -> Result<String, Fault> {
-        let mut causes = Vec::new();
-        for provider in self.control.replica().look(models::providers) {
-            let Some(offer) = provider
-                .models
-                .iter()
-                .find(|offer| offer.name == self.order.request.model)
-            else {
-                continue;
-            };
-            match self.ask(&provider, &offer.upstream).await {
-                Err(Fault::Provider(cause)) => {
-                    tracing::warn!(provider = provider.name, cause, "a provider has failed");
-                    causes.push(format!("{}: {cause}", provider.name));
+        let (mut causes, mut pauses) = (Vec::new(), Vec::new());
+        for (provider, model) in offering(self.control, self.order) {
+            let cause = match self.ask(&provider, &model).await {
+                Err(Fault::Provider(cause)) => cause,
+                Err(Fault::Throttled(cause, seconds)) => {
+                    pauses.push(seconds);
+                    cause
                 }
                 outcome => return outcome,
-            }
+            };
+            tracing::warn!(provider = provider.name, cause, "a provider has failed");
+            causes.push(format!("{}: {cause}", provider.name));
             if self.sent > 0 {
                 break;
             }
         }
-        Err(Fault::Provider(causes.join("; ")))
+        Err(match pauses.into_iter().min() {
+            Some(seconds) => Fault::Throttled(causes.join("; "), seconds.min(CALL_MAX.as_secs())),
+            None => Fault::Provider(causes.join("; ")),
+        })
     }
 
     async fn ask(&mut self, provider: &Provider, model: &str) -> Result<String, Fault> {
@@ -219,10 +268,8 @@ impl Relay<'_> {
             self.control.civil_estimate() / 1_000,
         );
         let with_prompt = earlier.saturating_add(request.prompt_tokens);
-        if !self.covers(with_prompt).await? {
-            return Err(Fault::Provider(
-                "the budget has no room for another try".to_owned(),
-            ));
+        if let Some(cause) = self.shortage(with_prompt).await? {
+            return Err(Fault::Provider(cause));
         }
         self.account.provider.clone_from(&provider.name);
         (self.account.tokens, self.account.is_estimate) = (with_prompt, true);
@@ -241,18 +288,29 @@ impl Relay<'_> {
                     ));
                 }
             };
-            if answer.overruns_with(&chunk)
-                || !self
-                    .covers(self.account.tokens.saturating_add(tokens_of_chunk(&chunk)))
-                    .await?
+            let cut = if answer.overruns_with(&chunk) {
+                Some("it has reached the request's limit".to_owned())
+            } else if !self
+                .memory
+                .grow_to(request.footprint + 2 * (source.received() + self.sent))
             {
+                return Err(Fault::Provider(
+                    "this replica has no room for its answer".to_owned(),
+                ));
+            } else {
+                match tokens_of_chunk(&chunk) {
+                    0 => None,
+                    more => self.shortage(self.account.tokens.saturating_add(more)).await?,
+                }
+            };
+            if cut.is_some() {
                 "cut".clone_into(&mut self.account.outcome);
-                return Ok(answer.end(true));
+                return Ok(answer.end(cut.as_deref()));
             }
             self.send(answer.push(chunk));
             self.account.tokens = earlier.saturating_add(answer.estimated_tokens());
         }
-        let rest = answer.end(false);
+        let rest = answer.end(None);
         if let Some(reported) = answer.reported_tokens() {
             (self.account.tokens, self.account.is_estimate) = (earlier.saturating_add(reported), earlier > 0);
         }
@@ -260,17 +318,25 @@ impl Relay<'_> {
         Ok(rest)
     }
 
-    /// Whether the reservation holds so many tokens, after a further step if need be.
-    async fn covers(&mut self, tokens: u32) -> Result<bool, Error> {
-        if tokens > self.reserved {
-            self.reserved = extend(
-                self.control,
-                self.account.call_id,
-                tokens.saturating_add(STEP - 1),
-            )
-            .await?;
+    /// Why the reservation cannot hold so many tokens, even with a further step.
+    async fn shortage(&mut self, tokens: u32) -> Result<Option<String>, Error> {
+        let (control, call_id, began) = (self.control, self.account.call_id, platform::now());
+        while tokens > self.reserved {
+            self.reserved = extend(control, call_id, tokens.saturating_add(self.step - 1)).await?;
+            let may_wait = began.elapsed() < CONTENTION.0;
+            match control
+                .replica()
+                .look(|state| models::shortage(state, call_id, tokens, control.civil_estimate()))
+            {
+                _ if tokens <= self.reserved => {}
+                Some(refusal) if !(may_wait && is_only_held(&refusal)) => {
+                    return Ok(Some(refusal.to_string()));
+                }
+                None if !may_wait => return Ok(Some("its reservation has ended".to_owned())),
+                _ => platform::sleep(CONTENTION.1).await,
+            }
         }
-        Ok(tokens <= self.reserved)
+        Ok(None)
     }
 
     fn send(&mut self, text: String) {

@@ -23,11 +23,15 @@ use crate::control::Control;
 const ANSWER_MAX: usize = 64 << 20;
 /// Characters of a provider's error that are passed on.
 const ERROR_MAX: usize = 1_000;
+/// A word of an error with so many characters of the key is not passed on.
+const KEY_PART: usize = 8;
 
 /// Why a call has no answer.
 pub(super) enum Fault {
     /// The provider has failed, and another may not.
     Provider(String),
+    /// The provider asks for a pause of so many seconds.
+    Throttled(String, u64),
     /// The provider refuses the request itself.
     Request(ApiError),
     /// The cluster refuses it, or cannot count it.
@@ -95,6 +99,7 @@ fn test_upstream(path: &str, body: &Value) -> Upstream {
     });
     Upstream {
         status: 200,
+        retry_after: None,
         content_type: EVENT_STREAM.to_owned(),
         body: body.boxed(),
     }
@@ -190,6 +195,7 @@ impl Control {
                         &code,
                         format!("{}: {message}", provider.name),
                     )),
+                    429 => Fault::Throttled(message, source.upstream.retry_after.unwrap_or(1)),
                     _ => Fault::Provider(message),
                 })
             }
@@ -198,6 +204,10 @@ impl Control {
 }
 
 impl Source {
+    pub(super) fn received(&self) -> usize {
+        self.received
+    }
+
     pub(super) fn is_done(&self) -> bool {
         self.decoder.is_done() && self.has_ended
     }
@@ -205,7 +215,7 @@ impl Source {
     /// The next chunk; none at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Value>, String> {
         match self.next_object().await? {
-            Some(told) if !told["error"].is_null() => {
+            Some(told) if !told["error"].is_null() || told["choices"][0]["finish_reason"] == "error" => {
                 self.has_ended = false;
                 Err(self.message_of(&told))
             }
@@ -244,11 +254,26 @@ impl Source {
     }
 
     fn without_key(&self, told: &str) -> String {
-        let told = if self.key.is_empty() {
-            told.to_owned()
-        } else {
-            told.replace(self.key.as_str(), "[redacted]")
+        let shown: String = told.chars().take(ERROR_MAX).collect();
+        let parts = || {
+            self.key
+                .as_bytes()
+                .windows(self.key.len().clamp(1, KEY_PART))
+                .filter_map(|part| str::from_utf8(part).ok())
         };
-        told.chars().take(ERROR_MAX).collect()
+        let words = shown.split(' ').map(|word| {
+            if parts().any(|part| word.contains(part)) {
+                "[redacted]"
+            } else {
+                word
+            }
+        });
+        let washed = words.collect::<Vec<_>>().join(" ");
+        // A key with spaces lies across words.
+        if parts().any(|part| washed.contains(part)) {
+            "[redacted]".to_owned()
+        } else {
+            washed
+        }
     }
 }

@@ -69,7 +69,7 @@ pub(super) fn next(model: &str, spec: &Spec, tape: &[Entry]) -> Next {
         .unwrap_or_default();
     let turns = tape
         .iter()
-        .filter(|entry| entry.kind() == Kind::ModelCall)
+        .filter(|entry| matches!(entry.kind(), Kind::ModelAnswer | Kind::ModelError))
         .count();
     Next::Record(match (last.kind(), pending.front()) {
         (Kind::Approval, _) => return Next::AwaitApproval(Step::new(Kind::Run, &last.tool, last.text)),
@@ -129,7 +129,12 @@ pub(super) fn answered(completion: &Value) -> Step {
     let choice = &completion["choices"][0];
     let message = choice["message"].to_string();
     let cause = match text(&choice["finish_reason"]) {
-        "length" => "the answer was cut at the limit of the model or of a budget".to_owned(),
+        "length" => format!(
+            "the answer was cut: {}",
+            completion[palyra_openai::CUT]
+                .as_str()
+                .unwrap_or("it is too long")
+        ),
         "content_filter" => "the provider has withheld the answer".to_owned(),
         _ if message.len() > limits::TAPE_TEXT => {
             format!("the answer has more than {} bytes", limits::TAPE_TEXT)
@@ -194,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_new_driver_repeats_a_model_call_and_no_job() {
-        let claimed_after = |kind| after(9, &[(kind, ""), (Kind::Claimed, "")]);
+        let claimed_after = |kind| after(1, &[(kind, ""), (Kind::Claimed, "")]);
         assert_eq!(
             claimed_after(Kind::ModelCall),
             Next::Record(Step::new(Kind::ModelCall, "", "m"))

@@ -173,6 +173,9 @@ impl Response {
         });
         self.body["status"] = status.into();
         self.body["incomplete_details"] = details;
+        if let Some(cause) = completion.get(crate::CUT) {
+            self.body[crate::CUT] = cause.clone();
+        }
         self.body["output"] = std::mem::take(&mut self.output).into();
         self.emit(status, json!({"response": self.body}));
         (std::mem::take(&mut self.events), self.body.take())

@@ -3,6 +3,7 @@
 use super::rules::check_model;
 use super::{Budget, Call, Charge, EACH, Expire, Extend, Reserve, Settle, Usage, Window, budgets, projects};
 use crate::access::{self, Role};
+use crate::ids::Id;
 use crate::policy::Principal;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
@@ -21,8 +22,8 @@ struct Account {
 }
 
 impl Account {
-    fn open(txn: &Txn<'_>, budget: Budget, holder: &str, civil_at: u64) -> Account {
-        let stored = BUDGET_USAGE.get(txn, (Text(&budget.name), holder));
+    fn open(r: &dyn Read, budget: Budget, holder: &str, civil_at: u64) -> Account {
+        let stored = BUDGET_USAGE.get(r, (Text(&budget.name), holder));
         let usage = Usage {
             holder: holder.to_owned(),
             ..stored.unwrap_or_default()
@@ -32,12 +33,12 @@ impl Account {
     }
 
     /// The accounts of a call, without those whose budget was removed or counts something else by now.
-    fn of(txn: &Txn<'_>, call: &Call, civil_at: u64) -> Vec<Account> {
+    fn of(r: &dyn Read, call: &Call, civil_at: u64) -> Vec<Account> {
         let open = |charge: &Charge| {
             let budget = BUDGETS
-                .get(txn, charge.budget.as_str())
+                .get(r, charge.budget.as_str())
                 .filter(|budget| budget.serial == charge.serial)?;
-            Some(Account::open(txn, budget, &charge.holder, civil_at))
+            Some(Account::open(r, budget, &charge.holder, civil_at))
         };
         call.charges.iter().filter_map(open).collect()
     }
@@ -56,11 +57,19 @@ impl Account {
         );
     }
 
-    fn refusal(&self, txn: &Txn<'_>, least: u64) -> Option<Reject> {
+    /// A call that others leave less than it wants waits for them, or it would be cut in a budget that is hardly used.
+    fn refusal(&self, r: &dyn Read, least: u64, wanted: u64) -> Option<Reject> {
         let Account { budget, usage } = self;
         let (unit, limit, used, held, needed) = match (budget.requests, budget.tokens) {
             (Some(limit), _) if usage.requests >= limit => ("requests", limit, usage.requests, 0, 1),
             (_, Some(limit)) if self.room() < least => ("tokens", limit, usage.spent, usage.reserved, least),
+            (_, Some(limit)) if self.room() < wanted && usage.reserved > 0 => (
+                "tokens",
+                limit,
+                usage.spent,
+                usage.reserved,
+                wanted.min(limit.saturating_sub(usage.spent)),
+            ),
             _ => return None,
         };
         let may_pass_soon = used + needed <= limit || (budget.window() == Window::Minute && needed <= limit);
@@ -79,10 +88,23 @@ impl Account {
                 &held,
                 &needed,
                 &usage.until,
-                &admins(txn),
+                &admins(r),
             ],
         ))
     }
+}
+
+/// Why an open call cannot hold so many tokens in all.
+#[must_use]
+pub fn shortage(r: &dyn Read, call_id: Id, tokens: u32, civil_at: u64) -> Option<Reject> {
+    let call = MODEL_CALLS.get(r, call_id)?;
+    Account::of(r, &call, civil_at)
+        .into_iter()
+        .find_map(|mut account| {
+            account.budget.requests = None;
+            account.usage.reserved -= u64::from(call.reserved);
+            account.refusal(r, tokens.into(), 0)
+        })
 }
 
 fn admins(r: &dyn Read) -> String {
@@ -158,7 +180,7 @@ pub(super) fn reserve(txn: &mut Txn<'_>, command: &Reserve) -> Result<Reply, Rej
     // A lasting refusal comes first, so that the client does not wait for a passing one in vain.
     let refusals = accounts
         .iter()
-        .filter_map(|account| account.refusal(txn, command.least.into()));
+        .filter_map(|account| account.refusal(txn, command.least.into(), command.wanted.into()));
     if let Some(refusal) = refusals.min_by_key(|refusal| refusal.kind() == Code::RateLimited) {
         return Err(refusal);
     }

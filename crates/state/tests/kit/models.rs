@@ -80,6 +80,7 @@ pub fn command(verb: &str, number: u64) -> Command {
                 priority: 1,
                 loopback: true,
                 timeout_ms: 1_000,
+                step: 512,
             };
             SetProvider { provider }.into()
         }
