@@ -4,6 +4,8 @@
 //! What never lives here: domains. Invariants: every proposal carries a request id; an outcome that is not
 //! known is said to be unknown; what a caller reads after its own write contains the write.
 
+mod level;
+
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -13,7 +15,7 @@ use palyra_pki::{Authority, Kek, TrustBundle, TrustDomain};
 use palyra_platform as platform;
 use palyra_proto::common::v1::{Consistency, ReadInfo, ReadOptions, WriteInfo};
 use palyra_replica::{ProposeError, Replica, View};
-use palyra_state::{Actor, Code, Command, Envelope, Id, Read, Reject, Reply, ca, cluster};
+use palyra_state::{Actor, Command, Envelope, Id, Read, Reply, ca};
 use tokio::sync::{Semaphore, watch};
 
 use crate::base::convert::millis;
@@ -435,17 +437,6 @@ impl Control {
         }
     }
 
-    /// Replicas of an older version would stop at a command that they do not know. The cluster's feature level only
-    /// rises, so that what it was seen to be need not be looked at again.
-    pub(crate) fn check_level(&self, command: &Command) -> Result<(), Error> {
-        let needed = command.feature_level();
-        if needed > self.inner.level.load(Ordering::Relaxed) {
-            self.replica().look(|state| check_level(state, command))?;
-            self.inner.level.fetch_max(needed, Ordering::Relaxed);
-        }
-        Ok(())
-    }
-
     /// Proposes a command and waits for its outcome.
     pub(crate) async fn propose(
         &self,
@@ -454,7 +445,9 @@ impl Control {
         command: impl Into<Command>,
     ) -> Result<Written, Error> {
         let envelope = Envelope::new(request_id, actor, command);
-        self.check_level(&envelope.command)?;
+        if self.check_level(&envelope.command).is_err() {
+            Box::pin(self.await_level(&envelope.command)).await?;
+        }
         if self.disk().refuses(&envelope.command) {
             return Err(Refusal::DiskFull.into());
         }
@@ -579,22 +572,4 @@ pub(crate) fn bounded_wait(asked_ms: u64, default: Duration, most: Duration) -> 
         Duration::from_millis(asked_ms)
     };
     asked.min(most)
-}
-
-/// [`cluster::check_level`], and names the replicas that have to be updated first.
-fn check_level(state: &dyn Read, command: &Command) -> Result<(), Reject> {
-    cluster::check_level(state, command).map_err(|_| {
-        let needed = command.feature_level();
-        let has = cluster::cluster(state).map_or(0, |born| born.feature_level);
-        let behind: Vec<String> = cluster::replicas(state)
-            .into_iter()
-            .filter(|replica| replica.is_member() && replica.understands() < needed)
-            .map(|replica| replica.name)
-            .collect();
-        let has = match behind.as_slice() {
-            [] => format!("{has}, for a moment yet"),
-            names => format!("{has}, which is all that {} can do", names.join(", ")),
-        };
-        Reject::new(Code::FeatureMissing, [&command.name(), &needed, &has])
-    })
 }
