@@ -262,7 +262,7 @@ fn histories_reach_every_command_and_every_end() {
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-    for length in [240; 64].into_iter().chain([42; 8]) {
+    for length in [240; 64].into_iter().chain([42; 8]).chain([236; 4]) {
         let steps = prop::collection::vec(step(), length)
             .new_tree(&mut runner)
             .unwrap()

@@ -176,6 +176,8 @@ impl World {
 fn has_renewed(applied: &Applied) -> bool {
     match &applied.reply {
         Ok(Reply::LeasesRenewed(reply)) => reply.renewals.iter().any(|renewal| renewal.refusal.is_none()),
+        // The reservation of a model call has no row either.
+        Ok(Reply::Counted(held)) => held.count > 0,
         _ => false,
     }
 }
