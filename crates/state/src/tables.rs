@@ -19,18 +19,253 @@ use crate::{
     models, nodes, pairing, policy, schedules, tasks, vault,
 };
 
-/// Bookkeeping of the state machine: clock, position, hash, journal head.
-pub const META: Table<meta::Meta> = Table::new(0x01, "meta");
-/// Remembered requests by (actor, request id).
-pub const REQUESTS_SEEN: Table<dedup::Seen> = Table::new(0x02, "requests_seen");
-/// Remembered requests by (age, request id, actor): the order in which they are forgotten.
-pub const REQUESTS_BY_AGE: Table<Present> = Table::new(0x03, "requests_by_age");
-/// What is remembered of each actor's requests.
-pub const REQUESTERS: Table<dedup::Requester> = Table::new(0x04, "requesters");
-/// Remembered idempotency keys by (account, log index, request id): the order in which one actor's are forgotten.
-pub const REQUEST_KEYS: Table<Present> = Table::new(0x0A, "request_keys");
-/// Journal rows by cursor.
-pub const JOURNAL: Table<journal::Row> = Table::new(0x05, "journal");
+/// Declares each table as a constant, and lists all of them in [`ALL`].
+macro_rules! tables {
+    ($($(#[$doc:meta])* $tag:literal $table:ident $name:literal: $value:ty;)*) => {
+        $($(#[$doc])* pub const $table: Table<$value> = Table::new($tag, $name);)*
+
+        /// Tag and name of every table, in order of tags.
+        pub const ALL: &[(u8, &str)] = &[$($table.entry()),*];
+    };
+}
+
+tables! {
+    /// Bookkeeping of the state machine: clock, position, hash, journal head.
+    0x01 META "meta": meta::Meta;
+    /// Remembered requests by (actor, request id).
+    0x02 REQUESTS_SEEN "requests_seen": dedup::Seen;
+    /// Remembered requests by (age, request id, actor): the order in which they are forgotten.
+    0x03 REQUESTS_BY_AGE "requests_by_age": Present;
+    /// What is remembered of each actor's requests.
+    0x04 REQUESTERS "requesters": dedup::Requester;
+    /// Journal rows by cursor.
+    0x05 JOURNAL "journal": journal::Row;
+    /// Remembered idempotency keys by (account, log index, request id): the order in which one actor's are forgotten.
+    0x0A REQUEST_KEYS "request_keys": Present;
+    /// The cluster.
+    0x10 CLUSTER "cluster": cluster::Cluster;
+    /// Replicas by id.
+    0x11 REPLICAS "replicas": cluster::Replica;
+    /// Join tokens by id.
+    0x12 JOIN_TOKENS "join_tokens": cluster::JoinToken;
+    /// Operators by name.
+    0x18 OPERATORS "operators": access::Operator;
+    /// Tokens by key.
+    0x19 TOKENS "tokens": access::Token;
+    /// Keys of tokens by (operator, name).
+    0x1A TOKENS_OF "tokens_of": access::TokenKey;
+    /// Devices by id.
+    0x20 DEVICES "devices": identity::Device;
+    /// Certificates by fingerprint.
+    0x21 CERTIFICATES "certificates": identity::Certificate;
+    /// Fingerprints by (kind, subject).
+    0x22 CERTIFICATES_OF "certificates_of": Present;
+    /// Device ids by public key, revoked ones included.
+    0x23 DEVICE_KEYS "device_keys": identity::KeyOwner;
+    /// What the whole cluster holds certificates to.
+    0x24 CERTIFICATE_POLICY "certificate_policy": identity::CertificatePolicy;
+    /// Devices that have a name, by (name, id).
+    0x25 DEVICES_BY_NAME "devices_by_name": Present;
+    /// Removed devices by id.
+    0x26 BANS "bans": identity::Ban;
+    /// Removed devices whose certificates have not been forgotten, by (when they have expired, device id).
+    0x27 BANS_DUE "bans_due": Present;
+    /// Pairing codes by id.
+    0x28 CODES "codes": pairing::Code;
+    /// Ids of open codes.
+    0x29 CODES_OPEN "codes_open": Present;
+    /// Pairing requests by id.
+    0x2A PAIRINGS "pairings": pairing::Request;
+    /// Ids of pending pairing requests by device id.
+    0x2B PAIRINGS_PENDING "pairings_pending": pairing::Pending;
+    /// Counters of pairing.
+    0x2C PAIRING_TOTALS "pairing_totals": pairing::Totals;
+    /// Nodes by device id.
+    0x30 NODES "nodes": nodes::Node;
+    /// Device ids of live sessions by replica.
+    0x31 SESSIONS_OF "sessions_of": Present;
+    /// Counters of the registry.
+    0x32 NODE_TOTALS "node_totals": nodes::Totals;
+    /// Device ids by (time, device id) of nodes whose status time alone changes then.
+    0x33 NODES_DUE "nodes_due": Present;
+    /// Device ids by (status, device id).
+    0x34 NODES_BY_STATUS "nodes_by_status": Present;
+    /// How many sessions each replica holds, by replica.
+    0x35 SESSION_COUNTS "session_counts": nodes::SessionCount;
+    /// Dispatches by id.
+    0x38 DISPATCHES "dispatches": dispatch::Dispatch;
+    /// Payloads by dispatch id.
+    0x39 PAYLOADS "payloads": Blob;
+    /// Results by dispatch id.
+    0x3A RESULTS "results": Blob;
+    /// Open dispatches by (device id, dispatch id).
+    0x3B QUEUES "queues": Present;
+    /// How long each queue is, by device id.
+    0x3C QUEUE_LENGTHS "queue_lengths": dispatch::QueueLength;
+    /// Open dispatches by (deadline, dispatch id).
+    0x3D DEADLINES "deadlines": Present;
+    /// All dispatches by (state, dispatch id).
+    0x3E DISPATCHES_BY_STATE "dispatches_by_state": Present;
+    /// All dispatches by (device id, dispatch id).
+    0x3F DISPATCHES_OF "dispatches_of": Present;
+    /// Ended dispatches by (end, dispatch id): the order in which they are forgotten.
+    0x40 FINISHED "finished": Present;
+    /// Counters of dispatches.
+    0x41 DISPATCH_TOTALS "dispatch_totals": dispatch::Totals;
+    /// Dispatches that wait for a slot, in dispatch order: by (device id, capability, rank, order, dispatch id).
+    0x42 WAITING "waiting": Present;
+    /// Dispatches that wait for their next attempt, by (first moment for it, dispatch id).
+    0x43 DELAYED "delayed": Present;
+    /// How many dispatches are with a node, and how many wait, by (device id, capability).
+    0x44 LOADS "loads": dispatch::Load;
+    /// Last lines of programs by dispatch id.
+    0x45 LOG_TAILS "log_tails": Blob;
+    /// Where the authorities stand.
+    0x48 CA "ca": ca::Ca;
+    /// Roots by number, retired ones too.
+    0x49 ROOTS "roots": ca::Root;
+    /// Authorities by (replica, number).
+    0x4A AUTHORITIES "authorities": ca::Authority;
+    /// What devices acknowledged, by id.
+    0x4B DEVICE_ACKS "device_acks": ca::Ack;
+    /// What operators and replicas acknowledged, by (kind, name).
+    0x4C MEMBER_ACKS "member_acks": ca::Ack;
+    /// Published lists of revoked certificates by (replica or 0 for a root, number).
+    0x4D CRLS "crls": ca::Crl;
+    /// Certificates that were issued by ((replica, number, end), fingerprint), until some time after they expired.
+    0x4E ISSUED "issued": Present;
+    /// Certificates that were revoked by ((replica, number, end), fingerprint), until some time after they expired.
+    0x4F REVOKED "revoked": ca::RevokedCertificate;
+    /// What workers are held to.
+    0x50 FLEET_POLICY "fleet_policy": fleet::Policy;
+    /// Workers by id.
+    0x51 WORKERS "workers": fleet::Worker;
+    /// Workers by (lifecycle, id).
+    0x52 WORKERS_BY_LIFECYCLE "workers_by_lifecycle": Present;
+    /// Workers by (when time alone changes something of them, id).
+    0x53 WORKERS_DUE "workers_due": Present;
+    /// Workers that may be given a tool now, by (tool, 255 - evidence, slots used, newest fence, id): the order in
+    /// which they are asked.
+    0x54 WORKERS_READY "workers_ready": Present;
+    /// Counters of the fleet.
+    0x55 FLEET_TOTALS "fleet_totals": fleet::Totals;
+    /// Workers by (version of the policy that they were last checked against, id), of those with an accepted statement.
+    0x56 WORKERS_CHECKED "workers_checked": Present;
+    /// Runs by id.
+    0x58 RUNS "runs": leases::Run;
+    /// Parameters by run id.
+    0x59 RUN_PARAMS "run_params": Blob;
+    /// Results by run id.
+    0x5A RUN_RESULTS "run_results": Blob;
+    /// Last lines of programs by run id.
+    0x5B RUN_LOG_TAILS "run_log_tails": Blob;
+    /// Runs that wait for a worker, by (tool, what they ask of a worker, order, id).
+    0x5C RUNS_QUEUED "runs_queued": Present;
+    /// All runs by (state, id).
+    0x5D RUNS_BY_STATE "runs_by_state": Present;
+    /// Runs that have not ended by (deadline, id).
+    0x5E RUNS_DUE "runs_due": Present;
+    /// Ended runs by (end, id): the order in which they are forgotten.
+    0x5F RUNS_ENDED "runs_ended": Present;
+    /// Leases by id.
+    0x60 LEASES "leases": leases::Lease;
+    /// Leases that have not ended by (deadline, id).
+    0x61 LEASES_DUE "leases_due": Present;
+    /// Leases that have not ended by (worker, slot).
+    0x62 SLOTS "slots": leases::LeaseRef;
+    /// All leases by (run, id).
+    0x63 LEASES_OF "leases_of": Present;
+    /// Ended leases by (worker, end, id).
+    0x64 LEASES_ENDED "leases_ended": Present;
+    /// Counters of runs and leases.
+    0x65 LEASE_TOTALS "lease_totals": leases::Totals;
+    /// Pieces of files by (run, digest, number).
+    0x66 ARTIFACT_CHUNKS "artifact_chunks": Blob;
+    /// Files by (run, digest).
+    0x67 ARTIFACTS "artifacts": leases::Artifact;
+    /// Approvals by id.
+    0x68 APPROVALS "approvals": approvals::Approval;
+    /// All approvals by (state, id).
+    0x69 APPROVALS_BY_STATE "approvals_by_state": Present;
+    /// Approvals of grants that wait or stand, by (when that ends, id).
+    0x6A APPROVALS_DUE "approvals_due": Present;
+    /// Decisions that cover more than what was asked, by (operator, tool, session or nothing, risk,
+    /// u64::MAX - end, id): those that last are first.
+    0x6B APPROVALS_STANDING "approvals_standing": Present;
+    /// Grants by id.
+    0x6C GRANTS "grants": approvals::Grant;
+    /// Ids of grants by run.
+    0x6D GRANTS_OF_RUNS "grants_of_runs": approvals::GrantOfRun;
+    /// Grants that are pending or active by (end, id).
+    0x6E GRANTS_DUE "grants_due": Present;
+    /// What approvals are held to.
+    0x6F APPROVAL_POLICY "approval_policy": approvals::Policy;
+    /// Counters of approvals and grants.
+    0x70 APPROVAL_TOTALS "approval_totals": approvals::Totals;
+    /// Approvals that were decided or ended, by (when nothing can rest on them any more, id): the order in which they
+    /// are forgotten.
+    0x71 APPROVALS_ENDED "approvals_ended": Present;
+    /// Grants that were used or ended, by (when, id): the order in which they are forgotten.
+    0x72 GRANTS_ENDED "grants_ended": Present;
+    /// Grants that are pending or active by (operator, id).
+    0x73 GRANTS_LIVE_OF "grants_live_of": Present;
+    /// All grants by (state, id).
+    0x74 GRANTS_BY_STATE "grants_by_state": Present;
+    /// The newest version of the access policy.
+    0x78 POLICY_HEAD "policy_head": policy::Head;
+    /// Access policies by version.
+    0x79 POLICY_VERSIONS "policy_versions": policy::Revision;
+    /// Permits by the hash of version, principal, tool and worker.
+    0x7A POLICY_PERMITS "policy_permits": Present;
+    /// The key encryption keys.
+    0x7F KEKS "keks": vault::Keks;
+    /// Secrets by name.
+    0x80 SECRETS "secrets": vault::Secret;
+    /// Sealed values by (the secret's serial, version).
+    0x81 SECRET_VALUES "secret_values": Blob;
+    /// Secrets whose version in use is live, by (tool, name).
+    0x82 SECRETS_OF_TOOLS "secrets_of_tools": Present;
+    /// The egress policy in force.
+    0x89 EGRESS_POLICY "egress_policy": egress::Policy;
+    /// Proxies by device id.
+    0x8A EGRESS_PROXIES "egress_proxies": egress::Proxy;
+    /// What the cluster knows of its backups.
+    0x90 BACKUPS "backups": backup::Backups;
+    /// The last restore.
+    0x91 RESTORATION "restoration": backup::Restoration;
+    /// Schedules by name.
+    0x98 SCHEDULES "schedules": schedules::Schedule;
+    /// Schedules by (the civil time at which they have something to start, name).
+    0x99 SCHEDULES_DUE "schedules_due": Present;
+    /// The number of schedules.
+    0x9A SCHEDULE_TOTALS "schedule_totals": schedules::Totals;
+    /// Schedules that are not paused by (the civil time up to which their slots are used up, name).
+    0x9B SCHEDULES_SETTLED "schedules_settled": Present;
+    /// Providers of models by name.
+    0xA0 PROVIDERS "providers": models::Provider;
+    /// Projects by name.
+    0xA1 PROJECTS "projects": models::Project;
+    /// Budgets by name.
+    0xA2 BUDGETS "budgets": models::Budget;
+    /// Usages by (budget, holder).
+    0xA3 BUDGET_USAGE "budget_usage": models::Usage;
+    /// Open model calls by id.
+    0xA4 MODEL_CALLS "model_calls": models::Call;
+    /// Open model calls by (deadline, id).
+    0xA5 MODEL_CALLS_DUE "model_calls_due": Present;
+    /// Tasks by id.
+    0xA8 TASKS "tasks": tasks::Task;
+    /// Their specs by id.
+    0xA9 TASK_SPECS "task_specs": tasks::Spec;
+    /// Entries of tapes by (task, number).
+    0xAA TAPES "tapes": tasks::Entry;
+    /// Open tasks by id.
+    0xAB TASKS_OPEN "tasks_open": Present;
+    /// Ended tasks by (time, id).
+    0xAC TASKS_ENDED "tasks_ended": Present;
+    /// Number and size of the tasks.
+    0xAD TASK_TOTALS "task_totals": tasks::Totals;
+}
 
 /// Tags of tables that have few keys by their limits, such as [`crate::limits::DEDUP_MAX`], and that entries look into
 /// for what comes first: what was deleted lies before it in an engine, more of it with each entry. Whoever applies may
@@ -43,363 +278,6 @@ pub const TRUST: [u8; 2] = [0x20, 0x21];
 
 /// Tags of the tables that lists of nodes and devices are made of. Their keys are device ids.
 pub const BY_DEVICE: [u8; 3] = [DEVICES.tag, BANS.tag, NODES.tag];
-
-/// The cluster.
-pub const CLUSTER: Table<cluster::Cluster> = Table::new(0x10, "cluster");
-/// Replicas by id.
-pub const REPLICAS: Table<cluster::Replica> = Table::new(0x11, "replicas");
-/// Join tokens by id.
-pub const JOIN_TOKENS: Table<cluster::JoinToken> = Table::new(0x12, "join_tokens");
-
-/// Operators by name.
-pub const OPERATORS: Table<access::Operator> = Table::new(0x18, "operators");
-/// Tokens by key.
-pub const TOKENS: Table<access::Token> = Table::new(0x19, "tokens");
-/// Keys of tokens by (operator, name).
-pub const TOKENS_OF: Table<access::TokenKey> = Table::new(0x1A, "tokens_of");
-
-/// Devices by id.
-pub const DEVICES: Table<identity::Device> = Table::new(0x20, "devices");
-/// Certificates by fingerprint.
-pub const CERTIFICATES: Table<identity::Certificate> = Table::new(0x21, "certificates");
-/// Fingerprints by (kind, subject).
-pub const CERTIFICATES_OF: Table<Present> = Table::new(0x22, "certificates_of");
-/// Device ids by public key, revoked ones included.
-pub const DEVICE_KEYS: Table<identity::KeyOwner> = Table::new(0x23, "device_keys");
-/// What the whole cluster holds certificates to.
-pub const CERTIFICATE_POLICY: Table<identity::CertificatePolicy> = Table::new(0x24, "certificate_policy");
-/// Devices that have a name, by (name, id).
-pub const DEVICES_BY_NAME: Table<Present> = Table::new(0x25, "devices_by_name");
-/// Removed devices by id.
-pub const BANS: Table<identity::Ban> = Table::new(0x26, "bans");
-/// Removed devices whose certificates have not been forgotten, by (when they have expired, device id).
-pub const BANS_DUE: Table<Present> = Table::new(0x27, "bans_due");
-
-/// Pairing codes by id.
-pub const CODES: Table<pairing::Code> = Table::new(0x28, "codes");
-/// Ids of open codes.
-pub const CODES_OPEN: Table<Present> = Table::new(0x29, "codes_open");
-/// Pairing requests by id.
-pub const PAIRINGS: Table<pairing::Request> = Table::new(0x2A, "pairings");
-/// Ids of pending pairing requests by device id.
-pub const PAIRINGS_PENDING: Table<pairing::Pending> = Table::new(0x2B, "pairings_pending");
-/// Counters of pairing.
-pub const PAIRING_TOTALS: Table<pairing::Totals> = Table::new(0x2C, "pairing_totals");
-
-/// Nodes by device id.
-pub const NODES: Table<nodes::Node> = Table::new(0x30, "nodes");
-/// Device ids of live sessions by replica.
-pub const SESSIONS_OF: Table<Present> = Table::new(0x31, "sessions_of");
-/// Counters of the registry.
-pub const NODE_TOTALS: Table<nodes::Totals> = Table::new(0x32, "node_totals");
-/// Device ids by (time, device id) of nodes whose status time alone changes then.
-pub const NODES_DUE: Table<Present> = Table::new(0x33, "nodes_due");
-/// Device ids by (status, device id).
-pub const NODES_BY_STATUS: Table<Present> = Table::new(0x34, "nodes_by_status");
-/// How many sessions each replica holds, by replica.
-pub const SESSION_COUNTS: Table<nodes::SessionCount> = Table::new(0x35, "session_counts");
-
-/// Dispatches by id.
-pub const DISPATCHES: Table<dispatch::Dispatch> = Table::new(0x38, "dispatches");
-/// Payloads by dispatch id.
-pub const PAYLOADS: Table<Blob> = Table::new(0x39, "payloads");
-/// Results by dispatch id.
-pub const RESULTS: Table<Blob> = Table::new(0x3A, "results");
-/// Open dispatches by (device id, dispatch id).
-pub const QUEUES: Table<Present> = Table::new(0x3B, "queues");
-/// How long each queue is, by device id.
-pub const QUEUE_LENGTHS: Table<dispatch::QueueLength> = Table::new(0x3C, "queue_lengths");
-/// Open dispatches by (deadline, dispatch id).
-pub const DEADLINES: Table<Present> = Table::new(0x3D, "deadlines");
-/// All dispatches by (state, dispatch id).
-pub const DISPATCHES_BY_STATE: Table<Present> = Table::new(0x3E, "dispatches_by_state");
-/// All dispatches by (device id, dispatch id).
-pub const DISPATCHES_OF: Table<Present> = Table::new(0x3F, "dispatches_of");
-/// Ended dispatches by (end, dispatch id): the order in which they are forgotten.
-pub const FINISHED: Table<Present> = Table::new(0x40, "finished");
-/// Counters of dispatches.
-pub const DISPATCH_TOTALS: Table<dispatch::Totals> = Table::new(0x41, "dispatch_totals");
-/// Dispatches that wait for a slot, by (device id, capability, rank, order, dispatch id): the order in which they go.
-pub const WAITING: Table<Present> = Table::new(0x42, "waiting");
-/// Dispatches that wait for their next attempt, by (first moment for it, dispatch id).
-pub const DELAYED: Table<Present> = Table::new(0x43, "delayed");
-/// How many dispatches are with a node, and how many wait, by (device id, capability).
-pub const LOADS: Table<dispatch::Load> = Table::new(0x44, "loads");
-/// Last lines of programs by dispatch id.
-pub const LOG_TAILS: Table<Blob> = Table::new(0x45, "log_tails");
-
-/// Where the authorities stand.
-pub const CA: Table<ca::Ca> = Table::new(0x48, "ca");
-/// Roots by number, retired ones too.
-pub const ROOTS: Table<ca::Root> = Table::new(0x49, "roots");
-/// Authorities by (replica, number).
-pub const AUTHORITIES: Table<ca::Authority> = Table::new(0x4A, "authorities");
-/// What devices acknowledged, by id.
-pub const DEVICE_ACKS: Table<ca::Ack> = Table::new(0x4B, "device_acks");
-/// What operators and replicas acknowledged, by (kind, name).
-pub const MEMBER_ACKS: Table<ca::Ack> = Table::new(0x4C, "member_acks");
-/// Published lists of revoked certificates by (replica or 0 for a root, number).
-pub const CRLS: Table<ca::Crl> = Table::new(0x4D, "crls");
-/// Certificates that were issued by ((replica, number, end), fingerprint), until some time after they expired.
-pub const ISSUED: Table<Present> = Table::new(0x4E, "issued");
-/// Certificates that were revoked by ((replica, number, end), fingerprint), until some time after they expired.
-pub const REVOKED: Table<ca::RevokedCertificate> = Table::new(0x4F, "revoked");
-
-/// What workers are held to.
-pub const FLEET_POLICY: Table<fleet::Policy> = Table::new(0x50, "fleet_policy");
-/// Workers by id.
-pub const WORKERS: Table<fleet::Worker> = Table::new(0x51, "workers");
-/// Workers by (lifecycle, id).
-pub const WORKERS_BY_LIFECYCLE: Table<Present> = Table::new(0x52, "workers_by_lifecycle");
-/// Workers by (when time alone changes something of them, id).
-pub const WORKERS_DUE: Table<Present> = Table::new(0x53, "workers_due");
-/// Workers that may be given a tool now, by (tool, 255 - evidence, slots used, newest fence, id): the order in
-/// which they are asked.
-pub const WORKERS_READY: Table<Present> = Table::new(0x54, "workers_ready");
-/// Counters of the fleet.
-pub const FLEET_TOTALS: Table<fleet::Totals> = Table::new(0x55, "fleet_totals");
-/// Workers by (version of the policy that they were last checked against, id), of those with an accepted statement.
-pub const WORKERS_CHECKED: Table<Present> = Table::new(0x56, "workers_checked");
-
-/// Runs by id.
-pub const RUNS: Table<leases::Run> = Table::new(0x58, "runs");
-/// Parameters by run id.
-pub const RUN_PARAMS: Table<Blob> = Table::new(0x59, "run_params");
-/// Results by run id.
-pub const RUN_RESULTS: Table<Blob> = Table::new(0x5A, "run_results");
-/// Last lines of programs by run id.
-pub const RUN_LOG_TAILS: Table<Blob> = Table::new(0x5B, "run_log_tails");
-/// Runs that wait for a worker, by (tool, what they ask of a worker, order, id).
-pub const RUNS_QUEUED: Table<Present> = Table::new(0x5C, "runs_queued");
-/// All runs by (state, id).
-pub const RUNS_BY_STATE: Table<Present> = Table::new(0x5D, "runs_by_state");
-/// Runs that have not ended by (deadline, id).
-pub const RUNS_DUE: Table<Present> = Table::new(0x5E, "runs_due");
-/// Ended runs by (end, id): the order in which they are forgotten.
-pub const RUNS_ENDED: Table<Present> = Table::new(0x5F, "runs_ended");
-/// Leases by id.
-pub const LEASES: Table<leases::Lease> = Table::new(0x60, "leases");
-/// Leases that have not ended by (deadline, id).
-pub const LEASES_DUE: Table<Present> = Table::new(0x61, "leases_due");
-/// Leases that have not ended by (worker, slot).
-pub const SLOTS: Table<leases::LeaseRef> = Table::new(0x62, "slots");
-/// All leases by (run, id).
-pub const LEASES_OF: Table<Present> = Table::new(0x63, "leases_of");
-/// Ended leases by (worker, end, id).
-pub const LEASES_ENDED: Table<Present> = Table::new(0x64, "leases_ended");
-/// Counters of runs and leases.
-pub const LEASE_TOTALS: Table<leases::Totals> = Table::new(0x65, "lease_totals");
-/// Pieces of files by (run, digest, number).
-pub const ARTIFACT_CHUNKS: Table<Blob> = Table::new(0x66, "artifact_chunks");
-/// Files by (run, digest).
-pub const ARTIFACTS: Table<leases::Artifact> = Table::new(0x67, "artifacts");
-
-/// Approvals by id.
-pub const APPROVALS: Table<approvals::Approval> = Table::new(0x68, "approvals");
-/// All approvals by (state, id).
-pub const APPROVALS_BY_STATE: Table<Present> = Table::new(0x69, "approvals_by_state");
-/// Approvals of grants that wait or stand, by (when that ends, id).
-pub const APPROVALS_DUE: Table<Present> = Table::new(0x6A, "approvals_due");
-/// Decisions that cover more than what was asked, by (operator, tool, session or nothing, risk,
-/// u64::MAX - end, id): those that last are first.
-pub const APPROVALS_STANDING: Table<Present> = Table::new(0x6B, "approvals_standing");
-/// Grants by id.
-pub const GRANTS: Table<approvals::Grant> = Table::new(0x6C, "grants");
-/// Ids of grants by run.
-pub const GRANTS_OF_RUNS: Table<approvals::GrantOfRun> = Table::new(0x6D, "grants_of_runs");
-/// Grants that are pending or active by (end, id).
-pub const GRANTS_DUE: Table<Present> = Table::new(0x6E, "grants_due");
-/// What approvals are held to.
-pub const APPROVAL_POLICY: Table<approvals::Policy> = Table::new(0x6F, "approval_policy");
-/// Counters of approvals and grants.
-pub const APPROVAL_TOTALS: Table<approvals::Totals> = Table::new(0x70, "approval_totals");
-/// Approvals that were decided or ended, by (when nothing can rest on them any more, id): the order in which they are
-/// forgotten.
-pub const APPROVALS_ENDED: Table<Present> = Table::new(0x71, "approvals_ended");
-/// Grants that were used or ended, by (when, id): the order in which they are forgotten.
-pub const GRANTS_ENDED: Table<Present> = Table::new(0x72, "grants_ended");
-/// Grants that are pending or active by (operator, id).
-pub const GRANTS_LIVE_OF: Table<Present> = Table::new(0x73, "grants_live_of");
-/// All grants by (state, id).
-pub const GRANTS_BY_STATE: Table<Present> = Table::new(0x74, "grants_by_state");
-
-/// The newest version of the access policy.
-pub const POLICY_HEAD: Table<policy::Head> = Table::new(0x78, "policy_head");
-/// Access policies by version.
-pub const POLICY_VERSIONS: Table<policy::Revision> = Table::new(0x79, "policy_versions");
-/// Permits by the hash of version, principal, tool and worker.
-pub const POLICY_PERMITS: Table<Present> = Table::new(0x7A, "policy_permits");
-/// The egress policy in force.
-pub const EGRESS_POLICY: Table<egress::Policy> = Table::new(0x89, "egress_policy");
-/// Proxies by device id.
-pub const EGRESS_PROXIES: Table<egress::Proxy> = Table::new(0x8A, "egress_proxies");
-
-/// The key encryption keys.
-pub const KEKS: Table<vault::Keks> = Table::new(0x7F, "keks");
-/// Secrets by name.
-pub const SECRETS: Table<vault::Secret> = Table::new(0x80, "secrets");
-/// Sealed values by (the secret's serial, version).
-pub const SECRET_VALUES: Table<Blob> = Table::new(0x81, "secret_values");
-/// Secrets whose version in use is live, by (tool, name).
-pub const SECRETS_OF_TOOLS: Table<Present> = Table::new(0x82, "secrets_of_tools");
-
-/// What the cluster knows of its backups.
-pub const BACKUPS: Table<backup::Backups> = Table::new(0x90, "backups");
-/// The last restore.
-pub const RESTORATION: Table<backup::Restoration> = Table::new(0x91, "restoration");
-
-/// Schedules by name.
-pub const SCHEDULES: Table<schedules::Schedule> = Table::new(0x98, "schedules");
-/// Schedules by (the civil time at which they have something to start, name).
-pub const SCHEDULES_DUE: Table<Present> = Table::new(0x99, "schedules_due");
-/// The number of schedules.
-pub const SCHEDULE_TOTALS: Table<schedules::Totals> = Table::new(0x9A, "schedule_totals");
-/// Schedules that are not paused by (the civil time up to which their slots are used up, name).
-pub const SCHEDULES_SETTLED: Table<Present> = Table::new(0x9B, "schedules_settled");
-/// Providers of models by name.
-pub const PROVIDERS: Table<models::Provider> = Table::new(0xA0, "providers");
-/// Projects by name.
-pub const PROJECTS: Table<models::Project> = Table::new(0xA1, "projects");
-/// Budgets by name.
-pub const BUDGETS: Table<models::Budget> = Table::new(0xA2, "budgets");
-/// Usages by (budget, holder).
-pub const BUDGET_USAGE: Table<models::Usage> = Table::new(0xA3, "budget_usage");
-/// Open model calls by id.
-pub const MODEL_CALLS: Table<models::Call> = Table::new(0xA4, "model_calls");
-/// Open model calls by (deadline, id).
-pub const MODEL_CALLS_DUE: Table<Present> = Table::new(0xA5, "model_calls_due");
-/// Tasks by id.
-pub const TASKS: Table<tasks::Task> = Table::new(0xA8, "tasks");
-/// Their specs by id.
-pub const TASK_SPECS: Table<tasks::Spec> = Table::new(0xA9, "task_specs");
-/// Entries of tapes by (task, number).
-pub const TAPES: Table<tasks::Entry> = Table::new(0xAA, "tapes");
-/// Open tasks by id.
-pub const TASKS_OPEN: Table<Present> = Table::new(0xAB, "tasks_open");
-/// Ended tasks by (time, id).
-pub const TASKS_ENDED: Table<Present> = Table::new(0xAC, "tasks_ended");
-/// Number and size of the tasks.
-pub const TASK_TOTALS: Table<tasks::Totals> = Table::new(0xAD, "task_totals");
-
-/// Tag and name of every table, in order of tags.
-pub const ALL: &[(u8, &str)] = &[
-    META.entry(),
-    REQUESTS_SEEN.entry(),
-    REQUESTS_BY_AGE.entry(),
-    REQUESTERS.entry(),
-    JOURNAL.entry(),
-    REQUEST_KEYS.entry(),
-    CLUSTER.entry(),
-    REPLICAS.entry(),
-    JOIN_TOKENS.entry(),
-    OPERATORS.entry(),
-    TOKENS.entry(),
-    TOKENS_OF.entry(),
-    DEVICES.entry(),
-    CERTIFICATES.entry(),
-    CERTIFICATES_OF.entry(),
-    DEVICE_KEYS.entry(),
-    CERTIFICATE_POLICY.entry(),
-    DEVICES_BY_NAME.entry(),
-    BANS.entry(),
-    BANS_DUE.entry(),
-    CODES.entry(),
-    CODES_OPEN.entry(),
-    PAIRINGS.entry(),
-    PAIRINGS_PENDING.entry(),
-    PAIRING_TOTALS.entry(),
-    NODES.entry(),
-    SESSIONS_OF.entry(),
-    NODE_TOTALS.entry(),
-    NODES_DUE.entry(),
-    NODES_BY_STATUS.entry(),
-    SESSION_COUNTS.entry(),
-    DISPATCHES.entry(),
-    PAYLOADS.entry(),
-    RESULTS.entry(),
-    QUEUES.entry(),
-    QUEUE_LENGTHS.entry(),
-    DEADLINES.entry(),
-    DISPATCHES_BY_STATE.entry(),
-    DISPATCHES_OF.entry(),
-    FINISHED.entry(),
-    DISPATCH_TOTALS.entry(),
-    WAITING.entry(),
-    DELAYED.entry(),
-    LOADS.entry(),
-    LOG_TAILS.entry(),
-    CA.entry(),
-    ROOTS.entry(),
-    AUTHORITIES.entry(),
-    DEVICE_ACKS.entry(),
-    MEMBER_ACKS.entry(),
-    CRLS.entry(),
-    ISSUED.entry(),
-    REVOKED.entry(),
-    FLEET_POLICY.entry(),
-    WORKERS.entry(),
-    WORKERS_BY_LIFECYCLE.entry(),
-    WORKERS_DUE.entry(),
-    WORKERS_READY.entry(),
-    FLEET_TOTALS.entry(),
-    WORKERS_CHECKED.entry(),
-    RUNS.entry(),
-    RUN_PARAMS.entry(),
-    RUN_RESULTS.entry(),
-    RUN_LOG_TAILS.entry(),
-    RUNS_QUEUED.entry(),
-    RUNS_BY_STATE.entry(),
-    RUNS_DUE.entry(),
-    RUNS_ENDED.entry(),
-    LEASES.entry(),
-    LEASES_DUE.entry(),
-    SLOTS.entry(),
-    LEASES_OF.entry(),
-    LEASES_ENDED.entry(),
-    LEASE_TOTALS.entry(),
-    ARTIFACT_CHUNKS.entry(),
-    ARTIFACTS.entry(),
-    APPROVALS.entry(),
-    APPROVALS_BY_STATE.entry(),
-    APPROVALS_DUE.entry(),
-    APPROVALS_STANDING.entry(),
-    GRANTS.entry(),
-    GRANTS_OF_RUNS.entry(),
-    GRANTS_DUE.entry(),
-    APPROVAL_POLICY.entry(),
-    APPROVAL_TOTALS.entry(),
-    APPROVALS_ENDED.entry(),
-    GRANTS_ENDED.entry(),
-    GRANTS_LIVE_OF.entry(),
-    GRANTS_BY_STATE.entry(),
-    POLICY_HEAD.entry(),
-    POLICY_VERSIONS.entry(),
-    POLICY_PERMITS.entry(),
-    KEKS.entry(),
-    SECRETS.entry(),
-    SECRET_VALUES.entry(),
-    SECRETS_OF_TOOLS.entry(),
-    EGRESS_POLICY.entry(),
-    EGRESS_PROXIES.entry(),
-    BACKUPS.entry(),
-    RESTORATION.entry(),
-    SCHEDULES.entry(),
-    SCHEDULES_DUE.entry(),
-    SCHEDULE_TOTALS.entry(),
-    SCHEDULES_SETTLED.entry(),
-    PROVIDERS.entry(),
-    PROJECTS.entry(),
-    BUDGETS.entry(),
-    BUDGET_USAGE.entry(),
-    MODEL_CALLS.entry(),
-    MODEL_CALLS_DUE.entry(),
-    TASKS.entry(),
-    TASK_SPECS.entry(),
-    TAPES.entry(),
-    TASKS_OPEN.entry(),
-    TASKS_ENDED.entry(),
-    TASK_TOTALS.entry(),
-];
 
 // Tags rise strictly: no two tables share one.
 const _: () = {
