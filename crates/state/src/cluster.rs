@@ -340,6 +340,13 @@ pub(crate) fn level(r: &dyn Read) -> u32 {
     born.map_or(limits::FIRST_FEATURE_LEVEL, |born| born.feature_level)
 }
 
+/// Whether the rules of feature level 5 apply. Below it, apply must write exactly the bytes that a replica of level 4
+/// writes, or the state hashes of a cluster in the middle of an upgrade would differ.
+#[must_use]
+pub fn has_level_5(r: &dyn Read) -> bool {
+    level(r) >= 5
+}
+
 /// Refuses a command that needs a higher feature level than the cluster has: replicas that do not understand it
 /// would halt at its entry. Whoever proposes asks this first; apply asks it too.
 ///

@@ -14,7 +14,7 @@ pub const HOUR: u64 = 60 * MINUTE;
 pub const DAY: u64 = 24 * HOUR;
 
 /// The feature level that this binary understands; a cluster of a higher one must not be served by it.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
 /// The level at which every cluster is born, whatever binary applies its first entry. Those below were never released:
 /// their rules are gone, and a cluster of one of them must not be served either.
 pub const FIRST_FEATURE_LEVEL: u32 = 3;
