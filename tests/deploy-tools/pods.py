@@ -34,8 +34,12 @@ def until(what, holds):
     return found
 
 
+def rendered(kind, file="pods.yaml"):
+    return next(item for item in yaml.safe_load_all((RUN / file).read_text()) if item["kind"] == kind)
+
+
 def stateful_set(file="pods.yaml"):
-    return next(item["spec"] for item in yaml.safe_load_all((RUN / file).read_text()) if item["kind"] == "StatefulSet")
+    return rendered("StatefulSet", file)["spec"]
 
 
 class Pod:
@@ -64,11 +68,16 @@ class Pod:
         call(*RUNC, "start", self.id)
         until(f"{self.name} to start", lambda: self.probe("startup"))
 
+    def value_from(self, source):
+        if "configMapKeyRef" in source:
+            return rendered("ConfigMap")["data"][source["configMapKeyRef"]["key"]]
+        return {"metadata.name": self.name}[source["fieldRef"]["fieldPath"]]
+
     def runtime_config(self, security):
         config = image_config()
         variables = {}
         for entry in self.container["env"]:
-            value = entry.get("value") or {"metadata.name": self.name}[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+            value = entry.get("value") or self.value_from(entry["valueFrom"])
             variables[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], value)
         config["process"]["env"] += [f"{name}={value}" for name, value in variables.items()]
         config["process"]["user"] = {"uid": security["runAsUser"], "gid": security["runAsGroup"]}

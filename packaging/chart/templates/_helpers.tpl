@@ -15,6 +15,8 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- fail "config.replica and config.listen are the chart's own: its probes and Services depend on them" }}
 {{- end }}
 {{- $listen := ternary (dict "host" "::" "metrics" "[::]:7445") (dict "host" "0.0.0.0" "metrics" "0.0.0.0:7445") .Values.ipv6 }}
+{{- /* Nodes would otherwise try the unreachable UDP port before each fallback to gRPC. */}}
+{{- if and .Values.external.domain (eq (toString .Values.external.quic) "false") }}{{ $_ := set $listen "quic" "off" }}{{ end }}
 {{- $pod := "$(POD_NAME).$(POD_DOMAIN)" }}
 {{- $advertise := dict "host" $pod "peers" (print $pod ":7444") "metrics" (print $pod ":7445") }}
 {{- with .Values.external.domain }}{{ $_ := set $advertise "host" (print "$(POD_NAME)." .) }}{{ end }}
@@ -24,4 +26,19 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
   value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* YAML reads 1.10 as the number 1.1, and the text is lost. --set passes whole numbers exactly. */}}
+{{- define "palyra.image" -}}
+{{- $repository := required "set image.repository to where you have pushed the image" .Values.image.repository }}
+{{- if kindIs "float64" .Values.image.tag }}
+{{- fail "image.tag was read as a number: put it in quotes, or use --set-string" }}
+{{- end }}
+{{- printf "%s:%v" $repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{- end }}
+
+{{- define "palyra.pullSecrets" -}}
+{{- $secrets := list }}
+{{- range .Values.image.pullSecrets }}{{ $secrets = append $secrets (kindIs "string" . | ternary (dict "name" .) .) }}{{ end }}
+{{- toJson $secrets }}
 {{- end }}

@@ -20,6 +20,17 @@ metadata:
 spec:
   selector: {{- include "palyra.labels" . | nindent 4 }}
   ports: {{- include "palyra.ports" . | nindent 4 }}
+---
+# For diagnosis: without a quorum no pod is ready, and the Service above has no endpoints.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-all
+  labels: {{- include "palyra.labels" . | nindent 4 }}
+spec:
+  publishNotReadyAddresses: true
+  selector: {{- include "palyra.labels" . | nindent 4 }}
+  ports: {{- include "palyra.ports" . | nindent 4 }}
 {{- if .Values.external.domain }}
 {{- range until (int .Values.replicas) }}
 ---
@@ -38,6 +49,8 @@ spec:
   selector:
     statefulset.kubernetes.io/pod-name: {{ $.Release.Name }}-{{ . }}
   ports: {{- include "palyra.ports" $ | nindent 4 }}
+    {{- if ne (toString $.Values.external.quic) "false" }}
     - {name: quic, port: 7443, protocol: UDP}
+    {{- end }}
 {{- end }}
 {{- end }}

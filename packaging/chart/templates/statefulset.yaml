@@ -1,3 +1,7 @@
+{{- /* A Service's name is a DNS label, and a pod's revision label adds 11 characters to the name. */}}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" .Release.Name) }}
+{{- fail "the release name must begin with a letter and have at most 52 lower-case letters, digits and hyphens" }}
+{{- end }}
 {{- $selector := dict "matchLabels" (include "palyra.labels" . | fromYaml) }}
 {{- $machine := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector -}}
 apiVersion: apps/v1
@@ -10,6 +14,8 @@ spec:
   replicas: {{ .Values.replicas }}
   # A replica is ready only with a majority, so pods that start in order would wait for ever. Updates still go one by one.
   podManagementPolicy: Parallel
+  updateStrategy:
+    type: {{ .Values.updateStrategy | default "RollingUpdate" }}
   minReadySeconds: 10
   selector: {{ toJson $selector }}
   template:
@@ -22,7 +28,7 @@ spec:
       # Beyond the longest timers.shutdown.
       terminationGracePeriodSeconds: 150
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      imagePullSecrets: {{ include "palyra.pullSecrets" . }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
       priorityClassName: {{ quote .Values.priorityClassName }}
@@ -43,8 +49,7 @@ spec:
           labelSelector: {{ toJson $selector }}
       containers:
         - name: palyrad
-          {{- $repository := required "set image.repository to where you have pushed the image" .Values.image.repository }}
-          image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "palyra.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [palyra-pod, run]
           terminationMessagePolicy: FallbackToLogsOnError
@@ -54,7 +59,7 @@ spec:
             - name: POD_DOMAIN
               value: {{ .Release.Name }}-peers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
             - name: POD_REPLICAS
-              value: {{ quote .Values.replicas }}
+              valueFrom: {configMapKeyRef: {name: {{ .Release.Name | quote }}, key: replicas}}
             - name: POD_MAINTENANCE
               value: {{ quote .Values.maintenance }}
             {{- include "palyra.config" . | trim | nindent 12 }}
