@@ -5,7 +5,8 @@
 //! everything that the owner requires holds it.
 
 use std::ffi::OsStr;
-use std::io::Read;
+use std::fs::File;
+use std::io::{Read, Seek};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
@@ -16,8 +17,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use nix::fcntl::{FcntlArg, SealFlag, fcntl};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{Signal, kill, killpg};
+use nix::sys::stat::{Mode, SFlag, fchmod, fstat};
 use nix::sys::wait::{WaitStatus, wait};
 use nix::unistd::{AccessFlags, Pid, access};
 
@@ -30,13 +34,14 @@ pub(crate) fn run(spec: &Spec, mut socket: UnixStream, mut lines: Lines) -> Exit
     // The warden's end is everybody's. Once more after the change of user, which forgets it.
     let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
-    let Ok(input) = std::fs::File::open(&spec.params) else {
+    let Ok(input) = standard_input(&spec.params) else {
         return refuse(
             &mut socket,
             "sandbox_unavailable",
             "the parameters cannot be read",
         );
     };
+    share_output_pipes();
     let mut held = spec.cgroups.clone();
     let view = match sandbox::enter(spec, &mut held) {
         Ok(view) => view,
@@ -96,6 +101,30 @@ pub(crate) fn run(spec: &Spec, mut socket: UnixStream, mut lines: Lines) -> Exit
     ExitCode::SUCCESS
 }
 
+/// Copies the parameters into a sealed file in memory. Opening `/dev/stdin` checks the file's mode and the Landlock
+/// rules again, which a file in the lease's private directory would fail.
+fn standard_input(params: &Path) -> std::io::Result<File> {
+    let flags = MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING;
+    let mut input = File::from(memfd_create(c"params", flags)?);
+    std::io::copy(&mut File::open(params)?, &mut input)?;
+    input.rewind()?;
+    let seals =
+        SealFlag::F_SEAL_WRITE | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_SEAL;
+    fcntl(&input, FcntlArg::F_ADD_SEALS(seals))?;
+    Ok(input)
+}
+
+/// Lets the tool's user open `/dev/stdout` and `/dev/stderr`, whose pipes belong to the worker's user. A pipe has no
+/// path, so only processes that hold it already can reach it.
+fn share_output_pipes() {
+    for stream in [std::io::stdout().as_fd(), std::io::stderr().as_fd()] {
+        if fstat(stream).is_ok_and(|stat| stat.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFIFO.bits()) {
+            // Without this the tool can still write to the descriptors that it inherits.
+            let _ = fchmod(stream, Mode::from_bits_truncate(0o622));
+        }
+    }
+}
+
 /// The warden holds the deadline; this is for a warden that somebody has stopped.
 fn hold_deadline(kill_at: &AtomicU64) {
     loop {
@@ -139,7 +168,7 @@ fn startable(program: &Path) -> std::result::Result<(), String> {
     may(program).map_err(|error| format!("cannot start {}: {error}", program.display()))?;
     let mut head = Vec::new();
     // What may be executed and not read is no script.
-    let _ = std::fs::File::open(program).and_then(|file| file.take(256).read_to_end(&mut head));
+    let _ = File::open(program).and_then(|file| file.take(256).read_to_end(&mut head));
     let Some(line) = head
         .strip_prefix(b"#!")
         .and_then(|rest| rest.split(|byte| *byte == b'\n').next())

@@ -26,6 +26,8 @@ const WORKSPACE: &str = "/workspace";
 const TMP_MAX: u64 = 64 << 20;
 /// What `/dev/shm` holds.
 const SHM: u64 = 16 << 20;
+/// The largest `/etc/passwd` or `/etc/group` that is copied into the root.
+const ACCOUNTS_MAX: usize = 256 << 10;
 /// Entries of an image that are made here instead.
 const OWN: [&str; 7] = ["proc", "dev", "tmp", "sys", "work", "workspace", "palyra"];
 
@@ -79,6 +81,7 @@ pub(crate) fn build(spec: &Spec, held: &mut Vec<String>) -> Result<View, Broken>
     private(spec, root, held)?;
     system(spec, root)?;
     authorities(spec, root)?;
+    accounts(spec, root)?;
     // What the scope names and is not there is no reason to do without a root.
     work(spec, root).map_err(|(_, why)| (true, why))?;
     pivot(root).map_err(|why| (true, why))?;
@@ -137,6 +140,37 @@ fn authorities(spec: &Spec, root: &Path) -> Result<(), Broken> {
     let places = bundle::SYSTEM.iter().map(|path| root.join(path));
     let mut files = places.filter(|place| place.symlink_metadata().is_ok_and(|meta| meta.is_file()));
     files.try_for_each(|place| bind(&spec.tool_dir.join(bundle::PEM), &place, false))
+}
+
+/// Gives the tool's user and group the name `tool`: `whoami`, Python and Node.js fail for an id without an entry.
+fn accounts(spec: &Spec, root: &Path) -> Result<(), Broken> {
+    let Some(id) = spec.uid else { return Ok(()) };
+    let entries = [
+        ("passwd", format!("tool:x:{id}:{id}::/tmp:/bin/sh\n")),
+        ("group", format!("tool:x:{id}:\n")),
+    ];
+    // An image may have links here that lead out of the root.
+    let is_plain = |path: &Path| {
+        fs::canonicalize(root)
+            .is_ok_and(|real| fs::canonicalize(root.join(path)).is_ok_and(|found| found == real.join(path)))
+    };
+    for (name, entry) in entries {
+        let path = Path::new("etc").join(name);
+        let Some(known) = is_plain(&path).then(|| fs::read(root.join(&path)).ok()).flatten() else {
+            continue;
+        };
+        let copy = root.join("palyra").join(name);
+        fs::create_dir_all(root.join("palyra")).map_err(io(root))?;
+        // The root holds 1 MiB: a larger list of accounts is left out.
+        let known = if known.len() < ACCOUNTS_MAX {
+            &known[..]
+        } else {
+            &[]
+        };
+        fs::write(&copy, [entry.as_bytes(), known].concat()).map_err(io(&copy))?;
+        bind(&copy, &root.join(&path), false)?;
+    }
+    Ok(())
 }
 
 /// A link that leads to what is not shown, as `/etc/resolv.conf` into `/run`, would lead nowhere: what it leads

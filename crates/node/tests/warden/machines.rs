@@ -15,6 +15,11 @@ pub(crate) const TESTS: &[(&str, fn())] = &[
         "the_umask_of_the_worker_does_not_matter",
         the_umask_of_the_worker_does_not_matter,
     ),
+    (
+        "a_tool_opens_its_standard_streams_by_name",
+        a_tool_opens_its_standard_streams_by_name,
+    ),
+    ("a_tools_user_has_a_name", a_tools_user_has_a_name),
     ("one_user_is_enough", one_user_is_enough),
     ("a_noexec_folder_is_enough", a_noexec_folder_is_enough),
     ("what_a_link_leads_to_is_there", what_a_link_leads_to_is_there),
@@ -70,7 +75,31 @@ fn with_one_user(test: &str, options: &str) {
     assert!(said.status.success() && text.contains("1 passed"), "{all}");
 }
 
+fn a_tool_opens_its_standard_streams_by_name() {
+    let script = "cat /dev/stdin >/dev/stdout; cat /dev/fd/0 | tee /dev/stderr; echo x 2>/dev/null >>/dev/stdin || echo sealed";
+    let mut lease = Lease::new(script);
+    assert_eq!(
+        lease.said(),
+        "{\"answer\": 42}{\"answer\": 42}sealed\n",
+        "{}",
+        lease.words()
+    );
+    assert!(lease.words().contains("answer"), "{}", lease.words());
+}
+
+fn a_tools_user_has_a_name() {
+    let mut lease = Lease::new("whoami; id -gn; id -un 0");
+    let name = if lease.spec.uid.is_some() { "tool" } else { "root" };
+    assert_eq!(
+        lease.said(),
+        format!("{name}\n{name}\nroot\n"),
+        "{}",
+        lease.words()
+    );
+}
+
 fn one_user_is_enough() {
+    with_one_user("a_tool_opens_its_standard_streams_by_name", "rw");
     with_one_user("a_tool_gets_parameters_and_answers", "rw");
 }
 
