@@ -381,7 +381,7 @@ impl Control {
         if ttl_ms == 0 || ttl_ms > OPERATOR_TTL_MAX_MS {
             return Err(Error::invalid(
                 "ttl_ms",
-                format!("{ttl_ms} ms"),
+                palyra_state::duration(ttl_ms),
                 "ask for at most a year",
             ));
         }

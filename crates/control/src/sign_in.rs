@@ -127,7 +127,7 @@ impl Control {
             asked => {
                 return Err(Error::invalid(
                     "ttl_ms",
-                    format!("{asked} ms"),
+                    palyra_state::duration(asked),
                     "ask for at most 12 hours",
                 ));
             }

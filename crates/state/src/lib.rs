@@ -52,5 +52,5 @@ pub use ids::{Checksum, Digest, Fingerprint, Id};
 pub use journal::{Cursor, Row};
 pub use meta::{Meta, clock, meta, state_hash};
 pub use read::{MemRead, Read, Visit, Writes};
-pub use reject::{Class, Code, Reject};
+pub use reject::{Class, Code, Reject, duration};
 pub use reply::Reply;

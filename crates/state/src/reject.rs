@@ -98,19 +98,31 @@ impl Reject {
     /// The thing and the cause.
     #[must_use]
     pub fn message(&self) -> String {
+        self.fill(self.reworded().map_or(self.text().1, |text| text.1))
+    }
+
+    /// The message as it was released. Apply stores this one, so that replicas of all releases write the same bytes.
+    pub(crate) fn stored_message(&self) -> String {
         self.fill(self.text().1)
+    }
+
+    fn reworded(&self) -> Option<&(Code, &'static str, &'static str)> {
+        words::reworded::TEXTS
+            .iter()
+            .find(|text| text.0 as i32 == self.number)
     }
 
     /// What to do now, often a command.
     #[must_use]
     pub fn next(&self) -> String {
-        self.fill(self.text().2)
+        self.fill(self.reworded().map_or(self.text().2, |text| text.2))
     }
 
     /// All of it, as the state keeps what it holds against a worker: word for word as the first release writes it,
     /// for replicas of that may serve beside this one, and have the same state.
     pub(crate) fn noted(&self) -> String {
-        self.to_string().replace("policy set -f FILE", "policy set")
+        let (message, next) = (self.stored_message(), self.fill(self.text().2));
+        format!("{}: {message}; {next}", self.code()).replace("policy set -f FILE", "policy set")
     }
 
     fn text(&self) -> (Class, &'static str, &'static str) {
@@ -126,16 +138,17 @@ impl Reject {
 
     fn fill(&self, template: &str) -> String {
         let mut text = String::with_capacity(template.len());
-        // Braces stand around numbers only, and what is a time has an `@` behind it. One pass, for an argument may hold
-        // braces too.
+        // Braces stand around numbers only, followed by `@` for a time or `~` for a duration. One pass, because an
+        // argument may hold braces too.
         for (at, piece) in template.split(['{', '}']).enumerate() {
-            let number = piece.trim_end_matches('@');
+            let number = piece.trim_end_matches(['@', '~']);
             let arg = number
                 .parse()
                 .ok()
                 .and_then(|number: usize| self.args.get(number));
             match arg {
                 _ if at % 2 == 0 => text.push_str(piece),
+                Some(ms) if piece.ends_with('~') => text.push_str(&ms.parse().map_or(ms.clone(), duration)),
                 Some(ms) if piece != number => text.push_str(&date(ms)),
                 Some(arg) => text.push_str(arg),
                 None => text.push('…'),
@@ -154,6 +167,23 @@ fn date(ms: &str) -> String {
         .and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
     let date = moment.and_then(|moment| moment.format(form).ok());
     date.unwrap_or_else(|| ms.to_owned())
+}
+
+/// Milliseconds in the largest unit that is exact, as people type them: `90s`, `48h`, `30d`.
+#[must_use]
+pub fn duration(ms: u64) -> String {
+    // One or two days are more often typed in hours.
+    let days = (ms > 2 * limits::DAY).then_some((limits::DAY, "d"));
+    let units = days
+        .into_iter()
+        .chain([(limits::HOUR, "h"), (60_000, "m"), (1_000, "s")]);
+    let exact = units
+        .filter(|(unit, _)| ms >= *unit)
+        .find(|(unit, _)| ms.is_multiple_of(*unit));
+    exact.map_or_else(
+        || format!("{ms}ms"),
+        |(unit, name)| format!("{}{name}", ms / unit),
+    )
 }
 
 fn shown(arg: &str) -> String {
@@ -187,6 +217,32 @@ impl fmt::Display for Code {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn released_messages_never_change() {
+        for line in include_str!("../tests/golden/messages.txt").lines() {
+            let code = Code::ALL
+                .iter()
+                .find(|code| line.starts_with(&code.to_string()))
+                .unwrap();
+            let hint = "apply may store this message: reword it in words/reworded.rs";
+            assert_eq!(format!("{code} {}", code.text().1), line, "{hint}");
+        }
+    }
+
+    #[test]
+    fn durations_are_shown_as_typed_and_stored_as_released() {
+        let reject = Reject::new(Code::BadDeadline, [&(30 * limits::DAY), &limits::DAY]);
+        assert_eq!(reject.message(), "a deadline of 30d is over the limit of 24h");
+        assert_eq!(
+            reject.stored_message(),
+            "a deadline of 2592000000 ms is over the limit of 86400000"
+        );
+        assert_eq!(
+            [0, 600, 90_000, 120_000].map(duration),
+            ["0ms", "600ms", "90s", "2m"]
+        );
+    }
 
     #[test]
     fn what_the_state_keeps_stays_word_for_word() {

@@ -267,7 +267,7 @@ fn refuse(txn: &mut Txn<'_>, known: &Worker, fault: Reject) -> Reply {
         [
             ("code", fault.code()),
             ("severity", severity.as_str().to_owned()),
-            ("message", fault.message()),
+            ("message", fault.stored_message()),
             (
                 "quarantined",
                 if drifted { "true".to_owned() } else { String::new() },
@@ -286,7 +286,7 @@ fn refuse(txn: &mut Txn<'_>, known: &Worker, fault: Reject) -> Reply {
         });
     });
     if drifted {
-        hold_back(txn, id, "digest_drift", &fault.message(), None);
+        hold_back(txn, id, "digest_drift", &fault.stored_message(), None);
     }
     Reply::Attestation(Attestation {
         refusal: Some(fault),

@@ -6,6 +6,7 @@ use super::texts::Code;
 mod fleet;
 mod later;
 mod leases;
+pub(super) mod reworded;
 
 /// Class, message and next step of a code.
 pub(super) type Text = (Code, Class, &'static str, &'static str);

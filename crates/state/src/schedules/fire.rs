@@ -34,7 +34,11 @@ pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
             // A stale verdict undoes its firing, which the leader then proposes anew.
             Err(reject) => {
                 it.deferrals += 1;
-                txn.emit("schedule.deferred", &it.name, [("reason", reject.message())]);
+                txn.emit(
+                    "schedule.deferred",
+                    &it.name,
+                    [("reason", reject.stored_message())],
+                );
                 put(txn, &it.name, Some(&it));
             }
         }
@@ -171,7 +175,12 @@ fn start(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, firing: &Firing) -
             return Err(reject);
         }
         Ok(Some(Err(reject))) => {
-            skip(txn, it, slot, &format!("{}: {}", reject.code(), reject.message()));
+            skip(
+                txn,
+                it,
+                slot,
+                &format!("{}: {}", reject.code(), reject.stored_message()),
+            );
             count_failure(txn, it);
         }
         Ok(None) => {
@@ -179,8 +188,8 @@ fn start(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, firing: &Firing) -
             skip(txn, it, slot, "its approval was not decided");
         }
         Err(reject) => {
-            skip(txn, it, slot, &reject.message());
-            pause(txn, it, &reject.message());
+            skip(txn, it, slot, &reject.stored_message());
+            pause(txn, it, &reject.stored_message());
         }
     }
     Ok(())

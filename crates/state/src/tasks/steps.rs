@@ -87,7 +87,7 @@ pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Resul
         Err(reject) if reject.kind() == Code::VerdictStale => return Err(reject),
         Err(reject) => {
             stop(txn, id);
-            let told = format!("refused: {}: {}", reject.code(), reject.message());
+            let told = format!("refused: {}: {}", reject.code(), reject.stored_message());
             record_step(txn, &mut it, Kind::ToolResult, (&name, None), &told);
         }
     }
