@@ -6,6 +6,7 @@ pub(crate) mod invoke;
 pub(crate) mod labels;
 mod mediation;
 mod offer;
+mod proof;
 mod rename;
 mod view;
 
@@ -78,17 +79,18 @@ pub(crate) enum Verb {
                             palyra node run --pin 48219034 --enrol r1.example:7442"
     )]
     Run(host::Run),
-    /// On this machine: starts the agent in the background, as it was started last but for what is named
+    /// On this machine: starts the agent in the background with its previous options; options given here override them
     #[command(after_help = "Example:\n  palyra node start --capabilities capabilities.toml")]
     Start(host::Start),
-    /// On this machine: ends the agent
+    /// On this machine: stops the agent
     #[command(after_help = "Example:\n  palyra node stop")]
-    Stop(host::Folder),
-    /// On this machine: ends the agent and starts it again, as it was started but for what is named
+    Stop(host::Stop),
+    /// On this machine: restarts the agent with its previous options; options given here override them
     #[command(
         after_help = "Example:\n  palyra node restart\n  palyra node restart -l role=db\n  \
                             palyra node restart --forget labels\n\n\
-                            An agent that runs goes on when the new one could not start with these files and options."
+                            The running agent is left alone if the files or options are invalid.\n\
+                            Inside a job, the agent restarts when that job has finished."
     )]
     Restart(host::Start),
     /// On this machine: what the agent does
@@ -157,7 +159,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Pair(pair) => return host::pair(global, pair).await,
         Verb::Run(run) => return host::run(global, run, None, None).await,
         Verb::Start(start) => return host::start(global, start).await,
-        Verb::Stop(folder) => return host::stop(global, folder).await,
+        Verb::Stop(stop) => return host::stop(global, stop).await,
         Verb::Restart(start) => return host::restart(global, start).await,
         Verb::Status(folder) => return host::status(out, folder).await,
         Verb::Check(check) => return check::run(out, &check),

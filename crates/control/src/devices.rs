@@ -6,7 +6,7 @@
 pub(crate) mod info;
 
 use palyra_proto::node::v1 as wire;
-use palyra_state::identity::{PurgeDevice, RemoveDevice, RenameDevice, RevokeDevice};
+use palyra_state::identity::{self, PurgeDevice, RemoveDevice, RenameDevice, RevokeDevice};
 use palyra_state::{Id, Reply};
 
 use crate::base::caller::Caller;
@@ -18,6 +18,16 @@ use crate::control::{Control, bounded_wait};
 use crate::devices::info::device_of;
 
 impl Control {
+    /// The name of a node as this replica knows it; empty for an unknown id.
+    #[must_use]
+    pub fn node_name(&self, device_id: &str) -> String {
+        let find = |id| self.replica().look(|state| identity::device(state, id));
+        Id::parse(device_id)
+            .and_then(find)
+            .map(|device| device.name)
+            .unwrap_or_default()
+    }
+
     /// One page of the devices that match.
     ///
     /// # Errors

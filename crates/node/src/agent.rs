@@ -330,6 +330,9 @@ impl Agent {
         let fallback = self.fallback.clone();
         self.status.send_modify(|status| {
             status.state = "connected".to_owned();
+            if !attached.name.is_empty() {
+                status.name.clone_from(&attached.name);
+            }
             status.epoch = epoch;
             status.replica_id = replica_id;
             status.transport = transport.to_owned();
@@ -367,7 +370,8 @@ impl Agent {
             status.epoch = 0;
             status.replica_id = 0;
             if !words.is_empty() {
-                status.last_error = format!("{address}: {words}");
+                let cause = words.strip_prefix(&format!("{address}: ")).unwrap_or(&words);
+                status.last_error = format!("{address}: {cause}");
             }
         });
     }

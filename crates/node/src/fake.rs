@@ -131,7 +131,7 @@ impl Session {
             replica_id: 1,
             heartbeat_interval_ms,
             endpoints,
-            certificate: None,
+            ..wire::Attached::default()
         };
         self.say(Said::Attached(attached)).await;
         attach.held

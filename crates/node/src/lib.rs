@@ -43,6 +43,7 @@ mod output;
 mod poll;
 mod recover;
 mod renewal;
+mod restart;
 mod route;
 mod schedule;
 mod seeds;

@@ -105,6 +105,16 @@ pub(crate) fn is_group_left(leader: &Started) -> bool {
     })
 }
 
+/// Whether this process is a descendant of `ancestor`, or shares a process group with one.
+pub(crate) fn runs_under(ancestor: u32) -> bool {
+    let stat = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/stat")).ok();
+    let parent = |pid: &u32| field(&stat(*pid)?, 4)?.parse::<u32>().ok();
+    let own = std::process::id();
+    let leader = stat(own).and_then(|stat| parse_group(&stat));
+    let mut starts = [Some(own), leader].into_iter().flatten();
+    starts.any(|start| std::iter::successors(parent(&start), parent).any(|pid| pid == ancestor))
+}
+
 /// Field 5 of `/proc/<pid>/stat`. The second field, the program's name, may hold blanks and parentheses.
 fn parse_group(stat: &str) -> Option<u32> {
     field(stat, 5)?.parse().ok()

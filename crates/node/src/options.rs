@@ -77,7 +77,7 @@ impl Options {
         all.flatten().collect()
     }
 
-    fn parse(arguments: &[String]) -> Options {
+    pub(crate) fn parse(arguments: &[String]) -> Options {
         let mut options = Options::default();
         for pair in arguments.chunks_exact(2) {
             let value = &pair[1];

@@ -55,6 +55,30 @@ pub enum PairMethod {
 }
 
 impl PairMethod {
+    /// Pairs by a ticket at these enrol addresses, such as a load balancer's; at the ticket's own if there are none.
+    /// The ticket pins the cluster's root, so the address needs no trust.
+    ///
+    /// Errors: an address that is malformed, or too many of them.
+    pub fn ticket_at(text: Zeroizing<String>, enrol: &[String]) -> Result<PairMethod> {
+        // A ticket that cannot be read is reported by the pairing itself.
+        let (Ok(mut ticket), false) = (Ticket::parse(&text), enrol.is_empty()) else {
+            return Ok(PairMethod::Ticket(text));
+        };
+        ticket.endpoints = crate::replicas_at(enrol, &[])?
+            .into_iter()
+            .map(|it| it.enrol_addr)
+            .collect();
+        let refused = |error| {
+            Error::new(
+                Kind::Usage,
+                "N0205",
+                format!("--enrol: {error}"),
+                "give up to nine addresses as HOST:PORT",
+            )
+        };
+        ticket.to_text().map(PairMethod::Ticket).map_err(refused)
+    }
+
     /// The enrol addresses that come with it; none when a ticket can't be read.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {

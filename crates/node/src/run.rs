@@ -28,11 +28,13 @@ use crate::route::Route;
 use crate::service::{AgentStatus, rotate};
 use crate::setup::Setup;
 use crate::work::Worker;
-use crate::{Error, Kind, Result, options, seeds, socket, worker};
+use crate::{Error, Kind, Result, options, restart, seeds, socket, worker};
 
 /// How often, and how far apart, the folder is tried that somebody holds who is no agent.
 const LOCK_TRIES: u32 = 20;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
+/// Restart requests that may wait while an earlier one waits for its job.
+const RESTART_REQUESTS: usize = 16;
 /// How often the length of the log is looked at.
 const LOG_LOOK: Duration = Duration::from_secs(30);
 
@@ -83,7 +85,8 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     let home = Home::open_mounted(&config.data_dir)?;
     let _lock = take_folder(&home).await?;
     record_owner(&home)?;
-    let stop = stop_on_signals()?;
+    let signalled = stop_on_signals()?;
+    let (stop_agent, stop) = watch::channel(false);
     let desk = Arc::new(Desk::default());
     let (agent, status) = assemble(&home, &config, Arc::clone(&desk), stop)?;
     let _proxy = match &config.proxy {
@@ -94,7 +97,13 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
         // Who starts it in the background has done so.
         options::remember(&home, &config.options)?;
     }
-    let answering = tokio::spawn(socket::serve(socket::bind(&home)?, status, desk));
+    let (restarts, mut requests) = mpsc::channel(RESTART_REQUESTS);
+    if config.proxy.is_some() {
+        requests.close();
+    }
+    let restart = restart::due(requests, status.clone());
+    let stopping = tokio::spawn(stop_when(signalled.clone(), restart, stop_agent.clone()));
+    let answering = tokio::spawn(socket::serve(socket::bind(&home)?, status, desk, restarts));
     // Its output is the log file; in front, or under systemd, it is somebody else's.
     let log = config
         .detached
@@ -107,7 +116,28 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     }
     home.remove("run/agent.sock")?;
     home.remove("run/agent.pid")?;
-    ended.map(|()| RunEnd::Stopped)
+    if ended.is_err() || !*stop_agent.borrow() {
+        stopping.abort();
+    }
+    ended?;
+    match stopping.await {
+        Ok(Some(restart)) if !*signalled.borrow() => Err(restart.execute(&home, config.detached)),
+        _ => Ok(RunEnd::Stopped),
+    }
+}
+
+/// Stops the agent on a signal, or for a restart, which it then returns.
+async fn stop_when(
+    mut signalled: watch::Receiver<bool>,
+    restart: impl Future<Output = Option<restart::Request>>,
+    stop: watch::Sender<bool>,
+) -> Option<restart::Request> {
+    let restart = tokio::select! {
+        _ = signalled.wait_for(|signalled| *signalled) => None,
+        Some(restart) = restart => Some(restart),
+    };
+    stop.send_replace(true);
+    restart
 }
 
 /// Takes the folder. `status` and `stop` see whether it is held by holding it for an instant, and an agent that

@@ -22,7 +22,7 @@ use crate::lock::{FolderLock, owner};
 use crate::options::{self, Options};
 use crate::socket::{self, Answer, Question};
 use crate::worker::config::GRACE_MAX_S;
-use crate::{Error, Home, Kind, Result, agent, capability, seeds, setup};
+use crate::{Error, Home, Kind, Result, agent, capability, restart, seeds, setup};
 
 pub use crate::unit::{Installed, Removed, Scope, install, keeper, uninstall};
 
@@ -66,9 +66,9 @@ pub struct AgentStatus {
     pub uptime_ms: u64,
     /// The node's id.
     pub device_id: String,
-    /// The node's name.
+    /// The node's name in the cluster as of its last connection; before that, the name that it paired with.
     pub name: String,
-    /// `connected`, `connecting`, `stopping`.
+    /// `connected`, `connecting`, `stopping`; `restarting` in the result of a [`restart()`] inside a job.
     pub state: String,
     /// The replica that holds the session; 0 when none.
     pub replica_id: u64,
@@ -342,7 +342,16 @@ impl Looks {
     }
 }
 
-/// [`stop`], then [`start`]; an agent that runs goes on when the new one would refuse its set-up.
+/// Refuses if this process belongs to a job of the agent in `data_dir`: [`stop`] would kill the caller too.
+pub fn check_outside_job(data_dir: &Path) -> Result<()> {
+    if restart::is_inside_job(&Home::open(data_dir)?)? {
+        return Err(restart::stop_refused());
+    }
+    Ok(())
+}
+
+/// [`stop`], then [`start`]. A running agent is left alone if the new one would refuse its configuration. Inside one of
+/// the agent's jobs this returns at once, and the agent restarts itself when the job has finished.
 pub async fn restart(config: StartConfig, stop_wait: Duration) -> Result<AgentStatus> {
     let home = Home::open(&config.data_dir)?;
     if let Err(mut error) = setup::check(home.dir(), &config.options) {
@@ -350,6 +359,9 @@ pub async fn restart(config: StartConfig, stop_wait: Duration) -> Result<AgentSt
             error.message += &format!("; process {pid} goes on as it was started");
         }
         return Err(error);
+    }
+    if restart::is_inside_job(&home)? {
+        return restart::request(&home, config).await;
     }
     stop(home.dir(), stop_wait).await?;
     launch(&home, config).await

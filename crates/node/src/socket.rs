@@ -13,13 +13,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::mediation::{Desk, Pending};
 use crate::service::AgentStatus;
-use crate::{Error, Home, Kind, Result};
+use crate::{Error, Home, Kind, Result, restart};
 
 const MAX_QUESTION: u64 = 64 * 1024;
 const MAX_ANSWER: u64 = 32 << 20;
@@ -41,6 +41,8 @@ pub(crate) enum Question {
         /// Whether it may run.
         allow: bool,
     },
+    /// Restart once the job that asks has finished. The answer is the status.
+    Restart(restart::Request),
 }
 
 /// What is answered.
@@ -84,16 +86,21 @@ pub(crate) fn bind(home: &Home) -> Result<UnixListener> {
 }
 
 /// Answers questions for as long as it is polled.
-pub(crate) async fn serve(listener: UnixListener, status: watch::Receiver<AgentStatus>, desk: Arc<Desk>) {
+pub(crate) async fn serve(
+    listener: UnixListener,
+    status: watch::Receiver<AgentStatus>,
+    desk: Arc<Desk>,
+    restarts: mpsc::Sender<restart::Request>,
+) {
     let begun = Instant::now();
     let mut clients = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if clients.len() < MAX_CLIENTS => match accepted {
                 Ok((stream, _)) => {
-                    let (status, desk) = (status.clone(), Arc::clone(&desk));
+                    let (status, desk, restarts) = (status.clone(), Arc::clone(&desk), restarts.clone());
                     clients.spawn(async move {
-                        let _ = timeout(PATIENCE, converse(stream, &status, &desk, begun)).await;
+                        let _ = timeout(PATIENCE, converse(stream, &status, &desk, &restarts, begun)).await;
                     });
                 }
                 Err(error) => {
@@ -110,6 +117,7 @@ async fn converse(
     mut stream: UnixStream,
     status: &watch::Receiver<AgentStatus>,
     desk: &Desk,
+    restarts: &mpsc::Sender<restart::Request>,
     begun: Instant,
 ) -> std::io::Result<()> {
     let mut question = Vec::new();
@@ -117,12 +125,18 @@ async fn converse(
         .take(MAX_QUESTION)
         .read_to_end(&mut question)
         .await?;
+    let current = || {
+        let mut now = status.borrow().clone();
+        now.uptime_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Answer::Status(Box::new(now))
+    };
     let answer = match serde_json::from_slice(&question) {
-        Ok(Question::Status) => {
-            let mut now = status.borrow().clone();
-            now.uptime_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-            Answer::Status(Box::new(now))
-        }
+        Ok(Question::Status) => current(),
+        Ok(Question::Restart(request)) => match restarts.try_send(request) {
+            // A full queue holds enough requests to cause the restart.
+            Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => current(),
+            Err(mpsc::error::TrySendError::Closed(_)) => refused(&restart::unsupported()),
+        },
         Ok(Question::Mediation) => Answer::Mediation(desk.list()),
         Ok(Question::Decide { id, allow }) => match desk.decide(&id, allow) {
             Ok(pending) => Answer::Decided(pending),
@@ -234,7 +248,12 @@ mod tests {
         });
         let desk = Arc::new(Desk::default());
         (
-            tokio::spawn(serve(bind(home).unwrap(), status, Arc::clone(&desk))),
+            tokio::spawn(serve(
+                bind(home).unwrap(),
+                status,
+                Arc::clone(&desk),
+                mpsc::channel(1).0,
+            )),
             desk,
             sender,
         )

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use palyra_tests::cluster::{Answer, Cluster, eventually};
+use palyra_tests::cluster::{Answer, Cluster, binary, eventually};
+use palyra_tests::hands::Hands;
 use palyra_tests::node::identity;
 use serde_json::{Value, json};
 
@@ -81,6 +82,64 @@ pub(crate) async fn an_agent_is_started_as_before(cluster: &mut Cluster) {
     offers(cluster, &device_id, &[("role", "db")], true).await;
     let _ = node("stop", &[]).ok();
     retire(cluster, &device_id).await;
+}
+
+pub(crate) async fn a_job_restarts_its_own_agent(cluster: &mut Cluster) {
+    let dir = cluster.pair_node("self-restart").await;
+    let (device_id, _) = identity(&dir);
+    let file = cluster.path().join("self-restart.toml");
+    let capability = "[[capability]]\nname = 'sh'\nprogram = '/bin/sh'\nargs = ['script']\neffect = 'once'\n";
+    std::fs::write(&file, capability).unwrap();
+    let node = |verb: &str, more: &[&str]| node(cluster, &dir, verb, more);
+    let job = |script: &str| {
+        let palyra = format!("{} node", binary("palyra").display());
+        std::fs::write(dir.join("script"), script.replace("NODE", &palyra)).unwrap();
+        cluster.palyra(&["node", "invoke", &device_id, "sh", "-o", "json"])
+    };
+    let pid = node("start", &["--capabilities", &file.display().to_string()])
+        .ok()
+        .field("pid");
+
+    let scripts = [
+        ("exec", "exec NODE restart --data-dir . -l by=exec"),
+        // As under sudo, and with work left to do afterwards.
+        (
+            "bare",
+            "env -i NODE restart --data-dir . -l by=bare >&2 && echo done",
+        ),
+    ];
+    for (by, script) in scripts {
+        assert_eq!(job(script).ok().field("state"), "succeeded");
+        offers(cluster, &device_id, &[("by", by)], false).await;
+        assert_eq!(
+            node("status", &[]).ok().field("pid"),
+            pid,
+            "a supervisor keeps its process"
+        );
+    }
+
+    let refused = job("NODE stop --data-dir . && NODE start --data-dir .");
+    assert!(refused.out.contains("N0113"), "{}{}", refused.out, refused.err);
+    assert_eq!(job("echo 1").ok().field("result"), 1);
+    let _ = node("stop", &[]).ok();
+    retire(cluster, &device_id).await;
+}
+
+pub(crate) fn a_ticket_pairs_at_the_address_given(cluster: &mut Cluster) {
+    let hands = Hands::of(cluster, binary("palyra"), cluster.path().to_path_buf());
+    let minted = hands.ask(&["pairing", "ticket", "--name", "named-by-ticket"]);
+    let ticket = format!("--ticket={}", minted["ticket"].as_str().unwrap());
+    let enrol = format!("localhost:{}", cluster.enrol_addr(3).rsplit_once(':').unwrap().1);
+    let machine = hands.agent("node", "at-address", &[&ticket, "--enrol", &enrol]);
+    hands.ask(&["pairing", "approve", "named-by-ticket", "--wait", "--yes"]);
+    let dir = cluster.path().join("at-address").display().to_string();
+    hands.until(&["node", "status", "--data-dir", &dir], |status| {
+        status["agent"]["name"] == "named-by-ticket"
+    });
+    machine.stop();
+    let log = std::fs::read_to_string(format!("{dir}.log")).unwrap();
+    assert!(log.contains(&format!("asking {enrol}")), "{log}");
+    hands.ask(&["device", "revoke", "named-by-ticket", "--reason", "a test"]);
 }
 
 /// Has the folder know replicas where nobody listens, as after a move of all of them.

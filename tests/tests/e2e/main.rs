@@ -187,6 +187,12 @@ const TESTS: &[Test] = &[
     ("an_agent_is_started_as_before", |c| {
         Box::pin(agents::an_agent_is_started_as_before(c))
     }),
+    ("a_job_restarts_its_own_agent", |c| {
+        Box::pin(agents::a_job_restarts_its_own_agent(c))
+    }),
+    ("a_ticket_pairs_at_the_address_given", |c| {
+        Box::pin(async { agents::a_ticket_pairs_at_the_address_given(c) })
+    }),
     ("a_node_is_told_where_its_cluster_is", |c| {
         Box::pin(agents::a_node_is_told_where_its_cluster_is(c))
     }),

@@ -1,26 +1,22 @@
 //! The agent on this machine: pairing, running, and its life as a background process.
 //!
-//! What never lives here: what the agent does (`palyra_node`). Invariant: a secret given on the command line
-//! can come from a file instead, for other users of a machine can see the command lines of its processes.
+//! What never lives here: what the agent does (`palyra_node`).
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use palyra_client::Class;
-use palyra_host::text;
-use palyra_node::pair::PairMethod;
 use palyra_node::run::WorkerConfig;
 use palyra_node::service::{self, AgentStatus, STOP_WAIT, ServiceStatus, StartConfig};
-use palyra_node::{Options, PairConfig, PairEvent, PairUi, Paired, RunConfig};
+use palyra_node::{Options, PairConfig, Paired, RunConfig};
 use serde::Serialize;
-use zeroize::Zeroizing;
 
 use super::offer::{Again, Offer};
+use super::proof::{Proof, Teller};
 use crate::failure::{Failure, Result};
 use crate::output::time::{Moment, parse_duration, span};
 use crate::output::{Out, note, table};
-use crate::pairing::grouped;
 use crate::session::Global;
 
 /// How long a pairing waits for the operator when nothing is asked for.
@@ -53,66 +49,6 @@ impl Folder {
             .clone()
             .unwrap_or_else(palyra_node::home::default_dir);
         std::path::absolute(&dir).unwrap_or(dir)
-    }
-}
-
-/// What proves that this machine was invited.
-#[derive(Debug, Args)]
-pub(crate) struct Proof {
-    /// The eight digits of `palyra pairing code`; blanks and dashes do not matter
-    #[arg(long, value_name = "DIGITS", requires = "enrol")]
-    #[arg(conflicts_with_all = ["pin_file", "ticket", "ticket_file"])]
-    pin: Option<String>,
-    /// A file with the digits
-    #[arg(long, value_name = "FILE", requires = "enrol", conflicts_with_all = ["ticket", "ticket_file"])]
-    pin_file: Option<PathBuf>,
-    /// The code's number (C3 or 3), when several are open
-    #[arg(long, value_name = "NUMBER", value_parser = parse_code)]
-    #[arg(default_value = "0", hide_default_value = true)]
-    code: u32,
-    /// Where replicas enrol machines; on a node that is paired, where to look for replicas that have moved
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    enrol: Vec<String>,
-    /// The text of `palyra pairing ticket`
-    #[arg(long, value_name = "TEXT", conflicts_with = "ticket_file")]
-    ticket: Option<String>,
-    /// A file with the ticket
-    #[arg(long, value_name = "FILE")]
-    ticket_file: Option<PathBuf>,
-}
-
-fn parse_code(text: &str) -> std::result::Result<u32, String> {
-    let digits = text.strip_prefix(['C', 'c']).unwrap_or(text);
-    digits
-        .parse()
-        .map_err(|_| format!("{text:?} is no number of a code: write C3 or 3"))
-}
-
-impl Proof {
-    /// What was given. Without a secret an interrupted pairing is gone on with.
-    fn method(self) -> Result<PairMethod> {
-        let pin = secret(self.pin, self.pin_file.as_deref())?;
-        if let Some(pin) = pin {
-            return Ok(PairMethod::Pin {
-                pin,
-                code: self.code,
-                endpoints: self.enrol,
-            });
-        }
-        let ticket = secret(self.ticket, self.ticket_file.as_deref())?;
-        Ok(ticket.map_or(PairMethod::ResumeAt(self.enrol), PairMethod::Ticket))
-    }
-}
-
-fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<Zeroizing<String>>> {
-    match (given, file) {
-        (Some(text), _) => Ok(Some(Zeroizing::new(text))),
-        (None, Some(path)) => {
-            let text =
-                text::read_argument(path, text::MAX).map_err(|error| Failure::file("read", path, &error))?;
-            Ok(Some(Zeroizing::new(Zeroizing::new(text).trim().to_owned())))
-        }
-        (None, None) => Ok(None),
     }
 }
 
@@ -167,6 +103,16 @@ pub(crate) struct Start {
     enrol: Vec<String>,
 }
 
+/// `palyra node stop`.
+#[derive(Debug, Args)]
+pub(crate) struct Stop {
+    #[command(flatten)]
+    folder: Folder,
+    /// Stop the agent even from inside one of its jobs; the node stays offline until it is started on the machine
+    #[arg(long)]
+    force: bool,
+}
+
 /// `palyra node install`.
 #[derive(Debug, Args)]
 pub(crate) struct Install {
@@ -180,43 +126,6 @@ pub(crate) struct Install {
     /// How long the agent may take to start
     #[arg(long, value_parser = parse_duration, value_name = "DURATION", default_value = "15s")]
     start_timeout: Duration,
-}
-
-/// Tells a pairing's progress to the person at the machine.
-struct Teller;
-
-impl PairUi for Teller {
-    fn event(&self, event: PairEvent) {
-        match event {
-            PairEvent::Trying { endpoint } => note(&format!("asking {endpoint}")),
-            PairEvent::Failed { endpoint, why } => note(&format!("{endpoint}: {why}; trying another")),
-            PairEvent::Resumed => note("going on with the pairing that was begun here before"),
-            PairEvent::Proved {
-                sas,
-                device_id,
-                pairing_id,
-                key_fingerprint,
-                expires_at_ms,
-            } => {
-                let sas: String = sas.chars().filter(char::is_ascii_digit).collect();
-                let left = span(expires_at_ms.saturating_sub(palyra_client::wall_ms()));
-                note(&table::facts(&[
-                    ("check digits:", grouped(&sas)),
-                    ("device:", device_id),
-                    ("key:", key_fingerprint),
-                    (
-                        "next:",
-                        format!(
-                            "an operator compares the digits: palyra pairing approve {pairing_id} --sas {sas}"
-                        ),
-                    ),
-                    ("", format!("waiting; the request lapses in {left}")),
-                ]));
-            }
-            PairEvent::Approved => note("approved"),
-            _ => {}
-        }
-    }
 }
 
 #[derive(Serialize)]
@@ -290,7 +199,7 @@ pub(crate) async fn run(
                 replicas.clear();
             }
             Err(error) if error.code == PAIRED_ALREADY => {
-                note("paired already; running with the identity that is here");
+                note("paired already; running with the identity and name that this folder has");
             }
             Err(error) => return Err(error.into()),
         }
@@ -371,7 +280,9 @@ pub(crate) async fn restart(global: &Global, start: Start) -> Result {
     let keeper = service::keeper(&config.data_dir)?;
     let restarted = patiently(service::restart(config, global.timeout.unwrap_or(STOP_WAIT))).await?;
     print_started(global.out(), &restarted, &folder)?;
-    if let Some(start) = keeper {
+    if restarted.state == "restarting" {
+        note("the agent restarts when this job has finished");
+    } else if let Some(start) = keeper {
         note(&folder.hint(&format!(
             "systemd does not keep this agent; to give it back: palyra node stop, then {start}"
         )));
@@ -406,8 +317,11 @@ struct Stopped {
 }
 
 /// Ends the agent.
-pub(crate) async fn stop(global: &Global, folder: Folder) -> Result {
-    let dir = folder.dir();
+pub(crate) async fn stop(global: &Global, stop: Stop) -> Result {
+    let dir = stop.folder.dir();
+    if !stop.force {
+        service::check_outside_job(&dir)?;
+    }
     let pid = patiently(service::stop(&dir, global.timeout.unwrap_or(STOP_WAIT))).await?;
     let text = pid.map_or_else(
         || "no agent was running\n".to_owned(),
@@ -552,35 +466,4 @@ pub(crate) fn uninstall(out: Out, folder: &Folder) -> Result {
         next: done.next,
     };
     out.plain(&view, &table::facts(&facts))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn codes_are_numbers_with_or_without_their_letter() {
-        assert_eq!(parse_code("C3"), Ok(3));
-        assert_eq!(parse_code("12"), Ok(12));
-        assert!(parse_code("X").is_err());
-    }
-
-    #[test]
-    fn secrets_can_come_from_a_file() {
-        let file = std::env::temp_dir().join(format!("palyra-secret-{}", std::process::id()));
-        for text in ["1234 5678\n", "\u{feff}1234 5678\r\n"] {
-            std::fs::write(&file, text).unwrap();
-            assert_eq!(secret(None, Some(&file)).unwrap().unwrap().as_str(), "1234 5678");
-        }
-        std::fs::write(&file, b"1\0").unwrap();
-        let refused = secret(None, Some(&file)).unwrap_err();
-        assert!(
-            refused.exit_code() == 2 && refused.words().contains("UTF-16"),
-            "{}",
-            refused.words()
-        );
-        std::fs::remove_file(&file).unwrap();
-        assert!(secret(None, Some(&file)).is_err());
-        assert!(secret(None, None).unwrap().is_none());
-    }
 }

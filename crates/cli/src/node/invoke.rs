@@ -50,7 +50,7 @@ pub(crate) struct Invoke {
     /// Show what the program writes while it runs, on standard error
     #[arg(long, conflicts_with = "no_wait")]
     follow: bool,
-    /// Which of the jobs that wait for the node goes first. A class passes what is up to five minutes older
+    /// A job with higher priority overtakes jobs queued up to five minutes earlier
     #[arg(
         long,
         value_name = "CLASS",

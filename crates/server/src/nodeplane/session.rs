@@ -58,6 +58,7 @@ impl NodePlane {
                     .unwrap_or(u64::MAX),
                 endpoints: convert::node_endpoints(self.control.endpoints()),
                 certificate: attached.certificate.map(convert::certificate_times),
+                name: self.control.node_name(&device_id),
             })),
         };
         let outgoing = session.outgoing();

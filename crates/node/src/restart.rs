@@ -1,0 +1,138 @@
+//! Restarting the agent from one of its own jobs.
+//!
+//! A stopping agent kills the process group of every job. A `palyra node restart` inside a job would die between its
+//! stop and its start, and leave the machine unreachable. It therefore sends a [`Request`] to the agent instead. The
+//! agent waits for the job to finish, shuts down, and executes the new program in its own process. The process id
+//! stays the same, so systemd or a container runtime goes on supervising it.
+
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, watch};
+
+use crate::home::KnownReplica;
+use crate::options::{self, Options};
+use crate::service::{AgentStatus, StartConfig};
+use crate::socket::{self, Answer, Question};
+use crate::{Error, Home, Kind, Result, lock, seeds};
+
+/// How long the restart waits for the cluster to accept the job's result. The result is on disk, so the next agent
+/// reports it if this passes.
+const REPORT_WAIT: Duration = Duration::from_secs(5);
+/// A command line that survives the agent's stop, for agents that cannot restart themselves.
+const DETACHED: &str = "setsid sh -c 'sleep 2; palyra node restart' >/dev/null 2>&1 </dev/null &";
+
+/// Asks the agent to restart itself.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Request {
+    /// The `palyra` that asked, which may be newer than the running agent.
+    program: PathBuf,
+    /// See [`Options::arguments`].
+    arguments: Vec<String>,
+    replicas: Vec<KnownReplica>,
+    /// The job that asked. Absent when its environment was cleared, as `sudo` does: then all running jobs finish first.
+    job: Option<String>,
+}
+
+/// Whether this process belongs to a job of the agent in `home`.
+pub(crate) fn is_inside_job(home: &Home) -> Result<bool> {
+    Ok(lock::owner(home)?.is_some_and(lock::runs_under))
+}
+
+/// Sends the request, and returns the agent's status with the state `restarting`.
+pub(crate) async fn request(home: &Home, config: StartConfig) -> Result<AgentStatus> {
+    let arguments = config.options.arguments();
+    let request = Request {
+        program: config.program,
+        arguments: arguments.iter().map(|it| it.to_string_lossy().into()).collect(),
+        replicas: config.replicas,
+        job: std::env::var("PALYRA_DISPATCH_ID").ok(),
+    };
+    match socket::ask(home, &Question::Restart(request)).await {
+        Ok(Answer::Status(status)) => Ok(AgentStatus {
+            state: "restarting".to_owned(),
+            ..*status
+        }),
+        Err(error) if error.kind == Kind::Unreachable => Err(error),
+        _ => Err(unsupported()),
+    }
+}
+
+/// The refusal by an agent of an older release, or by an egress proxy, whose options a restart does not carry.
+pub(crate) fn unsupported() -> Error {
+    Error::new(
+        Kind::Precondition,
+        "N0113",
+        "this agent cannot restart itself, and stopping it would kill the job that is to start it again; \
+         it keeps running",
+        format!("under systemd: systemctl --no-block restart palyra-node; otherwise: {DETACHED}"),
+    )
+}
+
+/// The refusal of a `stop` inside a job.
+pub(crate) fn stop_refused() -> Error {
+    Error::new(
+        Kind::Precondition,
+        "N0113",
+        "stopping the agent would kill this job too, and nothing would start the agent again; it keeps running",
+        "to load new files or a new program: palyra node restart; to stop it for good: palyra node stop --force",
+    )
+}
+
+/// Waits for a request and for the jobs that asked to finish. Returns the newest request.
+pub(crate) async fn due(
+    mut requests: mpsc::Receiver<Request>,
+    mut status: watch::Receiver<AgentStatus>,
+) -> Option<Request> {
+    let mut request = requests.recv().await?;
+    loop {
+        let jobs = match &request.job {
+            Some(job) => vec![job.clone()],
+            None => status.borrow().running.clone(),
+        };
+        tracing::info!(?jobs, "the agent restarts when these jobs have finished");
+        let lacks_jobs = |list: &[String]| !jobs.iter().any(|job| list.contains(job));
+        status.wait_for(|now| lacks_jobs(&now.running)).await.ok()?;
+        let reported = status.wait_for(|now| lacks_jobs(&now.unreported));
+        let _ = tokio::time::timeout(REPORT_WAIT, reported).await;
+        match requests.try_recv() {
+            Ok(newer) => request = newer,
+            Err(_) => return Some(request),
+        }
+    }
+}
+
+impl Request {
+    /// Replaces this process by the new agent, or by the same agent again if the new one cannot be started. Returns
+    /// only if neither can.
+    pub(crate) fn execute(self, home: &Home, detached: bool) -> Error {
+        let options = Options::parse(&self.arguments);
+        if let Err(error) = self.remember(home, &options) {
+            tracing::warn!(%error, "the options of the restart could not be stored");
+        }
+        let run = |program: PathBuf| {
+            let error = Command::new(&program)
+                .args([options.noun(), "run", "--data-dir"])
+                .arg(home.dir())
+                .args(detached.then_some("--detached"))
+                .args(options.arguments())
+                .exec();
+            Error::io("start", &program, &error)
+        };
+        tracing::info!(program = %self.program.display(), "restarting");
+        let error = run(self.program);
+        tracing::error!(%error, "restarting with the running program instead");
+        run(PathBuf::from("/proc/self/exe"))
+    }
+
+    fn remember(&self, home: &Home, options: &Options) -> Result<()> {
+        options::remember(home, options)?;
+        match home.record()? {
+            Some(mut record) => seeds::add(home, &mut record, &self.replicas),
+            None => Ok(()),
+        }
+    }
+}
