@@ -31,15 +31,25 @@ use page::{SETTING_AT, Setting, VARIABLE};
 pub struct Release {
     /// Its name.
     pub commit: &'static str,
+    /// The feature level that it brought.
+    pub level: u32,
     /// When its cluster was stopped, in seconds since the Unix epoch.
     stopped: u64,
 }
 
 /// All of them, the newest last.
-pub const RELEASES: &[Release] = &[Release {
-    commit: "9dfe7bb",
-    stopped: 1_798_127_100,
-}];
+pub const RELEASES: &[Release] = &[
+    Release {
+        commit: "9dfe7bb",
+        level: 3,
+        stopped: 1_798_127_100,
+    },
+    Release {
+        commit: "6d513a2",
+        level: 4,
+        stopped: 1_798_226_000,
+    },
+];
 
 /// Whose programs run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +62,8 @@ pub enum Build {
 
 /// For a replica to say that it serves.
 const READY: Duration = Duration::from_secs(30);
+/// Names a directory that has `COMMIT/palyra` and `COMMIT/palyrad` for releases whose programs are not in the tree.
+const PROGRAMS: &str = "PALYRA_RELEASED_PROGRAMS";
 /// Set inside of the network.
 const INSIDE: &str = "PALYRA_TESTS_INSIDE";
 
@@ -131,13 +143,23 @@ impl Release {
         unpack(&self.file("folders.tar.xz"), into)
     }
 
-    /// Its `palyra` or `palyrad`, unpacked at the first call.
+    /// Its `palyra` or `palyrad`: from the directory in `PALYRA_RELEASED_PROGRAMS`, or unpacked at the first call.
     ///
     /// # Errors
     /// Why it cannot run here.
     pub fn program(&self, cluster: &Cluster, name: &str) -> Result<PathBuf, String> {
         if !cfg!(all(target_os = "linux", target_arch = "x86_64")) {
             return Err("the programs of releases are for Linux on x86-64".to_owned());
+        }
+        let given = std::env::var_os(PROGRAMS).map(|dir| Path::new(&dir).join(self.commit).join(name));
+        if let Some(program) = given.filter(|program| program.is_file()) {
+            return Ok(program);
+        }
+        if !self.file("programs.tar.xz").exists() {
+            return Err(format!(
+                "{PROGRAMS} names no directory with {}/{name}",
+                self.commit
+            ));
         }
         let dir = cluster.path().join(format!("programs-{}", self.commit));
         if !dir.exists() {
@@ -166,7 +188,7 @@ pub struct Relics {
     /// Where they are.
     pub dir: PathBuf,
     release: &'static Release,
-    programs: BTreeMap<&'static str, PathBuf>,
+    programs: Result<BTreeMap<&'static str, PathBuf>, String>,
     clock: Clock,
     logs: PathBuf,
     replicas: BTreeMap<u64, Child>,
@@ -183,7 +205,7 @@ impl Relics {
         let programs = ["palyra", "palyrad"].map(|name| Ok((name, release.program(cluster, name)?)));
         Ok(Self {
             clock: Clock::at(&dir, release.stopped)?,
-            programs: programs.into_iter().collect::<Result<_, String>>()?,
+            programs: programs.into_iter().collect(),
             release,
             dir,
             logs: cluster.path().to_path_buf(),
@@ -191,12 +213,18 @@ impl Relics {
         })
     }
 
+    /// Why the release's own programs cannot be run, if they cannot.
+    #[must_use]
+    pub fn missing_programs(&self) -> Option<&String> {
+        self.programs.as_ref().err()
+    }
+
     /// A program of one of the builds.
     #[must_use]
     pub fn program(&self, build: Build, name: &'static str) -> PathBuf {
         match build {
             Build::Today => binary(name),
-            Build::Released => self.programs[name].clone(),
+            Build::Released => self.programs.as_ref().unwrap()[name].clone(),
         }
     }
 

@@ -2,11 +2,13 @@
 
 use std::time::Instant;
 
+use palyra_state::limits::FEATURE_LEVEL;
 use palyra_tests::hands::{LOOK, PATIENCE, item, lost, text};
 use palyra_tests::released::{Build, Release, Relics};
 use serde_json::Value;
 
 use crate::day::{admit, sum};
+use crate::level_4::check_lists;
 
 /// What a node keeps while it is away.
 const KEPT: [&str; 10] = [
@@ -37,10 +39,17 @@ pub(crate) fn start(release: &Release, relics: &mut Relics) {
     for node in before["items"].as_array().unwrap() {
         compare(node, item(&now, "device_id", node["device_id"].as_str().unwrap()));
     }
-    assert_eq!(
-        item(&operator.ask(&["run", "ls"]), "tool", "csv-sum")["state"],
-        "succeeded"
-    );
+    let has_worker = relics.dir.join("worker").exists();
+    if has_worker {
+        let runs = operator.ask(&["run", "ls"]);
+        assert_eq!(item(&runs, "tool", "csv-sum")["state"], "succeeded");
+    }
+    operator.until(&["cluster", "status"], |status| {
+        status["feature_level"] == FEATURE_LEVEL
+    });
+    if release.level >= 4 {
+        check_lists(relics, &operator, &[]);
+    }
 
     let example = relics.dir.join("example");
     let (capabilities, config) = (
@@ -62,13 +71,15 @@ pub(crate) fn start(release: &Release, relics: &mut Relics) {
     let (code, said) = operator.agent("node", "second", &[]).end();
     assert!(code == 3 && said.contains("revoked"), "exit code {code}:\n{said}");
 
-    // A worker of another build is held back until the policy names that build.
-    admit(&operator, &config);
-    let worker = operator.agent("worker", "worker", &["--config", &config]);
-    operator.online("worker");
-    operator.ask(&["worker", "reverify", "worker", "--reason", "a new build"]);
-    sum(&operator, "worker");
-    worker.stop();
+    if has_worker {
+        // A worker of another build is held back until the policy names that build.
+        admit(&operator, &config);
+        let worker = operator.agent("worker", "worker", &["--config", &config]);
+        operator.online("worker");
+        operator.ask(&["worker", "reverify", "worker", "--reason", "a new build"]);
+        sum(&operator, "worker");
+        worker.stop();
+    }
     node.stop();
     assert_eq!(operator.ask(&["journal", "verify"])["intact"], true);
 }

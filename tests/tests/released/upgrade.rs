@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 
+use palyra_state::limits::FEATURE_LEVEL;
 use palyra_tests::cluster::Answer;
 use palyra_tests::hands::{Hands, PATIENCE, text};
 use palyra_tests::released::{Build, Release, Relics};
@@ -26,7 +27,7 @@ struct Ended {
 type Told = Result<Ended, String>;
 
 /// Nothing that was asked for is lost, and what may run once has not run twice.
-pub(crate) fn one_by_one(_: &Release, relics: &mut Relics) {
+pub(crate) fn one_by_one(release: &Release, relics: &mut Relics) {
     relics.start_all(Build::Released);
     let (old, new) = (relics.hands(Build::Released), relics.hands(Build::Today));
     let capabilities = text(&relics.dir.join("example/capabilities.toml"));
@@ -47,7 +48,7 @@ pub(crate) fn one_by_one(_: &Release, relics: &mut Relics) {
             let (tell, over) = (tell.clone(), &over);
             scope.spawn(move || load(hands, who, capability, &tell, over));
         }
-        upgrade(relics, &new, &hear)
+        upgrade(release, relics, &new, &hear)
     });
     ended.extend(hear.try_iter().map(Result::unwrap));
     let noted = std::fs::read_to_string(relics.dir.join("palyra-notes.txt")).unwrap();
@@ -55,7 +56,9 @@ pub(crate) fn one_by_one(_: &Release, relics: &mut Relics) {
     assert_eq!(new.ask(&["journal", "verify"])["intact"], true);
 
     // The level has risen by itself.
-    new.until(&["cluster", "status"], |status| status["feature_level"] == 4);
+    new.until(&["cluster", "status"], |status| {
+        status["feature_level"] == FEATURE_LEVEL
+    });
     let recovered = recover_admin(relics, 1);
     assert_eq!(recovered.code, 0, "{}", recovered.err);
 
@@ -156,7 +159,7 @@ fn load(hands: &Hands, who: &str, capability: &str, tell: &Sender<Told>, over: &
 }
 
 /// Replaces all replicas while jobs end. Answers which did.
-fn upgrade(relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<Ended> {
+fn upgrade(release: &Release, relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<Ended> {
     let mut ended = Vec::new();
     let mut work = || {
         for _ in 0..BETWEEN {
@@ -180,7 +183,7 @@ fn upgrade(relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<
             // The way back is open until all are of today.
             replace(relics, operator, next, Build::Released, &mut work);
             replace(relics, operator, next, Build::Today, &mut work);
-            newer_commands_wait(relics, next);
+            newer_commands_wait(release, relics, next);
         }
         old.remove(&next);
     }
@@ -208,8 +211,15 @@ fn recover_admin(relics: &Relics, id: u64) -> Answer {
 }
 
 /// A command that the release does not know is refused as long as replicas of it serve, which would stop at it.
-fn newer_commands_wait(relics: &Relics, today: u64) {
-    let refused = recover_admin(relics, today);
+fn newer_commands_wait(release: &Release, relics: &Relics, today: u64) {
+    let refused = if release.level < 4 {
+        recover_admin(relics, today)
+    } else {
+        let endpoint = format!("--endpoint=127.0.0.1:{}", 7431 + 10 * today);
+        relics
+            .hands(Build::Today)
+            .say(&["token", "create", "new", "--no-approve", &endpoint])
+    };
     assert_eq!(refused.code, 7, "{}", refused.err);
     assert!(refused.err.contains("E0115"), "{}", refused.err);
     for id in 1..=3 {
@@ -224,7 +234,11 @@ fn replace(relics: &mut Relics, operator: &Hands, id: u64, build: Build, work: &
     work();
     relics.start(id, build);
     work();
-    // All that have applied the same entries have the same state, whatever their build.
+    await_same_state(operator);
+}
+
+/// Replicas that have applied the same entries have the same state, whatever their build.
+pub(crate) fn await_same_state(operator: &Hands) {
     let status = operator.until(&["cluster", "status"], |status| {
         status["leader_id"] != 0 && each(status, "applied_index").len() == 1
     });
