@@ -52,11 +52,14 @@ fn is_ours(name: &str) -> bool {
 }
 
 /// Runs those whose name contains one of the words on the command line, all without words, in order. Answers
-/// the exit code: 0 when each held, 101 otherwise. `--list` prints the names; `--ignored` runs none, for none is
-/// ignored.
+/// the exit code: 0 when each passed, 2 when a word matches no test, 101 otherwise. `--list` prints the names;
+/// `--ignored` runs none.
 #[must_use]
 pub fn run(tests: &[Test]) -> i32 {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    run_named(tests, &std::env::args().skip(1).collect::<Vec<_>>())
+}
+
+fn run_named(tests: &[Test], arguments: &[String]) -> i32 {
     if arguments.iter().any(|argument| argument == "--list") {
         for (name, _) in tests {
             println!("{name}: test");
@@ -74,9 +77,12 @@ pub fn run(tests: &[Test]) -> i32 {
         .iter()
         .filter(|(name, _)| words.is_empty() || words.iter().any(|word| name.contains(word.as_str())))
         .collect();
-    if chosen.is_empty() {
-        println!("no end-to-end test of that name");
-        return 0;
+    if let Some(word) = words
+        .iter()
+        .find(|word| !tests.iter().any(|(name, _)| name.contains(word.as_str())))
+    {
+        println!("no end-to-end test has {word:?} in its name; --list prints the names");
+        return 2;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -121,4 +127,12 @@ pub fn run(tests: &[Test]) -> i32 {
         cluster.keep().display()
     );
     101
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_mistyped_test_name_fails() {
+        assert_eq!(super::run_named(&[], &["no_such_test".to_owned()]), 2);
+    }
 }

@@ -100,6 +100,30 @@ fn nothing_is_left_over() {
     report(problems);
 }
 
+/// The standard test harness captures `println!`, so `tests/run` would not count such a skip.
+#[test]
+fn skips_are_written_past_the_output_capture() {
+    let captured = ["println!(", "\"skipped"].concat();
+    let problems = files(&[".rs"])
+        .into_iter()
+        .filter(|(_, text)| text.contains("test]") && text.contains(&captured))
+        .map(|(path, _)| format!("{}: write the skip to std::io::stdout()", path.display()))
+        .collect();
+    report(problems);
+}
+
+/// `cargo test -p` selects other features than the workspace does, and so compiles every library again.
+#[test]
+fn no_text_tells_the_reader_to_test_one_package() {
+    let command = ["cargo test", " -p palyra"].concat();
+    let problems = files(&[".md", ".rs"])
+        .into_iter()
+        .filter(|(_, text)| text.contains(&command))
+        .map(|(path, _)| format!("{}: use `cargo test --workspace`", path.display()))
+        .collect();
+    report(problems);
+}
+
 /// Four-digit error codes that stand as string literals or words in a text.
 fn codes(text: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();

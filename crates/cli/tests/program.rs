@@ -416,7 +416,8 @@ fn what_was_typed_before_a_question_does_not_answer_it() {
         .stdout(std::process::Stdio::piped())
         .spawn();
     let Ok(mut terminal) = started else {
-        println!("skipped: what_was_typed_before_a_question_does_not_answer_it: there is no `script` here");
+        let test = "what_was_typed_before_a_question_does_not_answer_it";
+        writeln!(std::io::stdout(), "skipped: {test}: there is no `script` here").unwrap();
         return;
     };
     let mut keys = terminal.stdin.take().unwrap();

@@ -157,7 +157,8 @@ async fn real_clients_accept_the_authority() {
         if !std::env::split_paths(&std::env::var_os("PATH").unwrap())
             .any(|folder| folder.join(program).is_file())
         {
-            eprintln!("skipped: real_clients_accept_the_authority: {program} is not installed");
+            let line = format!("skipped: real_clients_accept_the_authority: {program} is not installed\n");
+            std::io::Write::write_all(&mut std::io::stdout(), line.as_bytes()).unwrap();
             continue;
         }
         let (rig, ca) = (Rig::new().await, tempfile::NamedTempFile::new().unwrap());

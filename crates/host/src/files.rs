@@ -345,7 +345,11 @@ mod tests {
     #[test]
     fn what_root_writes_stays_the_users() {
         if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: what_root_writes_stays_the_users: it takes root to write for somebody else");
+            writeln!(
+                io::stdout(),
+                "skipped: what_root_writes_stays_the_users: it needs root"
+            )
+            .unwrap();
             return;
         }
         let dir = tempfile::tempdir().unwrap();

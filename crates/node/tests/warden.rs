@@ -1,6 +1,6 @@
 //! Real wardens and sandboxes on this machine: what a tool that misbehaves can do, and what becomes of it.
 //!
-//! The wardens are this very program, started again, so it has a main of its own. `cargo test -p palyra-node
+//! The wardens are this very program, started again, so it has a main of its own. `cargo test --workspace
 //! --test warden -- NAME` runs the tests whose names contain NAME. A test whose sandbox this machine cannot
 //! make says so loudly.
 #![allow(clippy::unwrap_used)]

@@ -1,6 +1,6 @@
 //! The attack table against apply: what each attack is refused with, and that none leaves a worker admitted.
 //!
-//! `cargo test -p palyra-state --test state attacks -- --nocapture` prints the table as it came out.
+//! `cargo test --workspace --test state attacks -- --nocapture` prints the table as it came out.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use crate::kit;

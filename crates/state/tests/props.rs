@@ -142,7 +142,7 @@ fn replay(state: &mut MemRead, log: &[(u64, Vec<u8>)], from: u64) {
 fn config() -> ProptestConfig {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seed = number("PROPTEST_RNG_SEED").unwrap_or_else(|| RandomState::new().build_hasher().finish());
-    eprintln!("replay: PROPTEST_RNG_SEED={seed} cargo test -p palyra-state --test state props");
+    eprintln!("replay: PROPTEST_RNG_SEED={seed} cargo test --workspace --test state props");
     ProptestConfig {
         cases: number("PROPTEST_CASES").map_or(96, |cases| cases as u32),
         rng_seed: RngSeed::Fixed(seed),

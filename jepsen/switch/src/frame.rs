@@ -246,10 +246,19 @@ pub(crate) mod tests {
         let whole = ipv4(UDP, &[1; 100]);
         for length in 0..whole.len() {
             let mut frame = whole[..length].to_vec();
-            let _ = damage_sealed(&mut frame, 9);
-            let mut lies = whole.clone();
-            lies[HEADER + 2] = length as u8;
-            let _ = damage_sealed(&mut lies, 9);
+            assert!(!damage_sealed(&mut frame, 9), "cut to {length} bytes");
+            assert_eq!(frame, whole[..length]);
+        }
+        // The IP and UDP headers take 28 bytes, and the frame has 100 more.
+        for claimed in 0..300_u16 {
+            let mut frame = whole.clone();
+            frame[HEADER + 2..HEADER + 4].copy_from_slice(&claimed.to_be_bytes());
+            let has_content = (29..=128).contains(&claimed);
+            assert_eq!(
+                damage_sealed(&mut frame, 9),
+                has_content,
+                "{claimed} bytes claimed"
+            );
         }
     }
 }

@@ -76,7 +76,8 @@ fn with_one_user(test: &str, options: &str) {
 }
 
 fn a_tool_opens_its_standard_streams_by_name() {
-    let script = "cat /dev/stdin >/dev/stdout; cat /dev/fd/0 | tee /dev/stderr; echo x 2>/dev/null >>/dev/stdin || echo sealed";
+    let script = "cat /dev/stdin >/dev/stdout; cat /dev/fd/0 | tee /dev/stderr; \
+                  echo x 2>/dev/null >>/dev/stdin || echo sealed";
     let mut lease = Lease::new(script);
     assert_eq!(
         lease.said(),
