@@ -104,7 +104,8 @@ pub(crate) struct Init {
     /// Host that nodes, operators and other replicas reach it at, when it is not the address it listens on
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     pub(crate) advertise_host: Option<String>,
-    /// First of six ports: +1 nodes and operators, +2 enrolment, +4 replicas, +5 metrics
+    /// First of six ports: HTTP API and console; +1 nodes and operators, +2 enrolment, +3 QUIC (UDP), +4 replicas,
+    /// +5 metrics
     #[arg(long, value_name = "PORT", default_value_t = palyra_pki::layout::BASE_PORT)]
     pub(crate) base_port: u16,
     /// The name of the first operator, an admin

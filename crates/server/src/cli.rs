@@ -145,7 +145,8 @@ pub(crate) struct JoinArgs {
     /// Address to listen on.
     #[arg(long, value_name = "HOST", default_value = "127.0.0.1", value_parser = host)]
     pub(crate) listen_host: String,
-    /// First of six ports: +1 nodes and operators, +2 enrolment, +4 replicas, +5 metrics.
+    /// First of six ports: HTTP API and console; +1 nodes and operators, +2 enrolment, +3 QUIC (UDP), +4 replicas,
+    /// +5 metrics.
     #[arg(long, value_name = "PORT", default_value_t = 7450)]
     pub(crate) base_port: u16,
     /// Host that others reach this replica at, when it is not the address it listens on.

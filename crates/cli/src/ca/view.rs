@@ -240,7 +240,7 @@ fn told_authority(one: &AuthorityInfo, now: u64) -> String {
         "no list yet".to_owned()
     } else {
         format!(
-            "list {} of {}, next {}",
+            "list no. {} with {} entries, next {}",
             one.crl_number,
             one.crl_entries,
             Moment(one.crl_next_update_ms).told(now)

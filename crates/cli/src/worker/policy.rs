@@ -255,7 +255,7 @@ async fn set(global: &Global, client: &Client, ask: Set) -> Result {
         return print(global, same, expected_version, true);
     }
     let affected = quarantines(would.affected, "are quarantined");
-    let what = format!("the policy goes from version {expected_version} on; {affected}");
+    let what = format!("this replaces version {expected_version} of the policy; {affected}");
     if ask.yes {
         note(&what);
     } else {
