@@ -1,79 +1,269 @@
-//! HTTP requests to services outside of the cluster: one connection each, no redirects. Callers limit time and size.
+//! The HTTP/1.1 client for services outside the cluster: model providers, S3, the identity provider and the OTLP
+//! collector.
+//!
+//! A [`Client`] has its own [`Trust`] and its own pool of idle connections, and uses the proxy that the environment
+//! names ([`proxy`]). It follows no redirects. Callers limit the time and the size of a response.
+//!
+//! Invariant: a request sent with [`Client::send_to`] reaches only the given addresses, whether its connection is new,
+//! pooled or tunnelled through a proxy.
 
-use std::path::Path;
+mod pool;
+mod proxy;
+#[cfg(test)]
+mod tests;
+mod tls;
+
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use axum::body::Body;
-use http::uri::Authority;
-use http::{HeaderValue, Request, Response, header};
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
+use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, ServerName};
-use tokio::net::TcpStream;
+use rustls_pki_types::ServerName;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
-use tokio_util::task::AbortOnDropHandle;
 
-/// The connection of a response; its body can be read until this is dropped.
-pub(crate) type Connection = AbortOnDropHandle<hyper::Result<()>>;
+use pool::Pool;
+use proxy::{Proxies, Proxy};
+pub(crate) use tls::{Trust, read_certificates};
 
-/// Trusts the authorities in the file, or those of the system. `advice` is told when there are none.
-pub(crate) fn tls(ca_file: Option<&Path>, advice: &str) -> Result<TlsConnector> {
-    let mut roots = RootCertStore::empty();
-    if let Some(path) = ca_file {
-        let named = || format!("ca_file {}", path.display());
-        let text = palyra_host::text::read(path).with_context(named)?;
-        for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
-            roots.add(certificate.with_context(named)?).with_context(named)?;
+/// The time for one address to accept a connection, after which the next address is tried.
+const CONNECT: Duration = Duration::from_secs(5);
+/// A server may close an idle connection while a request is on its way, and the client sees that within one round trip.
+/// A connection that fails later may have carried the request to a server that worked on it, so that is not retried.
+const STALE_WITHIN: Duration = Duration::from_secs(1);
+
+/// Sends requests and keeps idle connections. Clones share the pool.
+#[derive(Clone)]
+pub(crate) struct Client {
+    tls: TlsConnector,
+    advice: &'static str,
+    proxies: Arc<Proxies>,
+    pool: Arc<Pool>,
+}
+
+/// The server that a URL names.
+#[derive(Clone, PartialEq)]
+struct Origin {
+    is_https: bool,
+    /// In lower case; an IPv6 address has no brackets.
+    host: String,
+    port: u16,
+}
+
+impl Origin {
+    fn of(url: &Uri) -> Result<Origin> {
+        let is_https = match url.scheme_str() {
+            Some("https") => true,
+            Some("http") => false,
+            _ => bail!("the URL must begin with https:// or http://"),
+        };
+        let host = url.host().context("the URL has no host")?;
+        Ok(Origin {
+            is_https,
+            host: host.trim_matches(['[', ']']).to_ascii_lowercase(),
+            port: url.port_u16().unwrap_or(if is_https { 443 } else { 80 }),
+        })
+    }
+}
+
+impl std::fmt::Display for Origin {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.host.contains(':') {
+            write!(formatter, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(formatter, "{}:{}", self.host, self.port)
+        }
+    }
+}
+
+/// Where a connection leads. A pooled connection is reused only for an equal route.
+#[derive(Clone, PartialEq)]
+struct Route {
+    origin: Origin,
+    /// The address that the caller chose. Without one, this machine or the proxy resolves the host name.
+    address: Option<SocketAddr>,
+    proxy: Option<Proxy>,
+}
+
+impl Route {
+    /// The proxy, if it gets the request itself instead of a `CONNECT`. Many proxies refuse a tunnel to port 80, but a
+    /// forwarded request would let the proxy choose the address.
+    fn forwarding_proxy(&self) -> Option<&Proxy> {
+        self.proxy
+            .as_ref()
+            .filter(|_| !self.origin.is_https && self.address.is_none())
+    }
+}
+
+impl Client {
+    /// A client that uses the proxy variables of this process.
+    pub(crate) fn new(trust: Trust) -> Result<Client> {
+        let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
+        Client::with_proxies(trust, Proxies::read(&variable))
+    }
+
+    fn with_proxies(trust: Trust, proxies: Proxies) -> Result<Client> {
+        Ok(Client {
+            advice: trust.advice,
+            tls: trust.connector()?,
+            proxies: Arc::new(proxies),
+            pool: Arc::default(),
+        })
+    }
+
+    /// Sends a request with an absolute URL. The connection returns to the pool once the response body has been read
+    /// to its end, and closes if the body is dropped earlier.
+    ///
+    /// If a pooled connection turns out to be stale, the request is sent once more, on a new connection.
+    pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>> {
+        Box::pin(self.send_by(&[None], request)).await
+    }
+
+    /// Like [`Client::send`], but connects only to one of `addresses`. A proxy is asked for a tunnel to the address, so
+    /// it cannot resolve the host name to another one.
+    pub(crate) async fn send_to(
+        &self,
+        addresses: &[SocketAddr],
+        request: Request<Bytes>,
+    ) -> Result<Response<Body>> {
+        let addresses: Vec<_> = addresses.iter().copied().map(Some).collect();
+        Box::pin(self.send_by(&addresses, request)).await
+    }
+
+    async fn send_by(
+        &self,
+        addresses: &[Option<SocketAddr>],
+        request: Request<Bytes>,
+    ) -> Result<Response<Body>> {
+        let origin = Origin::of(request.uri())?;
+        let mut routes = Vec::new();
+        for &address in addresses {
+            routes.push(Route {
+                proxy: self.proxies.choose(&origin, address)?,
+                origin: origin.clone(),
+                address,
+            });
+        }
+        if let Some((route, mut sender)) = self.pool.take(&routes) {
+            let began = Instant::now();
+            match sender.try_send_request(on_wire(&request, &route)?).await {
+                Ok(response) => return self.finish(route, sender, response.map(Body::new)),
+                Err(mut failure) => {
+                    let is_unsent = failure.take_message().is_some();
+                    let error = failure.into_error();
+                    if !is_unsent && (error.is_parse() || began.elapsed() > STALE_WITHIN) {
+                        return Err(error.into());
+                    }
+                }
+            }
+        }
+        let mut failure = anyhow!("{} has no address", origin.host);
+        for route in routes {
+            match open(&route).await {
+                Ok(socket) => {
+                    let mut sender = self.handshake(&origin, socket).await?;
+                    let response = sender.send_request(on_wire(&request, &route)?).await?;
+                    return self.finish(route, sender, response.map(Body::new));
+                }
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure.context(format!("cannot connect to {origin}")))
+    }
+
+    async fn handshake(&self, origin: &Origin, socket: TcpStream) -> Result<SendRequest<Body>> {
+        let stream = if origin.is_https {
+            let name = ServerName::try_from(origin.host.clone())?;
+            let stream = self.tls.connect(name, socket).await;
+            Either::Left(Box::new(
+                stream.map_err(|error| tls::explain(&error, origin, self.advice))?,
+            ))
+        } else {
+            Either::Right(socket)
+        };
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        // The task ends when the sender and the response have both been dropped.
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+
+    fn finish(
+        &self,
+        route: Route,
+        sender: SendRequest<Body>,
+        response: Response<Body>,
+    ) -> Result<Response<Body>> {
+        if let Some(proxy) = route.forwarding_proxy()
+            && response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+        {
+            return Err(proxy.refusal(response.status(), &route.origin.to_string()));
+        }
+        self.pool.put_when_idle(route, sender);
+        Ok(response)
+    }
+}
+
+/// The request as it is written to a connection on `route`.
+fn on_wire(request: &Request<Bytes>, route: &Route) -> Result<Request<Body>> {
+    let url = request.uri();
+    let mut sent = request.clone().map(Body::from);
+    let host = url.authority().context("the URL has no host")?.as_str();
+    let agent = HeaderValue::from_static(concat!("palyrad/", env!("CARGO_PKG_VERSION")));
+    let headers = sent.headers_mut();
+    headers.entry(header::HOST).or_insert(host.parse()?);
+    headers.entry(header::USER_AGENT).or_insert(agent);
+    if let Some(proxy) = route.forwarding_proxy() {
+        if let Some(credentials) = &proxy.authorization {
+            headers.insert(header::PROXY_AUTHORIZATION, credentials.parse()?);
         }
     } else {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let query = url.query().map(|query| format!("?{query}"));
+        *sent.uri_mut() = format!("{}{}", url.path(), query.unwrap_or_default()).parse()?;
     }
-    ensure!(!roots.is_empty(), "no authority is trusted; {advice}");
-    let config = ClientConfig::builder_with_provider(palyra_pki::tls::provider())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(Arc::new(config).into())
+    Ok(sent)
 }
 
-/// Sends a request whose URI is a path; in plain text without `tls`.
-pub(crate) async fn send(
-    tls: Option<&TlsConnector>,
-    authority: &Authority,
-    request: Request<Body>,
-) -> Result<(Response<Body>, Connection)> {
-    let host = authority.host().trim_matches(['[', ']']);
-    let port = authority
-        .port_u16()
-        .unwrap_or(if tls.is_some() { 443 } else { 80 });
-    let socket = TcpStream::connect((host, port)).await?;
-    send_on(socket, tls, authority, request).await
-}
-
-/// [`send`], on a socket to an address that the caller has chosen.
-pub(crate) async fn send_on(
-    socket: TcpStream,
-    tls: Option<&TlsConnector>,
-    authority: &Authority,
-    mut request: Request<Body>,
-) -> Result<(Response<Body>, Connection)> {
-    let agent = HeaderValue::from_static(concat!("palyrad/", env!("CARGO_PKG_VERSION")));
-    request.headers_mut().insert(header::USER_AGENT, agent);
-    request
-        .headers_mut()
-        .insert(header::HOST, authority.as_str().parse()?);
-    let host = authority.host().trim_matches(['[', ']']);
-    let stream = match tls {
-        Some(tls) => Either::Left(Box::new(
-            tls.connect(ServerName::try_from(host.to_owned())?, socket)
-                .await?,
-        )),
-        None => Either::Right(socket),
+/// Opens a TCP connection to the server, or to the proxy, with a tunnel if the route needs one.
+async fn open(route: &Route) -> Result<TcpStream> {
+    let Some(proxy) = &route.proxy else {
+        return match route.address {
+            Some(address) => connect(address).await,
+            None => connect_by_name(&route.origin).await,
+        };
     };
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    Ok((sender.send_request(request).await?.map(Body::new), connection))
+    let socket = connect_by_name(&proxy.origin).await;
+    let mut socket = socket.with_context(|| format!("{proxy} cannot be reached"))?;
+    if route.forwarding_proxy().is_none() {
+        let target = route
+            .address
+            .map_or_else(|| route.origin.to_string(), |address| address.to_string());
+        proxy.tunnel(&mut socket, &target).await?;
+    }
+    Ok(socket)
+}
+
+async fn connect_by_name(origin: &Origin) -> Result<TcpStream> {
+    let found = lookup_host((origin.host.as_str(), origin.port)).await;
+    let mut failure = anyhow!("{} has no address", origin.host);
+    for address in found.with_context(|| format!("{} cannot be resolved", origin.host))? {
+        match connect(address).await {
+            Ok(socket) => return Ok(socket),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+async fn connect(address: SocketAddr) -> Result<TcpStream> {
+    let socket = timeout(CONNECT, TcpStream::connect(address)).await;
+    let socket = socket.map_err(|_| anyhow!("no answer within {} s", CONNECT.as_secs()))??;
+    socket.set_nodelay(true)?;
+    Ok(socket)
 }

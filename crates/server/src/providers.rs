@@ -4,23 +4,20 @@
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::{HeaderValue, Request, Uri, header};
 use palyra_control::{ProviderClient, ProviderRequest, Upstream};
-use tokio::net::{TcpStream, lookup_host};
-use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use tokio::net::lookup_host;
 
-use crate::outbound;
+use crate::outbound::{Client, Trust};
 
-/// The time for one address to accept, after which the next address or provider is tried.
-const CONNECT: Duration = Duration::from_secs(5);
-
-static TLS: LazyLock<Result<TlsConnector>> =
-    LazyLock::new(|| outbound::tls(None, "install ca-certificates, or set SSL_CERT_FILE"));
+static CLIENT: LazyLock<Result<Client>> = LazyLock::new(|| {
+    Client::new(Trust::system(
+        "add the provider's CA certificate to the system's certificates or to SSL_CERT_FILE of palyrad",
+    ))
+});
 
 pub(crate) fn client() -> ProviderClient {
     Box::new(|call| Box::pin(async { send(call).await.map_err(|error| format!("{error:#}")) }))
@@ -53,50 +50,37 @@ async fn judge(call: &ProviderRequest, addresses: &[SocketAddr]) -> Result<()> {
     Ok(())
 }
 
-async fn connect(call: &ProviderRequest) -> Result<TcpStream> {
+/// The provider's addresses, if the egress policy allows all of them.
+async fn resolve(call: &ProviderRequest) -> Result<Vec<SocketAddr>> {
     let host = &call.target.host;
     let found = lookup_host((host.as_str(), call.target.port)).await;
     let addresses: Vec<_> = found
         .with_context(|| format!("{host} cannot be resolved"))?
         .collect();
     judge(call, &addresses).await?;
-    let mut failure = std::io::ErrorKind::AddrNotAvailable.into();
-    for address in addresses {
-        match timeout(CONNECT, TcpStream::connect(address))
-            .await
-            .unwrap_or_else(|late| Err(late.into()))
-        {
-            Ok(socket) => return Ok(socket.set_nodelay(true).map(|()| socket)?),
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure).with_context(|| format!("cannot connect to {}", call.target))
+    Ok(addresses)
 }
 
 async fn send(call: ProviderRequest) -> Result<Upstream> {
-    let (uri, socket): (Uri, _) = (call.url.parse()?, connect(&call).await?);
-    let tls = (call.target.scheme == "https")
-        .then(|| TLS.as_ref())
-        .transpose()
-        .map_err(|error| anyhow!("{error:#}"))?;
-    let mut request = Request::post(uri.path()).header(header::CONTENT_TYPE, palyra_openai::JSON);
+    let (uri, addresses): (Uri, _) = (call.url.parse()?, resolve(&call).await?);
+    let client = CLIENT.as_ref().map_err(|error| anyhow!("{error:#}"))?;
+    let mut request = Request::post(uri).header(header::CONTENT_TYPE, palyra_openai::JSON);
     if let Some((name, value)) = &call.credential {
         let mut value = HeaderValue::from_bytes(value)?;
         value.set_sensitive(true);
         request = request.header(name, value);
     }
-    let authority = uri.authority().context("the URL has no host")?;
-    let (response, connection) =
-        outbound::send_on(socket, tls, authority, request.body(call.body.into())?).await?;
+    let response = client
+        .send_to(&addresses, request.body(call.body.into())?)
+        .await?;
     let (parts, body) = response.into_parts();
     let content_type = parts
         .headers
         .get(header::CONTENT_TYPE)
         .and_then(|kind| kind.to_str().ok());
-    let body = body.into_data_stream().map_err(move |error| {
-        let _open_until_dropped = &connection;
-        format!("it broke off: {error}")
-    });
+    let body = body
+        .into_data_stream()
+        .map_err(|error| format!("it broke off: {error}"));
     Ok(Upstream {
         status: parts.status.as_u16(),
         retry_after: parts

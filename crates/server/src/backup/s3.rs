@@ -14,10 +14,9 @@ use http::uri::Authority;
 use http::{Method, Request, Response, StatusCode, Uri, header};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use crate::outbound::{self, Connection};
+use crate::outbound::{Client, Trust};
 
 /// S3 wants parts of at least 5 MiB.
 const PART: u64 = 8 << 20;
@@ -39,7 +38,8 @@ const SIGNED_HEADERS: &str = "host;x-amz-content-sha256;x-amz-date";
 
 /// A bucket, and the credentials for it.
 pub(crate) struct Bucket {
-    tls: Option<TlsConnector>,
+    client: Client,
+    scheme: &'static str,
     authority: Authority,
     region: String,
     name: String,
@@ -83,9 +83,10 @@ impl Bucket {
         // The message leaves the endpoint out, because a wrong one may hold a password.
         let (is_https, authority) =
             origin(&url).context("write the endpoint as https://HOST[:PORT] or http://HOST[:PORT]")?;
-        let advice = "install ca-certificates, or name the store's authority in SSL_CERT_FILE";
+        let advice = "add the store's CA certificate to SSL_CERT_FILE of palyrad";
         Ok(Bucket {
-            tls: is_https.then(|| outbound::tls(None, advice)).transpose()?,
+            client: Client::new(Trust::system(advice))?,
+            scheme: if is_https { "https" } else { "http" },
             authority,
             region: region.to_owned(),
             name: bucket.to_owned(),
@@ -130,7 +131,7 @@ impl Bucket {
             let part = read_part(source, length.min(size - index * length)).await?;
             let number = (index + 1).to_string();
             let query = [("partNumber", number.as_str()), ("uploadId", upload)];
-            let (answer, _) = self.send(Method::PUT, path, &query, part).await?;
+            let answer = self.send(Method::PUT, path, &query, part).await?;
             let tag = answer
                 .headers()
                 .get(header::ETAG)
@@ -154,7 +155,7 @@ impl Bucket {
     /// Writes an object into a file, a new one with mode 0600. A download that breaks off leaves no file.
     pub(crate) async fn get(&self, key: &str, file: &Path) -> Result<()> {
         let fetched = async {
-            let (answer, _connection) = self
+            let answer = self
                 .send(Method::GET, &self.path(key)?, &[], Bytes::new())
                 .await?;
             let target = File::options()
@@ -229,7 +230,7 @@ impl Bucket {
         path: &str,
         query: Query<'_>,
         body: Bytes,
-    ) -> Result<(Response<Body>, Connection)> {
+    ) -> Result<Response<Body>> {
         let limit = PATIENCE + Duration::from_secs(body.len() as u64 / SLOWEST_RATE);
         let hashed = body.clone();
         let hash = tokio::task::spawn_blocking(move || sha256(&hashed)).await?;
@@ -238,12 +239,12 @@ impl Bucket {
             let request = self
                 .signed(&method, path, query, &hash, jiff::Timestamp::now())
                 .header(header::CONTENT_LENGTH, body.len())
-                .body(Body::from(body.clone()))?;
-            let sent = Box::pin(outbound::send(self.tls.as_ref(), &self.authority, request));
+                .body(body.clone())?;
+            let sent = self.client.send(request);
             let error = match within(limit, sent).await.flatten() {
-                Ok(answer) if answer.0.status().is_success() => return Ok(answer),
+                Ok(answer) if answer.status().is_success() => return Ok(answer),
                 Ok(answer) => {
-                    let status = answer.0.status();
+                    let status = answer.status();
                     let error = refusal(status, &text(answer, PATIENCE).await.unwrap_or_default());
                     ensure!(
                         status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS,
@@ -297,7 +298,7 @@ impl Bucket {
         );
         Request::builder()
             .method(method)
-            .uri(format!("{path}?{query}").trim_end_matches('?'))
+            .uri(format!("{}://{}{path}?{query}", self.scheme, self.authority).trim_end_matches('?'))
             .header("x-amz-content-sha256", hash)
             .header("x-amz-date", time)
             .header(header::AUTHORIZATION, authorization)
@@ -340,7 +341,7 @@ async fn download(body: Body, mut file: File) -> Result<()> {
     Ok(file.sync_all().await?)
 }
 
-async fn text((answer, _connection): (Response<Body>, Connection), limit: Duration) -> Result<String> {
+async fn text(answer: Response<Body>, limit: Duration) -> Result<String> {
     let body = within(limit, to_bytes(answer.into_body(), ANSWER_MAX)).await??;
     Ok(String::from_utf8_lossy(&body).into_owned())
 }

@@ -5,30 +5,24 @@
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use axum::body::Body;
 use bytes::Bytes;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, Request, StatusCode, header};
-use hyper_util::rt::TokioIo;
 use palyra_platform::trace::{self, Context, Kind, Record, Span};
-use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
-use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::settings::{Sampler, Settings};
 use super::{Page, lock, otlp};
 use crate::config::Config;
+use crate::outbound::{Client, Trust, read_certificates};
 
 /// The pauses before the tries of one batch, in seconds: a collector's restart loses nothing.
 const PAUSES: [u64; 4] = [0, 1, 2, 4];
@@ -118,7 +112,7 @@ pub(super) fn start(config: &Config) -> Option<Exporter> {
 
 pub(super) struct Exporter {
     settings: Settings,
-    tls: Option<TlsConnector>,
+    client: Client,
     spans: mpsc::Receiver<Record>,
 }
 
@@ -135,9 +129,7 @@ impl Exporter {
                 .entry(key.to_owned())
                 .or_insert_with(|| value.to_owned());
         }
-        let tls = (settings.url.scheme_str() == Some("https"))
-            .then(|| connector(&settings))
-            .transpose()?;
+        let client = Client::new(trust(&settings)?)?;
         let (queue, spans) = mpsc::channel(settings.queue);
         trace::install(move |record| {
             if queue.try_send(record).is_err() {
@@ -146,7 +138,11 @@ impl Exporter {
         });
         SAMPLER.get_or_init(|| settings.sampler);
         tracing::info!(collector = settings.url.host(), "tracing is on");
-        Ok(Exporter { settings, tls, spans })
+        Ok(Exporter {
+            settings,
+            client,
+            spans,
+        })
     }
 
     /// Exports a batch when it is full or its time is over, and what is left at the stop.
@@ -206,63 +202,40 @@ impl Exporter {
     }
 
     async fn post(&self, mut body: Bytes) -> Result<StatusCode> {
-        let url = &self.settings.url;
-        let authority = url.authority().context("the endpoint has no host")?;
-        let mut request = Request::post(url.path_and_query().map_or("/", |path| path.as_str()))
-            .header(header::HOST, authority.as_str())
-            .header(header::CONTENT_TYPE, "application/x-protobuf")
-            .header(header::USER_AGENT, concat!("palyrad/", env!("CARGO_PKG_VERSION")));
+        let mut request =
+            Request::post(&self.settings.url).header(header::CONTENT_TYPE, "application/x-protobuf");
         if self.settings.gzip {
             let mut packed = GzEncoder::new(Vec::new(), flate2::Compression::fast());
             packed.write_all(&body)?;
             body = packed.finish()?.into();
             request = request.header(header::CONTENT_ENCODING, "gzip");
         }
-        let mut request = request.body(Body::from(body))?;
+        let mut request = request.body(body)?;
         request.headers_mut().extend(self.settings.headers.clone());
-        let host = authority.host().trim_matches(['[', ']']);
-        let port = authority
-            .port_u16()
-            .unwrap_or(if self.tls.is_some() { 443 } else { 80 });
-        let socket = TcpStream::connect((host, port)).await?;
-        let stream = match &self.tls {
-            Some(tls) => Either::Left(
-                tls.connect(ServerName::try_from(host.to_owned())?, socket)
-                    .await?,
-            ),
-            None => Either::Right(socket),
-        };
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
-        Ok(sender.send_request(request).await?.status())
+        let response = self.client.send(request).await?;
+        Ok(response.status())
     }
 }
 
-fn connector(settings: &Settings) -> Result<TlsConnector> {
+fn trust(settings: &Settings) -> Result<Trust> {
+    let advice = "set OTEL_EXPORTER_OTLP_CERTIFICATE to the collector's CA certificate";
+    if settings.url.scheme_str() != Some("https") {
+        return Ok(Trust::none(advice));
+    }
     // Errors name the variable and not its value, which may be a key that was pasted in place of a path.
-    let read = |path: &str| palyra_host::text::read(path.as_ref());
-    let certificates = |path: &str| -> Result<Vec<CertificateDer<'static>>> {
-        Ok(CertificateDer::pem_slice_iter(read(path)?.as_bytes()).collect::<Result<_, _>>()?)
+    let trust = match &settings.ca_file {
+        Some(path) => Trust::none(advice)
+            .and(read_certificates(path.as_ref()).context("OTEL_EXPORTER_OTLP_CERTIFICATE")?),
+        None => Trust::system(advice),
     };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(match &settings.ca_file {
-        Some(path) => certificates(path).context("OTEL_EXPORTER_OTLP_CERTIFICATE")?,
-        None => rustls_native_certs::load_native_certs().certs,
-    });
-    let builder = ClientConfig::builder_with_provider(palyra_pki::tls::provider())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
-    let config = match &settings.identity {
-        Some((chain, key)) => {
-            let chain = certificates(chain).context("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE")?;
-            let key = read(key).context("OTEL_EXPORTER_OTLP_CLIENT_KEY")?;
-            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).ok();
-            builder.with_client_auth_cert(
-                chain,
-                key.context("OTEL_EXPORTER_OTLP_CLIENT_KEY names no key in PEM")?,
-            )?
-        }
-        None => builder.with_no_client_auth(),
+    let Some((chain, key)) = &settings.identity else {
+        return Ok(trust);
     };
-    Ok(Arc::new(config).into())
+    let chain = read_certificates(chain.as_ref()).context("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE")?;
+    let key = palyra_host::text::read(key.as_ref()).context("OTEL_EXPORTER_OTLP_CLIENT_KEY")?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).ok();
+    Ok(trust.with_identity(
+        chain,
+        key.context("OTEL_EXPORTER_OTLP_CLIENT_KEY names no key in PEM")?,
+    ))
 }

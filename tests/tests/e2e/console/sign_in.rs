@@ -113,7 +113,7 @@ pub(crate) fn a_company_sign_in_outlives_replicas_and_keys() {
     let _untrusted = desk.provider("ES256", BASIC, &base);
     desk.browser.click("#company");
     desk.authenticate();
-    desk.browser.sees("#band", "invalid peer certificate");
+    desk.browser.sees("#band", "set ca_file in [oidc]");
     assert_eq!(
         desk.hands.say(&["session", "ls", "-o", "name"]).ok().out.trim(),
         ""

@@ -1,26 +1,31 @@
-//! Requests to the identity provider: one connection each, always TLS, no redirects, and answers of a bounded size.
+//! Requests to the identity provider: always TLS, no redirects, and answers of a bounded size.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use axum::body::{Body, to_bytes};
+use axum::body::to_bytes;
 use http::{Method, Request, header};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio_rustls::TlsConnector;
 
 use crate::config::https_url;
-use crate::outbound;
+use crate::outbound::{Client, Trust, read_certificates};
 
 /// An ID token with thousands of groups fits.
 const ANSWER_MAX: usize = 1 << 20;
 
-pub(super) struct Https(TlsConnector);
+pub(super) struct Https(Client);
 
 impl Https {
     /// Trusts the authorities in the file, or those of the system.
     pub(super) fn new(ca_file: Option<&Path>) -> Result<Https> {
-        outbound::tls(ca_file, "set ca_file to the provider's, in PEM").map(Https)
+        let advice = "set ca_file in [oidc] to the provider's CA certificate, in PEM";
+        let trust = match ca_file {
+            Some(path) => Trust::none(advice)
+                .and(read_certificates(path).with_context(|| format!("ca_file {}", path.display()))?),
+            None => Trust::system(advice),
+        };
+        Client::new(trust).map(Https)
     }
 
     /// The JSON answer to a `GET`, or with a form to a `POST`. The caller limits the time.
@@ -45,9 +50,7 @@ impl Https {
         form: Option<String>,
     ) -> Result<bytes::Bytes> {
         let url = https_url(url).context("it is no https URL")?;
-        let authority = url.authority().context("it has no host")?;
-        let mut request = Request::get(url.path_and_query().map_or("/", |path| path.as_str()))
-            .header(header::ACCEPT, "application/json");
+        let mut request = Request::get(url).header(header::ACCEPT, "application/json");
         if let Some(value) = authorization {
             request = request.header(header::AUTHORIZATION, value);
         }
@@ -56,8 +59,10 @@ impl Https {
                 .method(Method::POST)
                 .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
         }
-        let request = request.body(Body::from(form.unwrap_or_default()))?;
-        let (answer, _connection) = outbound::send(Some(&self.0), authority, request).await?;
+        let answer = self
+            .0
+            .send(request.body(form.unwrap_or_default().into())?)
+            .await?;
         let status = answer.status();
         let body = to_bytes(answer.into_body(), ANSWER_MAX).await?;
         if !status.is_success() {
