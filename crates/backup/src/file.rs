@@ -215,6 +215,11 @@ impl<'a> Reader<'a> {
         size_of(&self.header, &self.manifest.parts)
     }
 
+    /// All bytes of the file, from its beginning.
+    pub fn into_bytes(self) -> impl Read + 'a {
+        io::Cursor::new(self.header).chain(self.source)
+    }
+
     /// Checks that the manifest's root has signed every byte, and returns that root (DER). `read` hears of each chunk.
     ///
     /// # Errors

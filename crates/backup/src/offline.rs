@@ -1,4 +1,5 @@
-//! What `palyra` asks of `palyrad offline`, which has the database: one JSON object each way.
+//! What `palyra` asks of `palyrad offline`, which has the database: one line of JSON each way. After
+//! [`Request::Restore`], the bytes of the backup follow on standard input.
 //!
 //! Both programs are of one release, so these types are no format that has to last.
 
@@ -14,7 +15,7 @@ use crate::manifest::Contents;
 pub enum Request {
     /// Makes a cluster from a backup; answered by [`Restored`].
     Restore {
-        /// The backup.
+        /// The name of the backup, for messages and the record.
         file: PathBuf,
         /// The text of the key file.
         kek: String,
@@ -113,6 +114,8 @@ pub struct Folder {
     pub applied_index: u64,
     /// The hash of that state.
     pub state_hash: String,
+    /// The feature level of that state.
+    pub feature_level: u32,
     /// Whom it voted for last.
     pub vote: String,
     /// The term of that vote.
@@ -130,4 +133,15 @@ pub struct Refusal {
     pub message: String,
     /// The exit code.
     pub exit: u8,
+}
+
+/// The warning for a state of feature level `found` that a release of level `own` is about to make a cluster of.
+#[must_use]
+pub fn level_note(found: u32, own: u32) -> Option<String> {
+    (found < own).then(|| {
+        format!(
+            "the new cluster has feature level {own}, not {found}, so the release that wrote this state cannot run it; \
+             to go back to that release, see docs/upgrade.md#going-back"
+        )
+    })
 }

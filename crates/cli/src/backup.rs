@@ -19,19 +19,19 @@ pub(crate) enum Verb {
     /// Writes a backup of the running cluster to a file
     #[command(after_help = "Example:\n  palyra backup save monday.backup")]
     Save {
-        /// The file to make; it replaces an earlier backup and nothing else
+        /// The file to make; it replaces an earlier backup and nothing else. Use - for standard output
         file: PathBuf,
     },
     /// Shows what a backup says of itself; needs no cluster and no key
     #[command(visible_aliases = ["describe", "get"], after_help = "Example:\n  palyra backup inspect monday.backup")]
     Inspect {
-        /// The backup
+        /// The backup; - for standard input
         file: PathBuf,
     },
     /// Checks every byte of a backup; exits with 14 if it is damaged
     #[command(after_help = "Example:\n  palyra backup verify monday.backup --kek kek.key")]
     Verify {
-        /// The backup
+        /// The backup; - for standard input
         file: PathBuf,
         /// The cluster's key, for a trial restore in TMPDIR; - for standard input
         #[arg(long, value_name = "FILE")]

@@ -303,7 +303,7 @@ fn show(global: &Global, name: Option<&str>) -> Result {
                 name.to_owned()
             },
         ),
-        ("cluster", view.cluster_id.clone()),
+        ("cluster", view.cluster_text()),
         ("replicas", view.endpoints.join("\n")),
         api[0].clone(),
         api[1].clone(),
@@ -353,6 +353,8 @@ struct ContextView {
     name: String,
     current: bool,
     cluster_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restored_as: Option<String>,
     endpoints: Vec<String>,
     credential: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -365,10 +367,20 @@ fn view(name: &str, context: &Context, current: bool) -> ContextView {
         name: name.to_owned(),
         current,
         cluster_id: context.cluster_id.clone(),
+        restored_as: Global::home().ok().and_then(|home| context.restored_as(&home)),
         endpoints: context.endpoints.clone(),
         credential: context.credential.clone(),
         identity: None,
         certificate_not_after: Moment(0),
+    }
+}
+
+impl ContextView {
+    fn cluster_text(&self) -> String {
+        match &self.restored_as {
+            Some(id) => format!("{id} (restored)"),
+            None => self.cluster_id.clone(),
+        }
     }
 }
 
@@ -389,7 +401,7 @@ impl Record for ContextView {
         vec![
             if self.current { "*" } else { " " }.to_owned(),
             self.name.clone(),
-            self.cluster_id.clone(),
+            self.cluster_text(),
             self.endpoints.join(","),
             self.credential.display().to_string(),
         ]

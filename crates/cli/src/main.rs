@@ -44,6 +44,7 @@ mod secret;
 mod session;
 mod settings;
 mod short;
+mod signals;
 mod task;
 mod token;
 mod top;

@@ -10,6 +10,8 @@ use crate::error::{Class, E_UNSUPPORTED, Error, Failure, classify};
 
 /// How long a replica may be silent. It flushes its database before the first piece.
 const SILENCE: Duration = Duration::from_secs(120);
+/// How long a replica may take for its test write to the target of a new schedule.
+const TEST_WRITE: Duration = Duration::from_secs(22);
 
 /// A replica of the first release lacks the service, and answers with a bare status.
 fn explain_old_release(mut error: Error) -> Error {
@@ -96,7 +98,7 @@ impl Client {
         &self,
         request: wire::SetBackupScheduleRequest,
     ) -> Result<wire::SetBackupScheduleResponse, Error> {
-        self.mutate(request, Duration::ZERO, |channel, request| async move {
+        self.mutate(request, TEST_WRITE, |channel, request| async move {
             BackupServiceClient::new(channel)
                 .set_backup_schedule(request)
                 .await

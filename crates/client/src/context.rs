@@ -195,6 +195,7 @@ impl Contexts {
                 .map_err(|error| file_error("create", &folder, &error))?;
             put(&home.join(&relative), json.as_bytes(), Mode::Secret)?;
             remove(&copied_mark(&home.join(&relative)))?;
+            remove(&restored_mark(&home.join(&relative)))?;
             let endpoints = options.endpoints.unwrap_or_else(|| credential.endpoints.clone());
             let cluster_id = credential.cluster_id.clone();
             let context = Context {
@@ -234,6 +235,7 @@ impl Contexts {
             let path = home.join(&removed.credential);
             remove(&path)?;
             remove(&copied_mark(&path))?;
+            remove(&restored_mark(&path))?;
             remove(&removed.api_path(home))?;
             removed.set_login_token(home, None)?;
         }
@@ -257,6 +259,26 @@ impl Context {
     #[must_use]
     pub fn credential_path(&self, home: &Path) -> PathBuf {
         home.join(&self.credential)
+    }
+
+    /// The id of the cluster that a restore or recovery made together with this context. [`Context::cluster_id`] is the
+    /// founding id, which that cluster shares with the original.
+    #[must_use]
+    pub fn restored_as(&self, home: &Path) -> Option<String> {
+        let id = fs::read_to_string(restored_mark(&self.credential_path(home))).ok()?;
+        Some(id.trim().to_owned())
+    }
+
+    /// Sets [`Context::restored_as`].
+    ///
+    /// # Errors
+    /// When the file can't be written.
+    pub fn note_restored_as(&self, home: &Path, id: &str) -> Result<(), Error> {
+        put(
+            &restored_mark(&self.credential_path(home)),
+            id.as_bytes(),
+            Mode::Initial(0o600),
+        )
     }
 
     /// Reads the credential.
@@ -299,6 +321,11 @@ impl Context {
 /// Not in the file of contexts: releases that do not know an entry there refuse the file.
 fn copied_mark(credential: &Path) -> PathBuf {
     credential.with_extension("copied")
+}
+
+/// A file of its own, because earlier releases refuse unknown keys in [`FILE`].
+fn restored_mark(credential: &Path) -> PathBuf {
+    credential.with_extension("restored")
 }
 
 /// The right to change a credential's file, until it is dropped. Of two commands that read, ask the cluster and write,

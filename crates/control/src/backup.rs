@@ -1,18 +1,22 @@
 //! The calls about backups, and what the schedule's runner needs.
 //!
-//! What never lives here: files and stores. Invariant: a backup is taken after a read barrier.
+//! What never lives here: files and stores. Invariants: a backup is taken after a read barrier; a schedule is replaced
+//! by one with another target only after the leader has written to that target.
+
+use std::time::Duration;
 
 use palyra_pki::moment::apart;
-use palyra_pki::{Keyring, Purpose};
+use palyra_pki::{Keyring, Purpose, layout};
 use palyra_platform as platform;
 use palyra_proto::backup::v1 as wire;
 use palyra_state::access::Role;
-use palyra_state::backup::{self, Backup, Schedule};
-use palyra_state::{Id, Read, ca, limits};
+use palyra_state::backup::{self, Backup, Schedule, Step};
+use palyra_state::{Envelope, Id, Position, Read, ca, cluster, limits, vault};
 
 use crate::base::caller::{Answers, Caller, Origin};
-use crate::base::error::Error;
-use crate::components::backups::BackupWriter;
+use crate::base::error::{Error, Refusal};
+use crate::components::backups::{BackupWriter, PROBE_LIMIT};
+use crate::components::peer_messages::{Answer, Call};
 use crate::control::Control;
 
 /// How long a scheduled backup may take before it is called overdue.
@@ -20,7 +24,7 @@ const GRACE_MS: u64 = 15 * limits::MINUTE;
 
 impl Control {
     /// Names the writer of backups; the first one stays.
-    pub fn write_backups_with(&self, writer: BackupWriter) {
+    pub fn write_backups_with(&self, writer: Box<dyn BackupWriter>) {
         let _ = self.backup_writer().set(writer);
     }
 
@@ -53,9 +57,61 @@ impl Control {
     ///
     /// # Errors
     /// [`Error::Unavailable`], [`Error::Unknown`].
-    pub async fn record_scheduled_backup(&self, record: backup::Record) -> Result<(), Error> {
+    pub async fn record_scheduled_backup(&self, mut record: backup::Record) -> Result<(), Error> {
+        if !self.replica().look(|state| cluster::has_level_5(state)) {
+            record.failed_step = 0;
+        }
         let written = self.propose(self.fresh_id(), self.as_replica(), record).await?;
         self.applied(written.receipt).await
+    }
+
+    /// Hands the leadership to a voter whose disk has room for a backup of `size` bytes. Returns whether one took over.
+    pub async fn hand_over_for_backup(&self, size: u64) -> bool {
+        let records = cluster::replicas(&self.replica().view());
+        let statuses = self.replica_statuses(records).await;
+        let roomiest = statuses
+            .iter()
+            .filter(crate::cluster::is_voter)
+            .filter(|one| one.id != self.replica_id() && crate::cluster::takes_part(one))
+            .filter(|one| one.conditions.iter().all(|condition| condition == "DiskLow"))
+            .filter(|one| one.disk_free_bytes > size.saturating_add(crate::DiskReport::BACKUP_RESERVE))
+            .max_by_key(|one| one.disk_free_bytes);
+        match roomiest {
+            Some(voter) => self.hand_over_here(voter.id).await.is_ok(),
+            None => false,
+        }
+    }
+
+    /// Whether the KEK in use would be lost with the cluster: it was not exported, and no `kek.command` holds it.
+    pub fn is_kek_unexported(&self, view: &dyn Read) -> bool {
+        let has_command = self
+            .backup_writer()
+            .get()
+            .is_some_and(|writer| writer.has_kek_command());
+        let keks = vault::keks(view);
+        // Only the last export is on record, and during a rekey that is the next key.
+        let is_next = !keks.next.is_empty() && keks.exported == keks.next;
+        let is_other = self
+            .keks()
+            .current(view)
+            .is_ok_and(|kek| kek.id() != keks.exported);
+        // Below level 4 there is no export.
+        is_other
+            && !is_next
+            && !has_command
+            && cluster::check_level(view, &vault::ExportKek::default().into()).is_ok()
+    }
+
+    /// The warning of a cluster that has backups which nobody may be able to open.
+    pub(crate) fn kek_warning(&self, view: &dyn Read) -> Option<String> {
+        let known = backup::backups(view);
+        let has_backups = known.schedule.is_some() || known.newest.is_some();
+        (has_backups && self.is_kek_unexported(view)).then(|| {
+            format!(
+                "{UNEXPORTED}: backups cannot be restored without the key encryption key (KEK), and the one in use has \
+                 not been exported; palyra vault kek export --out FILE"
+            )
+        })
     }
 
     pub(crate) async fn save_backup(
@@ -68,13 +124,15 @@ impl Control {
             .backup_writer()
             .get()
             .ok_or(Error::Unavailable { leader_hint: None })?;
+        // Before the stream begins, so that the client turns to another replica and the journal gets no row.
+        writer.check_room()?;
         // A cluster in the middle of an upgrade has no such row yet, and needs its backup most.
         if self.check_level(&backup::Export {}.into()).is_ok() {
             self.propose(self.fresh_id(), caller.actor(), backup::Export {})
                 .await?;
         }
         let keys = self.prepare_backup().await?;
-        writer(self.replica().clone(), keys)
+        writer.write(self.replica().clone(), keys)
     }
 
     pub(crate) async fn get_backups(
@@ -84,7 +142,7 @@ impl Control {
     ) -> Result<wire::GetBackupsResponse, Error> {
         let (view, read) = self.read(request.read).await?;
         Ok(wire::GetBackupsResponse {
-            status: Some(status(&view, self.now_ms(&view))),
+            status: Some(self.backup_status(&view)),
             read: Some(read),
         })
     }
@@ -118,16 +176,32 @@ impl Control {
         })
     }
 
-    pub(crate) async fn set_backup_schedule(
+    /// Sets the schedule.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`], [`Refusal::BackupTarget`], and what the state machine refuses.
+    pub async fn set_backup_schedule(
         &self,
         caller: &Caller,
         request: wire::SetBackupScheduleRequest,
     ) -> Result<wire::SetBackupScheduleResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
-        let (asked, secret) = (
-            request.schedule.unwrap_or_default(),
-            zeroize::Zeroizing::new(request.s3_secret_key),
-        );
+        let force = request.force;
+        let schedule = self.schedule_of(request)?;
+        let command = backup::SetSchedule {
+            schedule: Some(schedule.clone()),
+        };
+        let envelope = Envelope::new(request_id, caller.actor(), command.clone());
+        self.check_new_schedule(&envelope, schedule, force).await?;
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::SetBackupScheduleResponse {
+            write: Some(written.info),
+        })
+    }
+
+    /// The requested schedule, with its secrets sealed.
+    fn schedule_of(&self, request: wire::SetBackupScheduleRequest) -> Result<Schedule, Error> {
+        let asked = request.schedule.unwrap_or_default();
         if asked.s3_endpoint.contains('@') {
             return Err(Error::invalid(
                 "s3_endpoint",
@@ -135,16 +209,24 @@ impl Control {
                 "give keys in their own fields",
             ));
         }
-        let sealed = match secret.trim().as_bytes() {
+        let seal = |field, secret: String| match zeroize::Zeroizing::new(secret).trim().as_bytes() {
             [] => Ok(Vec::new()),
             secret => self
                 .kek()?
-                .seal(Purpose::StoreKey, &[], secret, &mut platform::fill_random),
+                .seal(Purpose::StoreKey, &[], secret, &mut platform::fill_random)
+                .map_err(|_| Error::invalid(field, "it is too long", "give the key alone")),
         };
-        let sealed =
-            sealed.map_err(|_| Error::invalid("s3_secret_key", "it is too long", "give the key alone"))?;
+        // Viewers can read the schedule, so a private key in the same file must not be stored.
+        let certificates = layout::certificates_from_pem(&asked.s3_ca).unwrap_or_default();
+        if certificates.is_empty() && !asked.s3_ca.is_empty() {
+            return Err(Error::invalid(
+                "s3_ca",
+                "it contains no certificate in PEM",
+                "give the certificate of the store's CA, or the store's own if it is self-signed",
+            ));
+        }
         let target = asked.target.trim();
-        let schedule = Some(Schedule {
+        Ok(Schedule {
             every: asked.every_ms,
             target: target
                 .strip_prefix("S3://")
@@ -154,14 +236,78 @@ impl Control {
             s3_endpoint: asked.s3_endpoint.trim().to_owned(),
             s3_region: asked.s3_region.trim().to_owned(),
             s3_access_key: asked.s3_access_key.trim().to_owned(),
-            s3_secret_sealed: sealed.into(),
-        });
-        let written = self
-            .propose(request_id, caller.actor(), backup::SetSchedule { schedule })
-            .await?;
-        Ok(wire::SetBackupScheduleResponse {
-            write: Some(written.info),
+            s3_secret_sealed: seal("s3_secret_key", request.s3_secret_key)?.into(),
+            s3_token_sealed: seal("s3_session_token", request.s3_session_token)?.into(),
+            s3_virtual_host: asked.s3_virtual_host,
+            s3_ca: layout::certificates_to_pem(&certificates),
         })
+    }
+
+    /// Refuses a malformed target, and one that would replace another target and takes no test write.
+    async fn check_new_schedule(&self, envelope: &Envelope, new: Schedule, force: bool) -> Result<(), Error> {
+        if self.check_level(&envelope.command).is_err() {
+            Box::pin(self.await_level(&envelope.command)).await?;
+        }
+        let keys = self.prepare_backup().await?;
+        let old = {
+            let view = self.replica().view();
+            let position = Position {
+                term: 0,
+                index: view.index() + 1,
+            };
+            // The state machine decides first: a caller who may not set a schedule must not cause a test write.
+            let preview = palyra_state::apply(&view, position, self.now_ms(&view), envelope, &[]);
+            preview.reply?;
+            backup::backups(&view).schedule.filter(|_| !preview.duplicate)
+        };
+        if let Some(writer) = self.backup_writer().get() {
+            writer
+                .check_target(&new, &keys)
+                .map_err(|cause| Error::invalid("schedule", cause, "palyra backup schedule --help"))?;
+        }
+        // The same target is not tested, so that a lower `keep` can make room in a full store.
+        if force || old.is_none_or(|old| destination(&old, &keys) == destination(&new, &keys)) {
+            return Ok(());
+        }
+        let answer = match self.replica().leader().filter(|id| *id != self.replica_id()) {
+            Some(leader) => {
+                let call = Call::ProbeTarget(Box::new(new.clone()));
+                self.call_peer(leader, call, PROBE_LIMIT + Duration::from_secs(1))
+                    .await
+                    .ok()
+            }
+            None => None,
+        };
+        let cause = match answer {
+            Some(Answer::TargetProbed(cause)) => cause,
+            // This replica leads, or the leader runs a release without the call.
+            _ => self.probe_target_here(new).await,
+        };
+        if cause.is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::BackupTarget { cause }.into())
+    }
+
+    /// Makes a test write to a schedule's target. Returns why it failed, or an empty text.
+    pub(crate) async fn probe_target_here(&self, schedule: Schedule) -> String {
+        let Some(writer) = self.backup_writer().get() else {
+            return String::new();
+        };
+        let (keys, own) = self
+            .replica()
+            .look(|state| (self.keks().all(state), cluster::replica(state, self.replica_id())));
+        match writer.probe(schedule, keys).await {
+            Ok(()) => String::new(),
+            Err(cause) => format!("on {}: {cause}", own.unwrap_or_default().name),
+        }
+    }
+
+    pub(crate) fn backup_status(&self, view: &dyn Read) -> wire::BackupStatus {
+        wire::BackupStatus {
+            kek_unexported: self.is_kek_unexported(view),
+            ..status(view, self.now_ms(view))
+        }
     }
 
     pub(crate) async fn remove_backup_schedule(
@@ -179,10 +325,29 @@ impl Control {
     }
 }
 
-pub(crate) fn status(view: &dyn Read, now: u64) -> wire::BackupStatus {
+/// What decides whether a schedule can write: its target and its opened credentials.
+fn destination(schedule: &Schedule, keys: &Keyring) -> impl PartialEq + use<> {
+    let mut schedule = Schedule {
+        every: 0,
+        keep: 0,
+        trial_every: 0,
+        ..schedule.clone()
+    };
+    let secrets = [&mut schedule.s3_secret_sealed, &mut schedule.s3_token_sealed]
+        .map(|blob| keys.open(Purpose::StoreKey, &[], &std::mem::take(blob)).ok());
+    (schedule, secrets)
+}
+
+fn status(view: &dyn Read, now: u64) -> wire::BackupStatus {
     let known = backup::backups(view);
     wire::BackupStatus {
         next_at_ms: known.next_at().map_or(0, |at| at.max(now)),
+        failed_step: known.failed_at().map_or("", Step::as_str).to_owned(),
+        kek_unexported: false,
+        has_session_token: known
+            .schedule
+            .as_ref()
+            .is_some_and(|it| !it.s3_token_sealed.is_empty()),
         schedule: known.schedule.map(|schedule| wire::BackupSchedule {
             every_ms: schedule.every,
             target: schedule.target,
@@ -191,6 +356,8 @@ pub(crate) fn status(view: &dyn Read, now: u64) -> wire::BackupStatus {
             s3_endpoint: schedule.s3_endpoint,
             s3_region: schedule.s3_region,
             s3_access_key: schedule.s3_access_key,
+            s3_virtual_host: schedule.s3_virtual_host,
+            s3_ca: schedule.s3_ca,
         }),
         newest: known.newest.map(|file| wire::BackupInfo {
             index: file.index,
@@ -206,13 +373,18 @@ pub(crate) fn status(view: &dyn Read, now: u64) -> wire::BackupStatus {
 
 const FAILING: &str = "E1400";
 const OUTDATED: &str = "E1401";
+const UNEXPORTED: &str = "E1403";
 
 /// The warning of a cluster whose backups would not bring it back.
 pub(crate) fn warning(view: &dyn Read, now: u64) -> Option<String> {
     let known = backup::backups(view);
-    if !known.failure.is_empty() {
+    if let Some(step) = known.failed_at() {
+        let what = match step {
+            Step::Write => "has failed",
+            Step::Trial | Step::Prune => "is stored, but a later step has failed",
+        };
         return Some(format!(
-            "{FAILING}: the scheduled backup has failed: {}; palyra backup status",
+            "{FAILING}: the scheduled backup {what}: {}; palyra backup status",
             known.failure
         ));
     }

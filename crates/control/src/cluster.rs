@@ -15,6 +15,7 @@ use palyra_state::{Read, access, dispatch, identity, nodes, pairing};
 use crate::base::caller::Caller;
 use crate::base::convert::millis;
 use crate::base::error::Error;
+use crate::components::disk::DiskReport;
 use crate::components::peer_messages::{Answer, AskStatus, Call, HandOver, OwnStatus};
 use crate::control::Control;
 
@@ -58,7 +59,7 @@ impl Control {
             founding_id: self
                 .restored_as()
                 .map_or_else(String::new, |_| self.cluster_id().to_string()),
-            backups: Some(crate::backup::status(&view, self.now_ms(&view))),
+            backups: Some(self.backup_status(&view)),
             trust_domain: self.trust_domain().to_string(),
             leader_id: status.leader.unwrap_or(0),
             term: status.term,
@@ -72,6 +73,7 @@ impl Control {
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
                 .into_iter()
                 .chain(crate::backup::warning(&view, self.now_ms(&view)))
+                .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
@@ -142,6 +144,8 @@ impl Control {
             http_addr: record.addresses.http,
             disk_free_bytes: status.disk_free_bytes,
             disk_bytes: status.disk_bytes,
+            disk_free_inodes: status.disk_free_inodes,
+            disk_inodes: status.disk_inodes,
             diverged_index: status.diverged_index,
             disk_sync_us: status.disk_sync_us,
             conditions: status.conditions,
@@ -177,6 +181,8 @@ impl Control {
             renewals_refused: renewals.refused,
             disk_free_bytes: disk.available_bytes,
             disk_bytes: disk.size_bytes,
+            disk_free_inodes: disk.available_inodes,
+            disk_inodes: disk.inodes,
             diverged_index: diverged_at.unwrap_or(0),
             disk_sync_us: disk.sync_us,
             conditions: conditions.map(str::to_owned).collect(),
@@ -264,10 +270,21 @@ fn condition_warnings(replica: &wire::ReplicaStatus) -> impl Iterator<Item = Str
                 "E1510",
                 format!("has diverged at index {index} and serves nobody; palyra cluster replace {name}"),
             ),
+            "DiskLow" if replica.disk_free_bytes < DiskReport::BACKUP_RESERVE => (
+                "E1511",
+                format!("has {free} of {size} MiB left, too little to take a backup; free some space"),
+            ),
             "DiskLow" => ("E1511", format!("has {free} of {size} MiB left; free some space")),
             "DiskFull" => (
                 "E1512",
                 format!("has {free} of {size} MiB left and takes no new work; free some space"),
+            ),
+            "InodesLow" => (
+                "E1514",
+                format!(
+                    "has {} of {} inodes left; delete files on that file system (df -i)",
+                    replica.disk_free_inodes, replica.disk_inodes
+                ),
             ),
             "DiskSlow" => (
                 "E1513",

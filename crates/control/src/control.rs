@@ -92,7 +92,7 @@ struct Inner {
     replica: Replica,
     first_authority: Authority,
     keks: HeldKeks,
-    backup_writer: OnceLock<BackupWriter>,
+    backup_writer: OnceLock<Box<dyn BackupWriter>>,
     registry: Registry,
     connections: Arc<Connections>,
     waiters: Waiters,
@@ -273,7 +273,7 @@ impl Control {
         &self.inner.keks
     }
 
-    pub(crate) fn backup_writer(&self) -> &OnceLock<BackupWriter> {
+    pub(crate) fn backup_writer(&self) -> &OnceLock<Box<dyn BackupWriter>> {
         &self.inner.backup_writer
     }
 

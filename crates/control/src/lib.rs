@@ -72,7 +72,7 @@ pub use base::limits::{Limits, Timings};
 pub use base::pace::{Pace, SessionRefusal};
 pub use base::{convert, limits};
 pub use certificates::{CertificateTimes, RecoverRequest, Renewal, Renewed};
-pub use components::backups::BackupWriter;
+pub use components::backups::{BackupWriter, PROBE_LIMIT};
 pub use components::connections::{ConnectionGuard, Unwelcome};
 pub use components::disk::DiskReport;
 pub use components::endpoints::Endpoint;

@@ -89,6 +89,7 @@ impl Control {
                 at_ms: self.token_uses().of(&ask.keys),
             }),
             Call::Kek(ask) => Answer::Kek(self.kek_for_peer(from, &ask.id).await),
+            Call::ProbeTarget(schedule) => Answer::TargetProbed(self.probe_target_here(*schedule).await),
             Call::Report(ask) => Answer::Report(Box::new(self.own_report(&ask).await)),
             Call::Seen(ask) => Answer::Seen(self.seen_ages(&ask)),
             Call::Output(ask) => {

@@ -26,7 +26,7 @@ fn addresses() -> Addresses {
     }
 }
 
-fn calls() -> [(&'static str, Call); 12] {
+fn calls() -> [(&'static str, Call); 13] {
     let id = Id::from_bytes([7; 16]);
     let output = AskOutput {
         dispatch_id: id,
@@ -60,6 +60,7 @@ fn calls() -> [(&'static str, Call); 12] {
                 keys: vec![palyra_state::Fingerprint::from_bytes([7; 32])],
             }),
         ),
+        ("call.probe_target", Call::ProbeTarget(Box::default())),
         ("call.kek", Call::Kek(AskKek { id: "a".to_owned() })),
         (
             "call.report",
@@ -141,6 +142,8 @@ fn status() -> OwnStatus {
         attaches_waiting: 8,
         renewal_entries: 9,
         leases_renewed: 10,
+        disk_free_inodes: 0,
+        disk_inodes: 0,
         renewals_refused: 11,
         ..OwnStatus::default()
     }

@@ -330,7 +330,8 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
 }
 
 /// Whether SIGHUP is ignored, by the mask in `/proc/self/status`. Its lowest bit is signal 1, SIGHUP.
-fn ignores_hangup(status: &str) -> bool {
+#[must_use]
+pub fn ignores_hangup(status: &str) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
         .is_some_and(|mask| mask & 1 == 1)

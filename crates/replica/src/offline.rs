@@ -135,18 +135,6 @@ pub fn replay(engine: &dyn Engine) -> Result<(), OpenError> {
     })
 }
 
-/// Removes the log from a copy whose state is all that is wanted.
-///
-/// # Errors
-/// [`OpenError::Storage`].
-pub fn drop_log(engine: &dyn Engine) -> Result<(), OpenError> {
-    let mut batch = Batch::new();
-    batch.delete_range(Family::Log, Vec::new(), END.to_vec());
-    engine.write(batch)?;
-    engine.sync()?;
-    Ok(engine.reclaim(Family::Log, &[], &END)?)
-}
-
 /// Makes the database that of the only voter of a new group, whose first snapshot is the state after `writes`.
 ///
 /// # Errors

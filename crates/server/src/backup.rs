@@ -9,11 +9,11 @@ mod save;
 mod schedule;
 mod store;
 
-use std::path::Path;
-
 use palyra_control::Control;
 use palyra_replica::Replica;
 use palyra_state::backup;
+
+use crate::config::Config;
 
 pub(crate) use offline::answer;
 pub(crate) use recovery::refuse_fenced;
@@ -23,21 +23,30 @@ const SCRATCH: &str = "backup.tmp";
 
 /// Serves backups from now on, and returns the runner of the schedule.
 pub(crate) fn serve(
-    dir: &Path,
+    config: &Config,
     control: &Control,
     replica: &Replica,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let scratch = dir.join(SCRATCH);
+    let scratch = config.replica.data_dir.join(SCRATCH);
     // A checkpoint that a crash has left keeps tables on disk that the database has deleted.
     let _ = std::fs::remove_dir_all(&scratch);
-    control.write_backups_with(save::writer(scratch.clone()));
-    schedule::run(scratch, control.clone(), replica.clone())
+    control.write_backups_with(Box::new(save::Host::new(
+        scratch.clone(),
+        !config.kek.command.is_empty(),
+    )));
+    schedule::Runner::new(scratch, control.clone(), replica.clone()).run()
 }
 
 /// Name, help and value of each gauge.
-pub(crate) fn gauges(replica: &Replica) -> [(&'static str, &'static str, u64); 4] {
-    let known = backup::backups(&replica.view());
+pub(crate) fn gauges(control: &Control, replica: &Replica) -> [(&'static str, &'static str, u64); 5] {
+    let view = replica.view();
+    let known = backup::backups(&view);
     [
+        (
+            "backup_kek_unexported",
+            "1 when the key that opens new backups has not been exported, and no kek.command holds it.",
+            control.is_kek_unexported(&view).into(),
+        ),
         (
             "backup_last_success_timestamp_seconds",
             "When the newest backup was taken; 0: never.",
@@ -59,4 +68,40 @@ pub(crate) fn gauges(replica: &Replica) -> [(&'static str, &'static str, u64); 4
             u64::from(!known.failure.is_empty()),
         ),
     ]
+}
+
+/// Stands in for the writer where a test's database has no files.
+#[cfg(test)]
+pub(crate) struct EmptyBackups;
+
+#[cfg(test)]
+impl palyra_control::BackupWriter for EmptyBackups {
+    fn check_room(&self) -> Result<(), palyra_control::Error> {
+        Ok(())
+    }
+
+    fn write(
+        &self,
+        _: Replica,
+        _: palyra_pki::Keyring,
+    ) -> Result<palyra_control::Answers<palyra_proto::backup::v1::SaveBackupResponse>, palyra_control::Error>
+    {
+        Ok(Box::pin(futures::stream::iter([Ok(Default::default())])))
+    }
+
+    fn check_target(&self, _: &backup::Schedule, _: &palyra_pki::Keyring) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn probe(
+        &self,
+        _: backup::Schedule,
+        _: palyra_pki::Keyring,
+    ) -> futures::future::BoxFuture<'static, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn has_kek_command(&self) -> bool {
+        false
+    }
 }

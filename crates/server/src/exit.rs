@@ -132,6 +132,21 @@ impl Failure {
         }
     }
 
+    /// What kind of end it is.
+    pub(crate) fn code(&self) -> Code {
+        self.code
+    }
+
+    /// The message without its next step.
+    pub(crate) fn cause(&self) -> &str {
+        self.message.split("; ").next().unwrap_or_default()
+    }
+
+    /// Whether data was read and found damaged, as opposed to data that could not be checked.
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(self.code, Code::Damaged | Code::BackupDamaged | Code::Problems)
+    }
+
     /// For `palyra`, which has asked this process.
     pub(crate) fn into_refusal(self) -> Refusal {
         Refusal {

@@ -367,7 +367,9 @@ fn failed(what: &str, path: &Path, error: &io::Error) -> FilesError {
             "; is this the folder of a replica? `palyra cluster init --data-dir DIR` or `palyrad join` make one"
         }
         io::ErrorKind::PermissionDenied => "; run palyrad as the owner of the folder",
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "; free some space on the disk",
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            "; free some space on the disk (`df -h`, and `df -i` for inodes)"
+        }
         _ => "",
     };
     let code = match may_pass(error) {

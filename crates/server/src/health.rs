@@ -16,7 +16,7 @@ use crate::http::{Figure, Kind, Sample, Source};
 use crate::metered::Meter;
 use crate::quic;
 
-pub(crate) use disk::{Disk, OpenDatabase, Watch, watch_over};
+pub(crate) use disk::{Disk, OpenDatabase, Watch, room_of, watch_over};
 
 /// How often the gRPC health service is told.
 const REPORT: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
     figures.extend(condition_figures(replica, disk));
     figures.extend(control_figures(control, replica));
     figures.extend(worker_figures(control, replica));
-    figures.extend(crate::backup::gauges(replica).map(gauge));
+    figures.extend(crate::backup::gauges(control, replica).map(gauge));
     figures.push(gauge((
         "schedules_overdue",
         "Schedules whose slot is more than a minute late.",
@@ -276,7 +276,7 @@ fn renewal_figures(control: &Control) -> Vec<Figure> {
     .to_vec()
 }
 
-fn condition_figures(replica: &Replica, disk: &Disk) -> [Figure; 4] {
+fn condition_figures(replica: &Replica, disk: &Disk) -> [Figure; 6] {
     let report = disk.report();
     [
         (
@@ -298,6 +298,16 @@ fn condition_figures(replica: &Replica, disk: &Disk) -> [Figure; 4] {
             "disk_size_bytes",
             "Size of the file system of the database.",
             report.size_bytes,
+        ),
+        (
+            "disk_available_inodes",
+            "Inodes left on the file system of the database.",
+            report.available_inodes,
+        ),
+        (
+            "disk_size_inodes",
+            "Inodes of the file system of the database; 0: no fixed number.",
+            report.inodes,
         ),
     ]
     .map(gauge)

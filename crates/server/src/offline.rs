@@ -39,7 +39,13 @@ pub(crate) fn verify_journal(data_dir: &Path, as_json: bool) -> Result<(), Failu
 type Verdict = Result<journal::Summary, (Option<Cursor>, String)>;
 
 fn examine(db: &Path) -> Result<Verdict, EngineError> {
-    let engine = RocksEngine::open(db, Options::default())?;
+    let engine = match RocksEngine::open(db, Options::default()) {
+        // The disk may be full or mounted read-only.
+        Err(EngineError::Full { .. } | EngineError::Io { .. }) => {
+            RocksEngine::open_read_only(db, Options::default())
+        }
+        opened => opened,
+    }?;
     // Reads every block with its checksum: from here on nothing can fail halfway. The log too: the same text stands
     // in it, and a verdict over a folder must not overlook a change anywhere in it.
     for family in Family::ALL {

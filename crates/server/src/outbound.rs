@@ -31,7 +31,7 @@ use tokio_util::either::Either;
 
 use pool::Pool;
 use proxy::{Proxies, Proxy};
-pub(crate) use tls::{Trust, read_certificates};
+pub(crate) use tls::{Trust, certificates, read_certificates};
 
 /// The time for one address to accept a connection, after which the next address is tried.
 const CONNECT: Duration = Duration::from_secs(5);

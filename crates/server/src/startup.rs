@@ -179,7 +179,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     );
     serving.look_after(
         "the renewal of certificates",
-        chores(dir, replica.clone(), control.clone(), tls, stop.gently.clone()),
+        chores(config, replica.clone(), control.clone(), tls, stop.gently.clone()),
     );
     Ok(Running {
         has_api,
@@ -197,14 +197,15 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
 /// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups,
 /// schedules, model calls, tasks, the search index, and the way back in for admins.
 fn chores(
-    dir: &Path,
+    config: &Config,
     replica: Replica,
     control: Control,
     tls: Arc<Tls>,
     stop: CancellationToken,
 ) -> impl Future<Output = Result<(), Failure>> + Send + use<> {
+    let dir = &config.replica.data_dir;
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
-    let backing_up = Box::pin(backup::serve(dir, &control, &replica));
+    let backing_up = Box::pin(backup::serve(config, &control, &replica));
     let scheduling = Box::pin(control.clone().run_schedules());
     control.call_providers_with(crate::providers::client());
     let accounting = Box::pin(control.clone().keep_model_calls());

@@ -9,7 +9,7 @@ mod rules;
 pub(crate) use readmit::revoke_lost;
 pub use readmit::{Issuer, Readmit, may_readmit, must_renew, readmission};
 pub use restore::{Restoration, Restore, caveats, cluster_id, restoration, restore};
-pub(crate) use rules::{apply, make_due};
+pub(crate) use rules::{apply, make_due, on_kek_exported, on_rekey};
 
 use bytes::Bytes;
 
@@ -18,8 +18,8 @@ use crate::limits::MINUTE;
 use crate::read::Read;
 use crate::tables;
 
-/// The pause after a scheduled backup has failed, unless the schedule's own is shorter.
-const RETRY: u64 = 5 * MINUTE;
+/// Milliseconds until a failed step of a scheduled backup is retried, unless the schedule's interval is shorter.
+pub const RETRY: u64 = 5 * MINUTE;
 
 /// When backups are written, and where to.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -48,6 +48,15 @@ pub struct Schedule {
     /// Its secret, sealed under the KEK.
     #[prost(bytes = "bytes", tag = "8")]
     pub s3_secret_sealed: Bytes,
+    /// The session token of temporary credentials, sealed under the KEK; may be empty. From feature level 5.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub s3_token_sealed: Bytes,
+    /// Whether the bucket is part of the host name instead of the path. From feature level 5.
+    #[prost(bool, tag = "10")]
+    pub s3_virtual_host: bool,
+    /// Certificates in PEM that are trusted besides the system's. From feature level 5.
+    #[prost(string, tag = "11")]
+    pub s3_ca: String,
 }
 
 impl Schedule {
@@ -57,6 +66,30 @@ impl Schedule {
         let path = self.target.strip_prefix("s3://")?;
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         Some((bucket, prefix.trim_matches('/')))
+    }
+}
+
+/// A step of a scheduled backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Step {
+    /// Producing and storing a sound file. If this fails, there is no new backup.
+    Write = 0,
+    /// Running the trial restore. A trial that runs and finds damage is a failure of [`Step::Write`].
+    Trial = 1,
+    /// Deleting older files.
+    Prune = 2,
+}
+
+impl Step {
+    /// Stable text form.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Step::Write => "write",
+            Step::Trial => "trial",
+            Step::Prune => "prune",
+        }
     }
 }
 
@@ -101,17 +134,29 @@ pub struct Backups {
     /// When an admin last asked for a backup.
     #[prost(uint64, tag = "7")]
     pub exported_at: u64,
+    /// The step that `failure` is about. From feature level 5.
+    #[prost(enumeration = "Step", tag = "8")]
+    pub failed_step: i32,
+    /// Log index of the first rekey to a KEK that has not been exported; 0: none. The newest file before this index is
+    /// not pruned, because the exported key opens no later one. From feature level 5.
+    #[prost(uint64, tag = "9")]
+    pub unexported_since: u64,
 }
 
 impl Backups {
+    /// The step at which the last run failed.
+    #[must_use]
+    pub fn failed_at(&self) -> Option<Step> {
+        (!self.failure.is_empty()).then(|| self.failed_step())
+    }
+
     /// When the schedule runs next. A new schedule is due at once.
     #[must_use]
     pub fn next_at(&self) -> Option<u64> {
         let every = self.schedule.as_ref()?.every;
-        let pause = if self.failure.is_empty() {
-            every
-        } else {
-            every.min(RETRY)
+        let pause = match self.failed_at() {
+            Some(Step::Write) => every.min(RETRY),
+            Some(Step::Trial | Step::Prune) | None => every,
         };
         Some(self.scheduled_at + pause)
     }
@@ -120,7 +165,8 @@ impl Backups {
     #[must_use]
     pub fn is_trial_due(&self, now: u64) -> bool {
         let every = self.schedule.as_ref().map_or(0, |schedule| schedule.trial_every);
-        let is_unproven = self.scheduled_at == 0 || !self.failure.is_empty();
+        let is_unproven =
+            self.scheduled_at == 0 || matches!(self.failed_at(), Some(Step::Write | Step::Trial));
         every != 0 && (is_unproven || now >= self.tried_at.saturating_add(every))
     }
 }
@@ -152,6 +198,27 @@ pub struct Record {
     /// What went wrong in that run.
     #[prost(string, tag = "4")]
     pub failure: String,
+    /// The step that `failure` is about. From feature level 5.
+    #[prost(enumeration = "Step", tag = "5")]
+    pub failed_step: i32,
+    /// Whether this retries the trial or the pruning of a backup that is on record, which does not postpone the next
+    /// backup. From feature level 5.
+    #[prost(bool, tag = "6")]
+    pub is_retry: bool,
+}
+
+/// Whether a command sets a field that replicas below feature level 5 would drop.
+pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
+    let crate::Command::Backup(command) = command else {
+        return false;
+    };
+    match &command.action {
+        Some(Action::SetSchedule(SetSchedule { schedule: Some(it) })) => {
+            it.s3_virtual_host || !it.s3_token_sealed.is_empty() || !it.s3_ca.is_empty()
+        }
+        Some(Action::Record(record)) => record.failed_step != 0 || record.is_retry,
+        _ => false,
+    }
 }
 
 /// What the cluster knows of its backups.

@@ -12,8 +12,8 @@ pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
 use crate::{
-    access, approvals, ca, cluster, dispatch, fleet, leases, limits, models, nodes, pairing, policy, tasks,
-    vault,
+    access, approvals, backup, ca, cluster, dispatch, fleet, leases, limits, models, nodes, pairing, policy,
+    tasks, vault,
 };
 
 /// A request: who asks for what, under which request id.
@@ -122,6 +122,9 @@ impl Command {
     /// brought the command.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
+        if backup::needs_level_5(self) {
+            return 5;
+        }
         if policy::has_verdict(self) {
             return policy::LEVEL;
         }
@@ -142,13 +145,20 @@ impl Command {
             Command::Fleet(command) => command.action.as_ref().is_some_and(fleet_is_known),
             Command::Leases(command) => command.action.as_ref().is_some_and(leases_is_known),
             Command::Policy(command) => command.action.is_some(),
-            Command::Backup(command) => command.action.is_some(),
+            Command::Backup(command) => command.action.as_ref().is_some_and(backup_is_known),
             Command::Models(command) => command.action.as_ref().is_some_and(models_is_known),
             Command::Tasks(command) => command.action.as_ref().is_some_and(tasks_is_known),
             Command::Schedules(command) => command.action.is_some(),
             Command::Egress(command) => command.action.is_some(),
             Command::Vault(command) => command.action.as_ref().is_some_and(vault_is_known),
         }
+    }
+}
+
+fn backup_is_known(action: &backup::Action) -> bool {
+    match action {
+        backup::Action::Record(command) => backup::Step::is_valid(command.failed_step),
+        _ => true,
     }
 }
 

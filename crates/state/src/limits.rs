@@ -111,6 +111,8 @@ pub const TAPES_BYTES: u64 = 256 * TAPE_BYTES;
 pub const BACKUP_EVERY: std::ops::RangeInclusive<u64> = MINUTE..=366 * DAY;
 /// Bytes of a backup's location, and of the cause of its failure.
 pub const BACKUP_TEXT_MAX: usize = 1_024;
+/// Bytes of the certificates that are trusted for the backup store: room for about 15.
+pub const BACKUP_CA_MAX: usize = 32 * 1_024;
 /// Join tokens kept, used and expired ones included.
 pub const JOIN_TOKENS: usize = 32;
 /// Life of a join token when none is asked for.

@@ -1,8 +1,8 @@
 //! What a restore ends, whom it lets in again, and when the schedule is due.
 
-use palyra_state::backup::{Readmit, Record, SetSchedule, backups, caveats};
+use palyra_state::backup::{Readmit, Record, Schedule, SetSchedule, Step, backups, caveats};
 use palyra_state::identity::{self, CertificateKind, NewCertificate};
-use palyra_state::{Actor, approvals, ca, dispatch, leases, limits, nodes, tables};
+use palyra_state::{Actor, approvals, ca, dispatch, leases, limits, nodes, tables, vault};
 
 use crate::kit::backup::{readmit, restore, schedule, stored};
 use crate::kit::{World, certificate, commands, fingerprint, fleet, operator, replica};
@@ -372,4 +372,111 @@ fn the_schedule_goes_by_its_own_runs_and_retries_failures_sooner() {
         3,
         "the newest backup never gets older"
     );
+}
+
+fn with_schedule(level: u32, schedule: Schedule) -> World {
+    let mut world = World::born();
+    world.raise_level(level);
+    let schedule = Some(schedule);
+    world.accept(operator("root"), SetSchedule { schedule });
+    world
+}
+
+#[test]
+fn a_failed_trial_or_pruning_keeps_the_interval_and_its_retry_does_not_postpone_the_next_backup() {
+    for (step, is_trial_due) in [(Step::Prune, false), (Step::Trial, true)] {
+        let mut world = with_schedule(5, schedule());
+        let run = stored(1, world.index);
+        let failed = Record {
+            failure: "403".to_owned(),
+            failed_step: step.into(),
+            ..run.clone()
+        };
+        world.accept(replica(1), failed);
+        let (known, next) = (backups(&world.state), world.at + schedule().every);
+        assert_eq!(known.next_at(), Some(next));
+        assert_eq!(known.is_trial_due(next), is_trial_due);
+        world.advance(5 * limits::MINUTE);
+        world.accept(
+            replica(1),
+            Record {
+                is_retry: true,
+                ..run
+            },
+        );
+        let known = backups(&world.state);
+        assert_eq!((known.next_at(), known.failed_at()), (Some(next), None));
+    }
+}
+
+#[test]
+fn new_backup_fields_are_refused_below_level_5() {
+    let mut world = with_schedule(4, schedule());
+    let options: [fn(&mut Schedule); 3] = [
+        |it| it.s3_virtual_host = true,
+        |it| it.s3_ca = "pem".to_owned(),
+        |it| it.s3_token_sealed = "token".into(),
+    ];
+    for set in options {
+        let mut schedule = Some(schedule());
+        schedule.iter_mut().for_each(set);
+        world.refuse("E0115", operator("root"), SetSchedule { schedule });
+    }
+    for (failed_step, is_retry) in [(Step::Prune.into(), false), (0, true)] {
+        let record = Record {
+            failed_step,
+            is_retry,
+            ..stored(1, 0)
+        };
+        world.refuse("E0115", replica(1), record);
+    }
+}
+
+fn rekey(world: &mut World, from: &str, to: &str) {
+    play(
+        world,
+        &[
+            &format!("root vault.begin_rekey from={from} kek={to}"),
+            &format!("r1 vault.acknowledge id=1 kek={to}"),
+            "root vault.advance_rekey",
+        ],
+    );
+}
+
+#[test]
+fn a_rekey_reseals_the_session_token() {
+    let temporary = Schedule {
+        s3_token_sealed: "token".into(),
+        ..schedule()
+    };
+    let mut world = with_schedule(5, temporary);
+    rekey(&mut world, "k1", "k2");
+    let reseal = |(place, blob): (vault::Place, bytes::Bytes)| vault::Resealed {
+        before: palyra_state::Digest::of(&blob),
+        after: [b"new ", &blob[..]].concat().into(),
+        place: Some(place),
+    };
+    let blobs = vault::sealed(&world.state).into_iter().map(reseal).collect();
+    let kek = "k2".to_owned();
+    world.accept(replica(1), vault::Reseal { kek, blobs });
+    let after = backups(&world.state).schedule.unwrap();
+    assert_eq!(
+        [after.s3_secret_sealed, after.s3_token_sealed],
+        ["new sealed", "new token"]
+    );
+}
+
+#[test]
+fn the_first_rekey_without_an_export_is_remembered_until_the_key_in_use_is_exported() {
+    let mut old = with_schedule(4, schedule());
+    rekey(&mut old, "k1", "k2");
+    assert_eq!(backups(&old.state).unexported_since, 0);
+
+    let mut world = with_schedule(5, schedule());
+    rekey(&mut world, "k1", "k2");
+    let first = world.index;
+    rekey(&mut world, "k2", "k3");
+    assert_eq!(backups(&world.state).unexported_since, first);
+    play(&mut world, &["root vault.export_kek kek=k3"]);
+    assert_eq!(backups(&world.state).unexported_since, 0);
 }

@@ -41,8 +41,8 @@ pub enum EngineError {
     },
     /// No space is left on the device.
     #[error(
-        "{}: {during} failed: no space is left on the device; free some (`df -h {}`), then \
-         start this replica again",
+        "{}: {during} failed: no space is left on the device; free some (`df -h {}`, and `df -i` for \
+         inodes), then start this replica again",
         .folder.display(), .folder.display()
     )]
     Full {

@@ -1,13 +1,16 @@
 //! `palyra backup save`, `inspect` and `verify`.
 //!
-//! Invariant: a backup gets its name, and the cluster hears of it, only when it is whole and synced.
+//! Invariant: a backup gets its name, and the cluster hears of it, only when it is whole and synced, or has
+//! been written to a stream in full.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{self, IsTerminal as _, Read, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use palyra_backup::offline::{Refusal, Request, Restored, Target};
+use palyra_backup::offline::{Refusal, Target};
 use palyra_backup::{Contents, Error, Manifest, Progress, Reader, size_text};
 use palyra_client::{Class, Client, wall_ms};
 use palyra_host::files::{Folder, Mode, Replacement};
@@ -19,11 +22,16 @@ use crate::failure::{Failure, PROBLEMS, Result};
 use crate::output::time::Moment;
 use crate::output::{clock, note, table};
 use crate::session::Global;
+use crate::signals::interruptible;
 
 /// How long the cluster gets to record a backup. It may be the cluster that was lost.
 const RECORDING: Duration = Duration::from_secs(10);
 /// Pieces of 256 KiB between two syncs.
 const PIECES_PER_SYNC: usize = 64;
+/// The location of a backup that was read from a pipe or written to one.
+const STREAM: &str = "(stream)";
+/// The first feature level at which the cluster exports its key.
+const EXPORT_LEVEL: u32 = 4;
 
 fn refused(path: &Path, error: &Error) -> Failure {
     let (code, exit) = match error {
@@ -40,21 +48,55 @@ fn refused(path: &Path, error: &Error) -> Failure {
     .into()
 }
 
-pub(super) fn open(path: &Path) -> Result<Reader<'static>> {
+/// Whether `path` names a pipe or a file descriptor, so that it says nothing about where the backup is kept.
+fn is_stream(path: &Path) -> bool {
+    let descriptors = ["-", "/dev/stdin", "/dev/stdout", "/dev/fd", "/proc/self/fd"];
+    let is_pipe = path.metadata().is_ok_and(|found| found.file_type().is_fifo());
+    is_pipe || descriptors.iter().any(|name| path.starts_with(name))
+}
+
+/// The name of a backup in the report and in the cluster's record.
+pub(super) fn location_of(path: &Path) -> String {
+    if is_stream(path) {
+        return STREAM.to_owned();
+    }
+    std::path::absolute(path)
+        .as_deref()
+        .unwrap_or(path)
+        .display()
+        .to_string()
+}
+
+/// Reads the header of a backup in a file or stream. `kek` is the key file that the command reads too.
+pub(super) fn open(path: &Path, kek: Option<&Path>) -> Result<Reader<'static>> {
     if path.starts_with("s3:") {
         return Err(Failure::usage(
             "this command reads a file",
             "fetch it first, as with aws s3 cp or rclone copy",
         ));
     }
+    let is_stdin = |path: &Path| path == "-" || path == "/dev/stdin";
+    if is_stdin(path) && (kek.is_some_and(is_stdin) || io::stdin().is_terminal()) {
+        let next = "pipe the backup in, and give the key as a file";
+        return Err(Failure::usage(
+            "standard input must hold the backup and nothing else",
+            next,
+        ));
+    }
+    if path.is_dir() {
+        return Err(Failure::usage(
+            format!("{} is a directory", path.display()),
+            "name a backup in it",
+        ));
+    }
     let opened = || {
+        if is_stdin(path) {
+            return Reader::new(io::stdin());
+        }
         let file = File::open(path)?;
         let found = file.metadata()?;
-        if !found.is_file() {
-            return Err(Error::Foreign);
-        }
         let reader = Reader::new(file)?;
-        if found.len() < reader.size() {
+        if found.is_file() && found.len() < reader.size() {
             return Err(Error::Damaged("it is cut off"));
         }
         Ok(reader)
@@ -63,17 +105,16 @@ pub(super) fn open(path: &Path) -> Result<Reader<'static>> {
 }
 
 pub(super) async fn save(global: &Global, path: &Path) -> Result {
-    if path.starts_with("s3:") || path == Path::new("-") {
+    if path.starts_with("s3:") {
         return Err(Failure::usage(
             "this command writes a file",
             "for a bucket: palyra backup schedule --help",
         ));
     }
     let is_backup = || File::open(path).is_ok_and(|file| Reader::new(file).is_ok());
-    if path
-        .metadata()
-        .is_ok_and(|found| !found.is_file() || (found.len() > 0 && !is_backup()))
-    {
+    let streams = is_stream(path);
+    let is_other = |found: std::fs::Metadata| !found.is_file() || (found.len() > 0 && !is_backup());
+    if !streams && path.metadata().is_ok_and(is_other) {
         return Err(Failure::local(
             Class::Conflict,
             format!("{} exists, and is no backup", path.display()),
@@ -81,9 +122,74 @@ pub(super) async fn save(global: &Global, path: &Path) -> Result {
         ));
     }
     let session = global.open()?;
+    let (found, rate) = match streams {
+        true => save_to_stream(&session.client, path).await?,
+        false => interruptible(Box::pin(save_to_file(&session.client, path))).await?,
+    };
+    found.record(&session.client, false).await;
+    let next = match found.manifest.feature_level {
+        EXPORT_LEVEL.. => "a restore needs the key too: palyra vault kek export --out kek.key",
+        _ => "a restore needs the key too: copy kek.key from a replica's data directory",
+    };
+    if streams {
+        let place = place_text(found.manifest.index, found.manifest.taken_at_ms);
+        note(&format!(
+            "wrote {} at {rate}, taken {place}; {next}",
+            size_text(found.size)
+        ));
+    } else {
+        found.show(global, json!({}), &[("rate", rate), ("next", next.to_owned())])?;
+    }
+    session.close().await;
+    Ok(())
+}
+
+/// Hands a new backup to `write`, and returns its description and the rate.
+async fn receive(
+    client: &Client,
+    path: &Path,
+    mut write: impl FnMut(&[u8]) -> io::Result<()>,
+) -> Result<(Found, String)> {
+    let mut begun = None;
+    let saving = client.save_backup(|piece| {
+        if begun.is_none() {
+            // The first piece is the header.
+            let reader = Reader::new(&piece.chunk[..]).map_err(|error| refused(path, &error))?;
+            begun = Some((Found::at(path, &reader), Progress::new(piece.size)));
+        }
+        if let Some((_, progress)) = &mut begun {
+            progress.add(piece.chunk.len());
+        }
+        write(&piece.chunk).map_err(|error| Failure::file("write", path, &error))
+    });
+    saving.await?;
+    let (found, progress) = begun.ok_or_else(|| refused(path, &Error::Foreign))?;
+    Ok((found, progress.rate()))
+}
+
+async fn save_to_stream(client: &Client, path: &Path) -> Result<(Found, String)> {
+    let unwritten = |error| Failure::file("write", path, &error);
+    let stream = match path == "-" || path == "/dev/stdout" {
+        true => io::stdout().as_fd().try_clone_to_owned().map(File::from),
+        false => File::options().append(true).open(path),
+    };
+    let mut stream = stream.map_err(unwritten)?;
+    if stream.is_terminal() {
+        return Err(Failure::usage(
+            "a backup is not written to a terminal",
+            "redirect it, or name a file",
+        ));
+    }
+    let saved = receive(client, path, |bytes| stream.write_all(bytes)).await?;
+    if stream.metadata().is_ok_and(|found| found.is_file()) {
+        stream.sync_all().map_err(unwritten)?;
+    }
+    Ok(saved)
+}
+
+async fn save_to_file(client: &Client, path: &Path) -> Result<(Found, String)> {
     let unwritten = |error| Failure::file("write", path, &error);
     let new = Replacement::begin(path, Mode::Secret, Folder::Any).map_err(unwritten)?;
-    let mut progress = None;
     // The disk writes while the network reads, so that the last sync has little left.
     let (written, unsynced) = std::sync::mpsc::sync_channel(1);
     let file = new.file().try_clone().map_err(unwritten)?;
@@ -93,39 +199,35 @@ pub(super) async fn save(global: &Global, path: &Path) -> Result {
             .step_by(PIECES_PER_SYNC)
             .try_for_each(|()| file.sync_data())
     });
-    let saving = session.client.save_backup(|piece| {
-        progress
-            .get_or_insert_with(|| Progress::new(piece.size))
-            .add(piece.chunk.len());
+    let saved = receive(client, path, |bytes| {
         let _ = written.try_send(());
-        new.file().write_all(&piece.chunk).map_err(unwritten)
-    });
-    tokio::select! {
-        saved = saving => saved?,
-        // The temporary file goes with the return.
-        _ = tokio::signal::ctrl_c() => return Err(Failure::Silent(130)),
-    }
+        new.file().write_all(bytes)
+    })
+    .await?;
     drop(written);
     syncing
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         .map_err(unwritten)?;
     new.commit().map_err(unwritten)?;
-    let rate = progress.map(|progress| progress.rate()).unwrap_or_default();
-    let found = Found::at(path, &open(path)?);
-    found.record(&session.client, false).await;
-    let next = "a restore needs the key too: palyra vault kek export --out kek.key";
-    found.show(global, json!({}), &[("rate", rate), ("next", next.to_owned())])?;
-    session.close().await;
-    Ok(())
+    Ok(saved)
 }
 
 pub(super) fn inspect(global: &Global, path: &Path) -> Result {
-    Found::at(path, &open(path)?).show(global, json!({}), &[])
+    let reader = open(path, None)?;
+    let found = Found::at(path, &reader);
+    if is_stream(path) {
+        // A stream shows its length only at its end.
+        let length = io::copy(&mut reader.into_bytes().take(found.size), &mut io::sink());
+        if length.map_err(|error| Failure::file("read", path, &error))? < found.size {
+            return Err(refused(path, &Error::Damaged("it is cut off")));
+        }
+    }
+    found.show(global, json!({}), &[])
 }
 
 pub(super) async fn verify(global: &Global, path: &Path, kek: Option<&Path>) -> Result {
-    let reader = open(path)?;
+    let reader = open(path, kek)?;
     let found = Found::at(path, &reader);
     let session = global.open().ok();
     let trust = session
@@ -137,11 +239,7 @@ pub(super) async fn verify(global: &Global, path: &Path, kek: Option<&Path>) -> 
         .zip(root)
         .is_some_and(|(trust, root)| trust.roots().iter().any(|known| **known == root));
     if let Some(kek) = kek {
-        offline::ask::<Restored>(&Request::Restore {
-            file: path.to_owned(),
-            kek: offline::read_kek(kek)?,
-            target: Target::default(),
-        })?;
+        offline::restore(path, reader, kek, Target::default())?;
         if let Some(session) = &session {
             found.record(&session.client, true).await;
         }
@@ -180,12 +278,8 @@ struct Found {
 
 impl Found {
     fn at(path: &Path, reader: &Reader<'_>) -> Found {
-        let location = std::path::absolute(path)
-            .unwrap_or_else(|_| path.to_owned())
-            .display()
-            .to_string();
         Found {
-            location,
+            location: location_of(path),
             manifest: reader.manifest().clone(),
             size: reader.size(),
         }

@@ -1,10 +1,11 @@
 //! Asks `palyrad` for what needs the database, which this program is built without.
 
-use std::io::Write as _;
+use std::io::{self, BufReader, Read, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use palyra_backup::offline::{Refusal, Request};
+use palyra_backup::Reader;
+use palyra_backup::offline::{Refusal, Request, Restored, Target};
 use palyra_client::Class;
 use palyra_pki::Keyring;
 use serde::de::DeserializeOwned;
@@ -14,8 +15,26 @@ use crate::failure::{Failure, Result};
 /// Bytes of a key file that are read; a key takes 79.
 const KEY_FILE_MAX: u64 = 16 * 1024;
 
-/// Runs the `palyrad` beside this program, or else the one in `PATH`. Keys travel in pipes only.
+/// Bytes of a backup in one write to the pipe, which holds as many.
+const PIPE: usize = 64 * 1024;
+
+/// Restores the backup that `reader` has opened at `path`, for good or on trial.
+pub(super) fn restore(path: &Path, reader: Reader<'_>, kek: &Path, target: Target) -> Result<Restored> {
+    let request = Request::Restore {
+        file: super::file::location_of(path).into(),
+        kek: read_kek(kek)?,
+        target,
+    };
+    ask_with(&request, path, reader.into_bytes())
+}
+
 pub(super) fn ask<T: DeserializeOwned>(request: &Request) -> Result<T> {
+    ask_with(request, Path::new(""), io::empty())
+}
+
+/// Runs the `palyrad` beside this program, or else the one in `PATH`, and sends it `backup` after the request. Keys
+/// travel in pipes only.
+fn ask_with<T: DeserializeOwned>(request: &Request, path: &Path, backup: impl Read) -> Result<T> {
     crate::secret::forbid_core_dumps();
     let beside = std::env::current_exe()
         .ok()
@@ -48,9 +67,19 @@ pub(super) fn ask<T: DeserializeOwned>(request: &Request) -> Result<T> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|error| failed(&error))?;
-    // A program that takes no request gives no answer, which is told below.
-    let _ = child.stdin.take().map(|mut stdin| stdin.write_all(&request));
+    let sent = child.stdin.take().map(|mut stdin| {
+        stdin.write_all(&request)?;
+        stdin.write_all(b"\n")?;
+        io::copy(&mut BufReader::with_capacity(PIPE, backup), &mut stdin)
+    });
     let ended = child.wait_with_output().map_err(|error| failed(&error))?;
+    // A broken pipe means that the program has ended early, and its answer says why. After any other error it would
+    // call a sound backup cut off.
+    if let Some(Err(error)) = sent
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        return Err(Failure::file("read", path, &error));
+    }
     let answer: std::result::Result<T, Refusal> =
         serde_json::from_slice(&ended.stdout).map_err(|_| failed(&ended.status))?;
     Ok(answer?)

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use palyra_backup::offline::{Request, Survey};
+use palyra_backup::offline::{Request, Survey, level_note};
 
 use super::file::place_text;
 use super::offline;
@@ -57,7 +57,7 @@ pub(crate) fn run(global: &Global, recover: &Recover) -> Result {
         )?;
     }
     let restored = offline::ask(&Request::Recover(survey.clone(), target.clone(), kek))?;
-    report(global, &target, restored, lost, Some(&survey))
+    report(global, &recover.new, &target, restored, lost, Some(&survey))
 }
 
 fn loss(survey: &Survey) -> String {
@@ -120,6 +120,10 @@ fn survey_text(survey: &Survey) -> String {
     }
     lines.push(("lost", loss(survey)));
     lines.push(("ended", ENDED.to_owned()));
+    let level = usable
+        .first()
+        .and_then(|best| level_note(best.feature_level, palyra_state::limits::FEATURE_LEVEL));
+    lines.extend(level.map(|note| ("note", note)));
     if survey.has_majority {
         lines.push((
             "advice",

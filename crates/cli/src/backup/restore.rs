@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use palyra_backup::offline::{Request, Restored, Target};
+use palyra_backup::offline::{Restored, Target};
 use palyra_client::Class;
 use palyra_client::context::{Adding, Contexts, check_name};
 use palyra_pki::{Credential, layout};
@@ -19,7 +19,7 @@ use crate::session::{Global, parse_host};
 /// What is restored.
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The backup
+    /// The backup; - for standard input
     file: PathBuf,
     /// The key that the cluster had then; - for standard input
     #[arg(long, value_name = "FILE")]
@@ -55,6 +55,9 @@ pub(crate) struct NewCluster {
     /// Refuse certificates that were renewed in the time that is lost
     #[arg(long)]
     no_readmit: bool,
+    /// Make the new context the current one. Default: only if there is no current context
+    #[arg(long = "use")]
+    make_current: bool,
 }
 
 pub(super) fn run(global: &Global, restore: &Restore) -> Result {
@@ -65,15 +68,10 @@ pub(super) fn run(global: &Global, restore: &Restore) -> Result {
         ));
     }
     let target = restore.new.target(global)?;
-    file::open(&restore.file)?;
-    let request = Request::Restore {
-        file: restore.file.clone(),
-        kek: offline::read_kek(&restore.kek)?,
-        target: target.clone(),
-    };
-    let restored: Restored = offline::ask(&request)?;
+    let reader = file::open(&restore.file, Some(&restore.kek))?;
+    let restored = offline::restore(&restore.file, reader, &restore.kek, target.clone())?;
     let lost = "every change after that, revocations too: repeat them".to_owned();
-    report(global, &target, restored, lost, None)
+    report(global, &restore.new, &target, restored, lost, None)
 }
 
 impl NewCluster {
@@ -105,6 +103,7 @@ impl NewCluster {
 /// Stores the new admin's context, and says what came back and what to type next.
 pub(super) fn report(
     global: &Global,
+    new: &NewCluster,
     target: &Target,
     mut restored: Restored,
     lost: String,
@@ -140,36 +139,42 @@ pub(super) fn report(
             &format!("{}\nThis was a dry run: nothing was made.\n", facts(&lines)),
         );
     };
-    let context = add_context(global, &restored, &credential).map_err(|failure| {
-        let message = format!(
-            "{} is ready, and its admin's context is not: {}",
-            dir.display(),
-            failure.words()
-        );
-        Failure::local(
-            Class::Precondition,
-            message,
-            "start it, and use a former context or palyrad admin-recover",
-        )
-    })?;
+    let (context, current) =
+        add_context(global, &restored, &credential, new.make_current).map_err(|failure| {
+            let message = format!(
+                "{} is ready, and its admin's context is not: {}",
+                dir.display(),
+                failure.words()
+            );
+            Failure::local(
+                Class::Precondition,
+                message,
+                "start it, and use a former context or palyrad admin-recover",
+            )
+        })?;
     let config = dir.join(layout::CONFIG).display().to_string();
-    lines.push((
-        "cluster",
-        format!("{}, was {}", restored.cluster_id, restored.former_cluster_id),
-    ));
-    lines.push((
-        "context",
-        format!("{context}, as the new admin {}", restored.operator),
-    ));
-    lines.push((
-        "note",
-        format!(
-            "an unused admin holds up a rotation of the root; once yours is back: palyra operator remove {}",
-            restored.operator
+    let (operator, was) = (&restored.operator, &restored.former_cluster_id);
+    let cleanup =
+        "an unused admin holds up a rotation of the root; once yours is back: palyra operator remove";
+    let (effect, option) = match current == context {
+        true => (String::new(), String::new()),
+        false => (
+            format!(
+                ": commands go to the new cluster only with --context {context}, or after palyra context use {context}"
+            ),
+            format!(" --context {context}"),
         ),
-    ));
-    let next = format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME\n");
-    (item["context"], item["config"]) = (context.into(), config.into());
+    };
+    lines.extend([
+        ("cluster", format!("{}, was {was}", restored.cluster_id)),
+        ("context", format!("{context}, as the new admin {operator}")),
+        ("current", format!("{current}{effect}")),
+        ("note", format!("{cleanup} {operator}{option}")),
+    ]);
+    let next =
+        format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME{option}\n");
+    (item["context"], item["config"], item["current_context"]) =
+        (context.into(), config.into(), current.into());
     global.out().plain(&item, &format!("{}\n{next}", facts(&lines)))
 }
 
@@ -181,7 +186,14 @@ fn ended_text(restored: &Restored) -> String {
     counts.collect::<Vec<_>>().join(", ")
 }
 
-fn add_context(global: &Global, restored: &Restored, credential: &str) -> Result<String> {
+/// Returns the names of the new context and of the current one. The restore may be a drill, so commands that name no
+/// context must keep going where they went.
+fn add_context(
+    global: &Global,
+    restored: &Restored,
+    credential: &str,
+    make_current: bool,
+) -> Result<(String, String)> {
     let usual = || {
         format!(
             "palyra-{}",
@@ -191,15 +203,17 @@ fn add_context(global: &Global, restored: &Restored, credential: &str) -> Result
     let name = global.context.clone().unwrap_or_else(usual);
     let credential =
         Credential::from_json(credential).map_err(|error| Failure::local(Class::Internal, error, ""))?;
-    Contexts::add(
-        &Global::home()?,
+    let home = Global::home()?;
+    let context = Contexts::add(
+        &home,
         &name,
         &credential,
         Adding {
             endpoints: None,
             replace: false,
-            make_current: true,
+            make_current,
         },
     )?;
-    Ok(name)
+    context.note_restored_as(&home, &restored.cluster_id)?;
+    Ok((name, Contexts::load(&home)?.current.unwrap_or_default()))
 }

@@ -1,11 +1,12 @@
 //! `palyra backup schedule` and `status`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use palyra_backup::offline::Refusal;
 use palyra_backup::size_text;
-use palyra_client::{Client, wall_ms};
+use palyra_client::{Class, Client, wall_ms};
 use palyra_host::text;
 use palyra_proto::backup::v1 as wire;
 use serde_json::{Value, json};
@@ -18,6 +19,10 @@ use crate::session::Global;
 
 /// Pause between two looks at the first backup.
 const LOOK: Duration = Duration::from_millis(250);
+/// The feature level that brought session tokens, `--s3-ca` and `--s3-virtual-host`.
+const OPTIONS_LEVEL: u32 = 5;
+/// The refusal of a target that failed its test write.
+const TARGET_FAILED: &str = "E1402";
 
 /// The schedule.
 #[derive(Debug, Args)]
@@ -37,15 +42,27 @@ pub(crate) struct Schedule {
     /// URL of the store; without it AWS
     #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
     s3_endpoint: Option<String>,
-    /// The bucket's region
-    #[arg(long, value_name = "REGION", env = "AWS_REGION", default_value = "us-east-1")]
-    s3_region: String,
+    /// The bucket's region. Default: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1
+    #[arg(long, value_name = "REGION", env = "AWS_REGION")]
+    s3_region: Option<String>,
+    /// Put the bucket into the host name (BUCKET.HOST) instead of the path
+    #[arg(long)]
+    s3_virtual_host: bool,
+    /// Also trust this PEM file: a private CA, or the store's self-signed certificate
+    #[arg(long, value_name = "FILE")]
+    s3_ca: Option<PathBuf>,
     /// Id of the access key
     #[arg(long, value_name = "ID", env = "AWS_ACCESS_KEY_ID")]
     s3_access_key: Option<String>,
     /// A file with its secret, or -; without it AWS_SECRET_ACCESS_KEY
     #[arg(long, value_name = "FILE")]
     s3_secret_file: Option<PathBuf>,
+    /// A file with the session token of temporary credentials. Default: AWS_SESSION_TOKEN
+    #[arg(long, value_name = "FILE")]
+    s3_session_token_file: Option<PathBuf>,
+    /// Replace the schedule without a test write to the new target
+    #[arg(long)]
+    force: bool,
     /// Do not wait for the first backup
     #[arg(long)]
     no_wait: bool,
@@ -54,36 +71,100 @@ pub(crate) struct Schedule {
     off: bool,
 }
 
+fn read(path: &Path) -> Result<String> {
+    text::read_argument(path, text::MAX).map_err(|error| Failure::file("read", path, &error))
+}
+
 impl Schedule {
-    fn request(self, request_id: String) -> Result<wire::SetBackupScheduleRequest> {
+    /// `variable` reads the environment.
+    fn request(
+        self,
+        request_id: String,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<wire::SetBackupScheduleRequest> {
+        let variable = |name| variable(name).filter(|value| !value.is_empty());
         let mut schedule = wire::BackupSchedule {
             every_ms: millis(self.every),
             target: self.to.unwrap_or_default(),
             keep: self.keep,
             trial_every_ms: millis(self.trial_every),
+            s3_virtual_host: self.s3_virtual_host,
             ..Default::default()
         };
-        let mut s3_secret_key = String::new();
+        if let Some(path) = &self.s3_ca {
+            // The file may hold the server's private key too, which stays on this machine.
+            let found =
+                palyra_pki::layout::certificates_from_pem(&read(path)?).filter(|found| !found.is_empty());
+            let message = format!("{} contains no certificate in PEM", path.display());
+            let found =
+                found.ok_or_else(|| Failure::usage(message, "give the CA's certificate to --s3-ca"))?;
+            schedule.s3_ca = palyra_pki::layout::certificates_to_pem(&found);
+        }
+        crate::secret::forbid_core_dumps();
+        let mut token = self.s3_session_token_file.as_deref().map(read).transpose()?;
+        let mut secret = None;
         if schedule.target.trim().to_ascii_lowercase().starts_with("s3://") {
-            crate::secret::forbid_core_dumps();
-            s3_secret_key = match &self.s3_secret_file {
-                Some(path) => text::read_argument(path, text::MAX)
-                    .map_err(|error| Failure::file("read", path, &error))?,
-                None => std::env::var("AWS_SECRET_ACCESS_KEY").unwrap_or_default(),
-            };
+            secret = self.s3_secret_file.as_deref().map(read).transpose()?;
+            // The token in the environment belongs to the key in the environment.
+            if secret.is_none() || self.s3_access_key == variable("AWS_ACCESS_KEY_ID") {
+                token = token.or(variable("AWS_SESSION_TOKEN"));
+            } else if token.is_none() && variable("AWS_SESSION_TOKEN").is_some() {
+                note("AWS_SESSION_TOKEN is ignored with another access key; see --s3-session-token-file");
+            }
+            secret = secret
+                .or(variable("AWS_SECRET_ACCESS_KEY"))
+                .filter(|secret| !secret.is_empty());
             let next = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-            let key = self.s3_access_key.filter(|_| !s3_secret_key.is_empty());
+            let key = self.s3_access_key.filter(|_| secret.is_some());
             schedule.s3_access_key =
                 key.ok_or_else(|| Failure::usage("a bucket needs an access key and its secret", next))?;
-            (schedule.s3_endpoint, schedule.s3_region) =
-                (self.s3_endpoint.unwrap_or_default(), self.s3_region);
+            let region = self.s3_region.filter(|region| !region.is_empty());
+            schedule.s3_region = region
+                .or(variable("AWS_DEFAULT_REGION"))
+                .unwrap_or("us-east-1".to_owned());
+            schedule.s3_endpoint = self.s3_endpoint.unwrap_or_default();
         }
         Ok(wire::SetBackupScheduleRequest {
             request_id,
             schedule: Some(schedule),
-            s3_secret_key,
+            s3_secret_key: secret.unwrap_or_default(),
+            s3_session_token: token.unwrap_or_default(),
+            force: self.force,
         })
     }
+}
+
+async fn replace(client: &Client, request: wire::SetBackupScheduleRequest) -> Result {
+    let is_temporary = !request.s3_session_token.is_empty();
+    let has_options = request
+        .schedule
+        .as_ref()
+        .is_some_and(|it| it.s3_virtual_host || !it.s3_ca.is_empty());
+    // A replica of an earlier release would drop these fields without an error.
+    if (is_temporary || has_options) && client.status().await?.feature_level < OPTIONS_LEVEL {
+        return Err(Failure::local(
+            Class::Unsupported,
+            format!("a session token, --s3-ca and --s3-virtual-host need feature level {OPTIONS_LEVEL}"),
+            "palyra cluster upgrade status",
+        ));
+    }
+    match client.set_backup_schedule(request).await {
+        // The same exit code as for a first backup that fails.
+        Err(error) if error.code == TARGET_FAILED => {
+            let message = format!("{}; {}", error.message, error.next);
+            return Err(Refusal {
+                code: error.code,
+                message,
+                exit: PROBLEMS,
+            }
+            .into());
+        }
+        set => set?,
+    };
+    if is_temporary {
+        note("these credentials are temporary: set the schedule again before the session token expires");
+    }
+    Ok(())
 }
 
 pub(super) async fn set(global: &Global, options: Schedule) -> Result {
@@ -98,7 +179,11 @@ pub(super) async fn set(global: &Global, options: Schedule) -> Result {
             .remove_backup_schedule(wire::RemoveBackupScheduleRequest { request_id })
             .await?;
     } else {
-        client.set_backup_schedule(options.request(request_id)?).await?;
+        replace(
+            client,
+            options.request(request_id, |name| std::env::var(name).ok())?,
+        )
+        .await?;
     }
     if waits {
         note("the schedule is set; waiting for its first backup");
@@ -148,6 +233,10 @@ async fn show(global: &Global, client: &Client) -> Result {
         None => facts.push(("schedule", "none: palyra backup schedule --help".to_owned())),
     }
     facts.extend((!status.failure.is_empty()).then(|| ("failed", status.failure.clone())));
+    if status.kek_unexported && (status.schedule.is_some() || status.newest.is_some()) {
+        let next = "a restore needs the KEK, which is not exported: palyra vault kek export --out kek.key";
+        facts.push(("key", next.to_owned()));
+    }
     global.out().one(&to_json(&status), answer.read.into(), &facts)?;
     if status.failure.is_empty() {
         Ok(())
@@ -183,8 +272,35 @@ pub(crate) fn to_json(status: &wire::BackupStatus) -> Value {
         json!({
             "every_ms": it.every_ms, "target": it.target, "keep": it.keep, "trial_every_ms": it.trial_every_ms,
             "s3_endpoint": it.s3_endpoint, "s3_region": it.s3_region, "next_at": Moment(status.next_at_ms),
+            "s3_virtual_host": it.s3_virtual_host, "s3_ca": it.s3_ca, "has_session_token": status.has_session_token,
         })
     });
     let failure = Some(&status.failure).filter(|text| !text.is_empty());
-    json!({ "newest": newest, "tried_at": Moment(status.tried_at_ms), "schedule": schedule, "failure": failure })
+    json!({
+        "newest": newest, "tried_at": Moment(status.tried_at_ms), "schedule": schedule, "failure": failure,
+        "failed_step": Some(&status.failed_step).filter(|step| !step.is_empty()),
+        "kek_unexported": status.kek_unexported,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches as _;
+
+    use super::*;
+
+    #[test]
+    fn the_region_and_the_session_token_come_from_the_environment() {
+        let command = Schedule::augment_args(clap::Command::new("schedule"));
+        let matches = command.get_matches_from(["schedule", "--to", "s3://b", "--s3-access-key", "key"]);
+        let options = Schedule {
+            s3_region: None,
+            ..Schedule::from_arg_matches(&matches).unwrap()
+        };
+        let request = options
+            .request(String::new(), |name| Some(name.to_owned()))
+            .unwrap();
+        assert_eq!(request.s3_session_token, "AWS_SESSION_TOKEN");
+        assert_eq!(request.schedule.unwrap().s3_region, "AWS_DEFAULT_REGION");
+    }
 }

@@ -67,6 +67,7 @@ pub(crate) fn run(global: &Global, init: &Init) -> Result {
     };
     check_name(&context)?;
     refuse_context(&home, &context)?;
+    let former = Contexts::load(&home)?.current;
     let _held = hold_signals();
     tell_left_over(&data_dir);
     let aside = write_aside(&data_dir, init, &newborn)?;
@@ -82,6 +83,11 @@ pub(crate) fn run(global: &Global, init: &Init) -> Result {
         // Best effort: what is left aside has another name, and never becomes a replica.
         let _ = fs::remove_dir_all(&aside);
         return Err(failure);
+    }
+    if let Some(former) = former {
+        note(&format!(
+            "the current context is now {context}; to go back: palyra context use {former}"
+        ));
     }
     report(global, init, &newborn, &data_dir, &context)
 }

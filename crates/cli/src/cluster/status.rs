@@ -95,6 +95,8 @@ struct ReplicaView {
     diverged_index: u64,
     disk_free_bytes: u64,
     disk_bytes: u64,
+    disk_free_inodes: u64,
+    disk_inodes: u64,
     disk_sync_us: u64,
     conditions: Vec<String>,
 }
@@ -129,6 +131,8 @@ impl From<ReplicaStatus> for ReplicaView {
             diverged_index: replica.diverged_index,
             disk_free_bytes: replica.disk_free_bytes,
             disk_bytes: replica.disk_bytes,
+            disk_free_inodes: replica.disk_free_inodes,
+            disk_inodes: replica.disk_inodes,
             disk_sync_us: replica.disk_sync_us,
             conditions: replica.conditions,
         }

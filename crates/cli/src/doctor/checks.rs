@@ -204,12 +204,12 @@ fn differ(one: &ReplicaStatus, other: &ReplicaStatus) -> bool {
 }
 
 fn status(facts: &Facts, found: &mut Findings) -> Option<String> {
-    // States and disks, E151x, have checks of their own.
+    // States and disks (E151x) and the key of backups (E1403) have checks of their own.
     for warning in facts
         .status
         .warnings
         .iter()
-        .filter(|warning| !warning.starts_with("E151"))
+        .filter(|warning| !warning.starts_with("E151") && !warning.starts_with("E1403"))
     {
         found.pass_on(warning, "palyra cluster status -o wide");
     }
@@ -389,6 +389,19 @@ fn disk_space(facts: &Facts, found: &mut Findings) -> Option<String> {
                 "enlarge its disk, or find what fills it: du -xh -d 2 MOUNT",
             );
         }
+        if replica
+            .conditions
+            .iter()
+            .any(|condition| condition == "InodesLow")
+        {
+            let (free, all) = (replica.disk_free_inodes, replica.disk_inodes);
+            found.add(
+                critical_if(free < 100),
+                &replica.name,
+                format!("{free} of {all} inodes are free"),
+                "find what holds the files: du -x --inodes -d 2 MOUNT",
+            );
+        }
     }
     Some(format!(
         "at least {} free",
@@ -507,6 +520,11 @@ fn backups(facts: &Facts, found: &mut Findings) -> Option<String> {
             found.add(Info, "", &ages, "palyra backup verify FILE --kek FILE")
         }
         Some(_) => {}
+    }
+    if known.kek_unexported && (known.newest.is_some() || known.schedule.is_some()) {
+        let evidence =
+            "E1403: a restore needs the key encryption key (KEK), and the one in use has not been exported";
+        found.add(Warning, "", evidence, "palyra vault kek export --out FILE");
     }
     Some(ages)
 }

@@ -106,6 +106,12 @@ fn defects_of_a_machine_are_found() {
     finds("warning backups", |f| {
         f.status.backups = backups(NOW - 8 * DAY, NOW)
     });
+    finds("warning backups", |f| {
+        f.status.backups.as_mut().unwrap().kek_unexported = true
+    });
+    finds("critical disk-space r1", |f| {
+        f.status.replicas[0].conditions = vec!["InodesLow".to_owned()]
+    });
     finds("info backups", |f| f.status.backups = backups(NOW, 0));
     finds("warning disk-latency r2", |f| r2(f).sync_p99_us = 300_000);
     finds("critical disk-latency r2", |f| r2(f).sync_median_us = 300_000);

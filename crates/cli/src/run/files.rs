@@ -223,17 +223,20 @@ pub(crate) async fn download(
             run.id, run.state
         ));
     }
-    for entry in entries {
-        // Of an empty file there is nothing to keep.
-        if !entry.stored && entry.size > 0 {
-            fetched.not_kept.push(entry.path);
-            continue;
+    let all = async {
+        for entry in entries {
+            // Of an empty file there is nothing to keep.
+            if !entry.stored && entry.size > 0 {
+                fetched.not_kept.push(entry.path);
+                continue;
+            }
+            let to = place(folder, &entry.path, overwrite)?;
+            fetched.bytes += fetch(client, &run.id, &entry, &to).await?;
+            fetched.files.push(entry.path);
         }
-        let to = place(folder, &entry.path, overwrite)?;
-        fetched.bytes += fetch(client, &run.id, &entry, &to).await?;
-        fetched.files.push(entry.path);
-    }
-    Ok(fetched)
+        Ok(fetched)
+    };
+    crate::signals::interruptible(Box::pin(all)).await
 }
 
 /// Where a file goes, with its folders made.

@@ -5,6 +5,7 @@
 //! sent again as it is; messages hold no secrets; a source that helps only us goes to the log and not to the
 //! caller.
 
+mod class;
 pub(crate) mod feed;
 pub(crate) mod worker;
 
@@ -12,6 +13,8 @@ use std::fmt;
 
 use palyra_pki::moment::{apart, date};
 use palyra_state::Reject;
+
+pub use class::Class;
 
 use crate::base::error::feed::FeedRefusal;
 use crate::base::error::worker::WorkerRefusal;
@@ -55,76 +58,6 @@ pub enum Error {
     },
     /// A fault of ours. The source is for the log only.
     Internal(String),
-}
-
-/// What kind of trouble it is, for exit codes and status codes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Class {
-    /// There is no such thing.
-    NotFound,
-    /// Something else stands in its place.
-    Conflict,
-    /// The thing is not in the state for it.
-    Precondition,
-    /// The caller may not.
-    Denied,
-    /// The caller did not show who it is.
-    Unauthenticated,
-    /// The request is malformed.
-    Invalid,
-    /// A limit is reached.
-    Exhausted,
-    /// Its time has passed.
-    Expired,
-    /// Try again.
-    Unavailable,
-    /// It may have been done.
-    Unknown,
-    /// The replica is cut off.
-    Stale,
-    /// A fault of ours.
-    Internal,
-}
-
-impl Class {
-    /// Stable text form.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Class::NotFound => "not_found",
-            Class::Conflict => "conflict",
-            Class::Precondition => "precondition",
-            Class::Denied => "denied",
-            Class::Unauthenticated => "unauthenticated",
-            Class::Invalid => "invalid",
-            Class::Exhausted => "exhausted",
-            Class::Expired => "expired",
-            Class::Unavailable => "unavailable",
-            Class::Unknown => "unknown",
-            Class::Stale => "stale",
-            Class::Internal => "internal",
-        }
-    }
-
-    /// From the text form, as the state machine spells it.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Class> {
-        const ALL: [Class; 12] = [
-            Class::NotFound,
-            Class::Conflict,
-            Class::Precondition,
-            Class::Denied,
-            Class::Unauthenticated,
-            Class::Invalid,
-            Class::Exhausted,
-            Class::Expired,
-            Class::Unavailable,
-            Class::Unknown,
-            Class::Stale,
-            Class::Internal,
-        ];
-        ALL.into_iter().find(|class| class.as_str() == text)
-    }
 }
 
 /// A refusal of the control plane, before the state machine was asked. Closed: each has a page in
@@ -200,6 +133,16 @@ pub enum Refusal {
     },
     /// This replica's disk has too little room for new work.
     DiskFull,
+    /// This replica's disk cannot hold a backup's temporary files; another replica's may.
+    Disk {
+        /// The directory and what it lacks.
+        cause: String,
+    },
+    /// The test write to a new backup target failed.
+    BackupTarget {
+        /// The replica that tried, and the error.
+        cause: String,
+    },
     /// The session is over.
     SessionEnded {
         /// Why, as in its goodbye.
@@ -244,6 +187,8 @@ impl Refusal {
             Refusal::WrongJoinProof => "E1030",
             Refusal::WouldLoseMajority { .. } => "E1031",
             Refusal::DiskFull => "E1512",
+            Refusal::Disk { .. } => "E9113",
+            Refusal::BackupTarget { .. } => "E1402",
             Refusal::Signing { .. } => "E1032",
             Refusal::SessionEnded { .. } => "E1040",
             Refusal::Protocol { .. } => "E1041",
@@ -266,6 +211,7 @@ impl Refusal {
                 Class::Unauthenticated
             }
             Refusal::DiskFull => Class::Exhausted,
+            Refusal::Disk { .. } | Refusal::BackupTarget { .. } => Class::Precondition,
             Refusal::NotFound { .. } => Class::NotFound,
             Refusal::Ambiguous { .. } | Refusal::ShownOnce { .. } => Class::Conflict,
             Refusal::UnknownExchange | Refusal::UnknownNonce => Class::Expired,
@@ -285,7 +231,7 @@ impl Refusal {
         match self {
             Refusal::Feed(refusal) => refusal.is_retryable(),
             Refusal::Session(refusal) => refusal.pace().is_some(),
-            other => *other == Refusal::DiskFull,
+            other => matches!(other, Refusal::DiskFull | Refusal::Disk { .. }),
         }
     }
 
@@ -330,7 +276,10 @@ impl Refusal {
                  repeat with --force"
                     .to_owned()
             }
-            Refusal::DiskFull => "free some space there; palyra cluster status shows all disks".to_owned(),
+            Refusal::DiskFull | Refusal::Disk { .. } => {
+                "free some space there; palyra cluster status shows all disks".to_owned()
+            }
+            Refusal::BackupTarget { .. } => "correct the target, or add --force to skip the test".to_owned(),
             Refusal::SessionEnded { .. } => "connect again, to any replica".to_owned(),
             Refusal::Protocol { .. } => {
                 "attach first, then send one message at a time; update the agent".to_owned()
@@ -429,6 +378,11 @@ impl fmt::Display for Refusal {
                 alive,
             } => without(f, *replica_id, *voters_left, *alive),
             Refusal::DiskFull => f.write_str("this replica's disk is nearly full, so it takes no new work"),
+            Refusal::Disk { cause } => write!(f, "this replica cannot take a backup: {cause}"),
+            Refusal::BackupTarget { cause } => write!(
+                f,
+                "the schedule is unchanged because the new target failed a test write {cause}"
+            ),
             Refusal::SessionEnded { code } => write!(f, "the session is over: {code}"),
             Refusal::Protocol { cause } => f.write_str(cause),
             Refusal::Signing { cause } => write!(f, "this replica cannot sign the certificate: {cause}"),

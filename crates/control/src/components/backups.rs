@@ -1,12 +1,40 @@
-//! The seam to the writer of backups, which has the files that the control plane has not.
+//! The interface to the server's backup code, which has the files and sockets that the control plane lacks.
 
+use futures::future::BoxFuture;
 use palyra_pki::Keyring;
 use palyra_proto::backup::v1::SaveBackupResponse;
 use palyra_replica::Replica;
+use palyra_state::backup::Schedule;
 
 use crate::base::caller::Answers;
 use crate::base::error::Error;
 
-/// Begins a backup of a replica's present state.
-pub type BackupWriter =
-    Box<dyn Fn(Replica, Keyring) -> Result<Answers<SaveBackupResponse>, Error> + Send + Sync>;
+/// Writes backups and checks their targets on this replica's machine.
+pub trait BackupWriter: Send + Sync {
+    /// Checks that this replica's disk has room to take a backup.
+    ///
+    /// # Errors
+    /// [`Refusal::Disk`](crate::Refusal::Disk).
+    fn check_room(&self) -> Result<(), Error>;
+
+    /// Begins a backup of the replica's present state.
+    ///
+    /// # Errors
+    /// [`Error::Busy`].
+    fn write(&self, replica: Replica, keys: Keyring) -> Result<Answers<SaveBackupResponse>, Error>;
+
+    /// Checks the form of a schedule's target, without contacting it.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    fn check_target(&self, schedule: &Schedule, keys: &Keyring) -> Result<(), String>;
+
+    /// Writes a small file to a schedule's target and deletes it. Takes at most [`PROBE_LIMIT`].
+    fn probe(&self, schedule: Schedule, keys: Keyring) -> BoxFuture<'static, Result<(), String>>;
+
+    /// Whether `kek.command` supplies the KEK, which then outlives the cluster without an export.
+    fn has_kek_command(&self) -> bool;
+}
+
+/// The time limit of [`BackupWriter::probe`]. A store may need several seconds for the first write to a bucket.
+pub const PROBE_LIMIT: std::time::Duration = std::time::Duration::from_secs(20);

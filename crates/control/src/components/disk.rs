@@ -24,6 +24,10 @@ pub struct DiskReport {
     pub available_bytes: u64,
     /// The size of the file system.
     pub size_bytes: u64,
+    /// Files that the replica may still create.
+    pub available_inodes: u64,
+    /// The inodes of the file system; 0 if it has no fixed number.
+    pub inodes: u64,
     /// The mean time of recent syncs in microseconds; 0 when there were too few.
     pub sync_us: u64,
     /// Whether a write has been waiting for seconds.
@@ -31,6 +35,17 @@ pub struct DiskReport {
 }
 
 impl DiskReport {
+    /// Bytes that a backup leaves free on a disk, which a replica may be using.
+    pub const BACKUP_RESERVE: u64 = 256 * MIB;
+    /// Inodes that a backup leaves free, and below which no new work is taken. Each flush of the database needs some.
+    const INODE_RESERVE: u64 = 100;
+
+    /// Whether too few files can be created for the database to go on for long.
+    #[must_use]
+    pub fn lacks_inodes(&self) -> bool {
+        self.inodes > 0 && self.available_inodes < Self::INODE_RESERVE
+    }
+
     fn is_below(&self, percent: u64, cap: u64) -> bool {
         self.available_bytes < (self.size_bytes / 100 * percent).min(cap)
     }
@@ -49,11 +64,15 @@ impl DiskReport {
     /// The names of the conditions that hold.
     #[must_use]
     pub fn conditions(&self) -> Vec<&'static str> {
+        let refuses_backups = self.size_bytes > 0 && self.available_bytes < Self::BACKUP_RESERVE;
+        let is_low = self.is_below(15, 5 * 1024 * MIB) || refuses_backups;
+        let has_few_inodes = self.available_inodes < (self.inodes / 10).min(100_000);
         let all = [
-            ("DiskLow", self.is_below(15, 5 * 1024 * MIB) && !self.is_full()),
+            ("DiskLow", is_low && !self.is_full()),
             ("DiskFull", self.is_full()),
             ("DiskSlow", self.sync_us >= SLOW_SYNC_US),
             ("DiskStalled", self.is_stalled),
+            ("InodesLow", has_few_inodes || self.lacks_inodes()),
         ];
         all.into_iter()
             .filter_map(|(name, holds)| holds.then_some(name))
@@ -61,7 +80,7 @@ impl DiskReport {
     }
 
     pub(crate) fn refuses(&self, command: &Command) -> bool {
-        self.is_full() && NEW_WORK.contains(&command.name())
+        (self.is_full() || self.lacks_inodes()) && NEW_WORK.contains(&command.name())
     }
 }
 
@@ -81,8 +100,10 @@ mod tests {
     fn thresholds_suit_small_and_large_disks() {
         for (available, size, conditions, is_exhausted) in [
             (0, 0, "", false),
-            (150, 1_000, "", false),
-            (149, 1_000, "DiskLow", false),
+            (1_500, 10_000, "", false),
+            (1_499, 10_000, "DiskLow", false),
+            (256, 1_000, "", false),
+            (200, 1_000, "DiskLow", false),
             (49, 1_000, "DiskFull", false),
             (9, 1_000, "DiskFull", true),
             (6_000, 1_000_000, "", false),
@@ -98,6 +119,26 @@ mod tests {
             ..disk(500, 1_000)
         };
         assert_eq!(slow.conditions(), ["DiskSlow"]);
+    }
+
+    #[test]
+    fn a_disk_with_free_bytes_and_few_inodes_warns_and_then_refuses_new_work() {
+        let submit = palyra_state::dispatch::Submit::default().into();
+        for (available_inodes, inodes, conditions, refuses) in [
+            (0, 0, "", false),
+            (1_000, 10_000, "", false),
+            (999, 10_000, "InodesLow", false),
+            (99, 200, "InodesLow", true),
+            (100_000, 60_000_000, "", false),
+        ] {
+            let disk = DiskReport {
+                available_inodes,
+                inodes,
+                ..disk(900, 1_000)
+            };
+            assert_eq!(disk.conditions().concat(), conditions, "{disk:?}");
+            assert_eq!(disk.refuses(&submit), refuses, "{disk:?}");
+        }
     }
 
     #[test]

@@ -33,6 +33,9 @@ pub(crate) enum Call {
     Kek(AskKek),
     #[prost(message, tag = "75")]
     Report(AskReport),
+    /// To the leader: make a test write to this schedule's target.
+    #[prost(message, tag = "80")]
+    ProbeTarget(Box<palyra_state::backup::Schedule>),
 }
 
 /// Has everything up to `index` been carried out, and is no connection of `subject` left? Waits for it.
@@ -127,6 +130,9 @@ pub(crate) enum Answer {
     Kek(KekText),
     #[prost(message, tag = "75")]
     Report(Box<palyra_proto::debug::v1::ReplicaReport>),
+    /// Why the test write failed; empty if it succeeded.
+    #[prost(string, tag = "80")]
+    TargetProbed(String),
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -205,6 +211,10 @@ pub(crate) struct OwnStatus {
     pub(crate) disk_free_bytes: u64,
     #[prost(uint64, tag = "52")]
     pub(crate) disk_bytes: u64,
+    #[prost(uint64, tag = "57")]
+    pub(crate) disk_free_inodes: u64,
+    #[prost(uint64, tag = "58")]
+    pub(crate) disk_inodes: u64,
     #[prost(uint64, tag = "70")]
     pub(crate) diverged_index: u64,
     #[prost(uint64, tag = "71")]

@@ -25,7 +25,7 @@ impl Control {
     }
 
     /// [`Control::check_level`] once a level that is due has risen, as it does right after a cluster's birth.
-    pub(super) async fn await_level(&self, command: &Command) -> Result<(), Error> {
+    pub(crate) async fn await_level(&self, command: &Command) -> Result<(), Error> {
         let mut applied = self.replica().applied();
         let risen = async {
             while self.replica().look(cluster::next_feature_level).is_some()

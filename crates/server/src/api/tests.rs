@@ -62,9 +62,9 @@ impl Served {
         let announce = Envelope::new(id, Actor::Replica { id: 1 }, announce);
         fixture.replica.propose(announce).await.unwrap().reply.unwrap();
         // The fixture's database has no files to back up or to index.
-        fixture.control.write_backups_with(Box::new(|_, _| {
-            Ok(Box::pin(futures::stream::iter([Ok(Default::default())])))
-        }));
+        fixture
+            .control
+            .write_backups_with(Box::new(crate::backup::EmptyBackups));
         fixture
             .control
             .search_with(Box::new(|_, _| Box::pin(async { Ok(Default::default()) })));

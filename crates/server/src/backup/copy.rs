@@ -1,10 +1,11 @@
 //! A database on which no replica runs: a checkpoint, an unpacked backup, or a surviving folder.
 
-use std::fs::{self, File};
+use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use palyra_backup::{Contents, Manifest, Reader, size_text};
+use palyra_control::DiskReport;
 use palyra_pki::{Kek, KeyPair, Keyring, Purpose, Root, layout};
 use palyra_replica::View;
 use palyra_state::access::OperatorStatus;
@@ -13,11 +14,8 @@ use palyra_state::{Id, access, ca, cluster, dispatch, journal, limits, nodes, va
 use palyra_storage::{Family, Options, RocksEngine, Snapshot as _};
 
 use crate::exit::{Code, Failure};
-use crate::files;
 use crate::startup::{engine_failure, open_failure};
-
-/// Bytes that a backup leaves free on a disk, which a replica may be using.
-const RESERVE: u64 = 256 << 20;
+use crate::{files, health};
 
 /// A private folder that is removed when it is dropped.
 pub(super) struct Scratch(pub(super) PathBuf);
@@ -39,19 +37,36 @@ impl Drop for Scratch {
     }
 }
 
-/// Refuses to fill the disk of `dir` with `size` bytes.
+/// Refuses to fill the disk of `dir`, which need not exist yet, with `size` bytes.
 pub(super) fn check_room(dir: &Path, size: u64) -> Result<(), Failure> {
-    let free = nix::sys::statvfs::statvfs(dir)
-        .map_or(u64::MAX, |disk| disk.blocks_available() * disk.fragment_size());
-    let needed = size.saturating_add(RESERVE);
-    if free >= needed {
+    dir.ancestors()
+        .find_map(health::room_of)
+        .map_or(Ok(()), |disk| fits(dir, disk, size))
+}
+
+pub(super) fn fits(dir: &Path, disk: DiskReport, size: u64) -> Result<(), Failure> {
+    let (dir, needed) = (dir.display(), size.saturating_add(DiskReport::BACKUP_RESERVE));
+    let message = if disk.available_bytes < needed {
+        let (free, needed) = (size_text(disk.available_bytes), size_text(needed));
+        format!("{dir} has {free} free, and {needed} are needed; free some space")
+    } else if disk.lacks_inodes() {
+        let (free, all) = (disk.available_inodes, disk.inodes);
+        format!("{dir} has only {free} of {all} inodes free; delete files on that file system (`df -i`)")
+    } else {
         return Ok(());
-    }
-    let (dir, free, needed) = (dir.display(), size_text(free), size_text(needed));
-    Err(Failure::new(
-        Code::Disk,
-        format!("{dir} has {free} free, and {needed} are needed; free some space"),
-    ))
+    };
+    Err(Failure::new(Code::Disk, message))
+}
+
+/// The failure for a backup that cannot be read.
+pub(super) fn refused(file: &Path, error: &palyra_backup::Error) -> Failure {
+    let code = match error {
+        palyra_backup::Error::Future(_) => Code::Unsupported,
+        palyra_backup::Error::WrongKey(_) => Code::Auth,
+        palyra_backup::Error::Io(_) => Code::Precondition,
+        palyra_backup::Error::Foreign | palyra_backup::Error::Damaged(_) => Code::BackupDamaged,
+    };
+    Failure::new(code, format!("{} {error}; {}", file.display(), error.next()))
 }
 
 /// An open database.
@@ -70,26 +85,22 @@ impl Database {
             .map_err(engine_failure)
     }
 
-    /// Unpacks a backup into the new folder `db`, and compares its state with its manifest.
+    /// Opens a copy, and deletes its Raft log, which holds recent requests as they were sent.
+    pub(super) fn open_without_log(db: &Path) -> Result<Database, Failure> {
+        RocksEngine::open_without(db, Options::default(), Family::Log)
+            .map(Database)
+            .map_err(engine_failure)
+    }
+
+    /// Unpacks the backup named `file` into the new folder `db`, and compares its state with its manifest.
     pub(super) fn unpack(
         file: &Path,
+        reader: Reader<'_>,
         ring: &Keyring,
         db: &Path,
         read: &mut dyn FnMut(usize),
     ) -> Result<(Database, Manifest), Failure> {
-        let refused = |error: palyra_backup::Error| {
-            let code = match error {
-                palyra_backup::Error::Future(_) => Code::Unsupported,
-                palyra_backup::Error::WrongKey(_) => Code::Auth,
-                palyra_backup::Error::Io(_) => Code::Precondition,
-                _ => Code::BackupDamaged,
-            };
-            Failure::new(code, format!("{} {error}; {}", file.display(), error.next()))
-        };
-        let reader = File::open(file)
-            .map_err(Into::into)
-            .and_then(Reader::new)
-            .map_err(refused)?;
+        let refused = |error| refused(file, &error);
         let manifest = reader.manifest().clone();
         files::make_private_dir(db)?;
         check_room(db, reader.size())?;
@@ -125,8 +136,7 @@ impl Database {
 
 /// The cluster's record, if this release understands its state.
 pub(super) fn cluster_of(view: &View) -> Result<Cluster, Failure> {
-    let born =
-        cluster::cluster(view).ok_or_else(|| Failure::new(Code::Precondition, "it holds no state yet"))?;
+    let born = cluster::cluster(view).ok_or_else(|| Failure::new(Code::Absent, "it holds no state yet"))?;
     let (level, known) = (born.feature_level, limits::FEATURE_LEVEL);
     if level > known {
         let message =

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use palyra_backup::offline::{Restored, Target};
+use palyra_backup::offline::{Restored, Target, level_note};
 use palyra_control::new_certificate;
 use palyra_pki::ca::HostNames;
 use palyra_pki::layout::{self, NewConfig};
@@ -64,6 +64,9 @@ impl Founded {
             replica_id: born.next_replica_id,
         };
         let mut report = report_of(&view, identity, target);
+        report
+            .notes
+            .extend(level_note(born.feature_level, limits::FEATURE_LEVEL));
         let text = config_text(&born, identity, target, former, &mut report.notes)?;
         let config = Config::parse(&text, Path::new(layout::CONFIG))?;
         if !config.kek.command.is_empty() {

@@ -1,21 +1,24 @@
 //! `palyrad offline`: the part of `palyra backup restore` and `palyra cluster recover` that needs the database.
 
-use std::io;
+use std::io::{self, BufRead as _};
 use std::path::Path;
 
-use palyra_backup::Progress;
+use nix::sys::signal::{SigSet, Signal};
 use palyra_backup::offline::{Request, Restored, Target};
+use palyra_backup::{Progress, Reader};
 use palyra_pki::{Keyring, layout};
 use serde_json::{Value, json};
 
-use super::copy::{Database, Scratch};
+use super::copy::{self, Database, Scratch};
 use super::found::{Founded, NewFolder};
 use super::recovery;
 use crate::exit::{Code, Failure};
 
 /// Reads a request from standard input, and prints its answer or refusal.
 pub(crate) fn answer() -> Result<(), Failure> {
-    let request = serde_json::from_reader(io::stdin().lock()).map_err(|_| {
+    let mut line = zeroize::Zeroizing::new(String::new());
+    let _ = io::stdin().lock().read_line(&mut line);
+    let request = serde_json::from_str(&line).map_err(|_| {
         Failure::new(
             Code::Usage,
             "palyra and palyrad are of different releases; install both from one",
@@ -34,11 +37,15 @@ fn carry_out(request: Request) -> Result<Value, Failure> {
         }
         Request::Restore { file, kek, target } => {
             let ring = ring_of(&kek)?;
-            let mut progress = Progress::new(file.metadata().map_or(0, |found| found.len()));
+            // A signal ends `palyra`, which cuts off the backup on standard input. This process then fails and removes
+            // what it has unpacked, which it could not do if the signal killed it too.
+            let _ = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]).thread_block();
+            let reader = Reader::new(io::stdin().lock()).map_err(|error| copy::refused(&file, &error))?;
+            let mut progress = Progress::new(reader.size());
             let read = &mut |bytes| progress.add(bytes);
             json!(match &target.data_dir {
-                Some(dir) => restore(&file, &ring, &target, dir, read)?,
-                None => trial(&file, &ring, &target, &std::env::temp_dir(), read)?,
+                Some(dir) => restore(&file, reader, &ring, &target, dir, read)?,
+                None => trial(&file, reader, &ring, &target, &std::env::temp_dir(), read)?,
             })
         }
     })
@@ -54,23 +61,19 @@ fn source(file: &Path) -> String {
 
 fn restore(
     file: &Path,
+    reader: Reader<'_>,
     ring: &Keyring,
     target: &Target,
     dir: &Path,
     read: &mut dyn FnMut(usize),
 ) -> Result<Restored, Failure> {
-    let folder = NewFolder::make(dir)?;
-    let (database, manifest) = Database::unpack(file, ring, &dir.join(layout::DB), read)?;
+    let (folder, size) = (NewFolder::make(dir)?, reader.size());
+    let (database, manifest) = Database::unpack(file, reader, ring, &dir.join(layout::DB), read)?;
     let restored = palyra_state::backup::Backup {
         index: manifest.index,
         taken_at: manifest.taken_at_ms,
-        location: std::path::absolute(file)
-            .as_deref()
-            .unwrap_or(file)
-            .display()
-            .to_string()
-            .replace(char::is_control, " "),
-        size: file.metadata().map_or(0, |found| found.len()),
+        location: file.display().to_string().replace(char::is_control, " "),
+        size,
     };
     let founded = Founded::on(database, ring, target, None, source(file), Some(restored))?;
     Ok(Restored {
@@ -82,13 +85,14 @@ fn restore(
 /// Restores a backup below `scratch`, reads all of it, and removes it again.
 pub(super) fn trial(
     file: &Path,
+    reader: Reader<'_>,
     ring: &Keyring,
     target: &Target,
     scratch: &Path,
     read: &mut dyn FnMut(usize),
 ) -> Result<Restored, Failure> {
     let scratch = Scratch::within(scratch)?;
-    let (database, manifest) = Database::unpack(file, ring, &scratch.0, read)?;
+    let (database, manifest) = Database::unpack(file, reader, ring, &scratch.0, read)?;
     database.verify()?;
     Ok(Restored {
         cluster_id: String::new(),

@@ -76,7 +76,7 @@ impl Usable {
             return Err(Failure::new(Code::Foreign, "its database is another replica's"));
         }
         let view = database.view()?;
-        copy::cluster_of(&view)?;
+        shown.feature_level = copy::cluster_of(&view)?.feature_level;
         let reach = offline::reach(&database.0).map_err(|error| open_failure(&error))?;
         let names = cluster::replicas(&view)
             .into_iter()
@@ -133,16 +133,24 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
                 format!("{one} and {other} are of different clusters; name those of one"),
             ));
         }
-        let lock = FolderLock::claim(&config.replica.data_dir)?;
+        let lock = FolderLock::claim(&config.replica.data_dir).map_err(|error| match error.code() {
+            Code::InUse | Code::Absent => error.into(),
+            _ => unexamined(path, &error.into()),
+        })?;
         refuse_fenced(&config.replica.data_dir)?;
         let mut shown = Folder {
             path: path.clone(),
             replica: config.replica.name.clone(),
             ..Folder::default()
         };
-        let usable = Usable::open(&config, &mut shown)
-            .map_err(|failure| shown.problem = cause_of(&failure))
-            .ok();
+        let usable = match Usable::open(&config, &mut shown) {
+            Ok(usable) => Some(usable),
+            Err(failure) if is_unusable(&failure) => {
+                shown.problem = cause_of(&failure);
+                None
+            }
+            Err(failure) => return Err(unexamined(path, &failure)),
+        };
         all.push(Survivor {
             shown,
             config,
@@ -152,6 +160,28 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
     }
     all.sort_by_key(|one| Reverse(one.usable.as_ref().map(|usable| usable.reach.last)));
     Ok(all)
+}
+
+/// Whether a failure is about the directory's content. Any other one, such as a full disk, says nothing about it, and
+/// going on without the directory could lose the newest writes.
+fn is_unusable(failure: &Failure) -> bool {
+    failure.is_damage()
+        || matches!(failure.code(), Code::Absent | Code::Diverged | Code::Foreign)
+        || failure.cause().contains("No such file or directory")
+}
+
+/// The failure for a directory that may be sound.
+fn unexamined(path: &Path, failure: &Failure) -> Failure {
+    if matches!(failure.code(), Code::Unsupported | Code::InUse) {
+        return failure.clone();
+    }
+    let message = format!(
+        "{} could not be examined, and may be sound: {}; free space on its disk, or copy the folder to a disk that \
+         this user can write to, and run the command again",
+        path.display(),
+        failure.cause()
+    );
+    Failure::new(failure.code(), message)
 }
 
 /// The next step of a failure is for a cluster that still has its majority.
@@ -274,5 +304,53 @@ fn keks_of(all: &[Survivor], mut ring: Keyring) -> Result<Keyring, Failure> {
             format!("{}; give the key with --kek FILE", cause_of(&error.into())),
         )),
         _ => Ok(ring),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palyra_storage::EngineError;
+
+    use super::*;
+
+    #[test]
+    fn only_damage_makes_a_directory_unusable() {
+        let (folder, during) = (|| PathBuf::from("r1/db"), "opening the database");
+        let io = |cause: &str| EngineError::Io {
+            folder: folder(),
+            during,
+            cause: cause.to_owned(),
+        };
+        for (error, expected) in [
+            (
+                EngineError::Full {
+                    folder: folder(),
+                    during,
+                },
+                false,
+            ),
+            (EngineError::Locked { folder: folder() }, false),
+            (
+                EngineError::Future {
+                    folder: folder(),
+                    found: 2,
+                    known: 1,
+                },
+                false,
+            ),
+            (io("Read-only file system"), false),
+            (io("Permission denied"), false),
+            (io("Too many open files"), false),
+            (io("000012.sst: No such file or directory"), true),
+            (
+                EngineError::Corrupt {
+                    folder: folder(),
+                    cause: "checksum".to_owned(),
+                },
+                true,
+            ),
+        ] {
+            assert_eq!(is_unusable(&engine_failure(error.clone())), expected, "{error}");
+        }
     }
 }

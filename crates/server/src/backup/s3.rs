@@ -1,13 +1,21 @@
-//! A bucket of an S3-compatible store: path-style requests, signed with Signature Version 4.
+//! A [`Bucket`] of an S3-compatible store, with requests signed by Signature Version 4.
 //!
 //! Invariants: at most one part of a file is in memory; the signature covers each byte that is sent; every wait ends.
 
+mod md5;
+#[cfg(test)]
+pub(super) mod mock;
+mod reply;
+
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use aws_lc_rs::{digest, hmac};
 use axum::body::{Body, to_bytes};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use http::uri::Authority;
@@ -16,7 +24,8 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use zeroize::Zeroizing;
 
-use crate::outbound::{Client, Trust};
+use crate::outbound::{self, Client, Trust};
+use reply::{Fault, elements, first};
 
 /// S3 wants parts of at least 5 MiB.
 const PART: u64 = 8 << 20;
@@ -32,41 +41,94 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const SLOWEST_RATE: u64 = 64 << 10;
 /// A store may take minutes to join the parts of an upload.
 const JOINING: Duration = Duration::from_secs(600);
-/// The pauses before a request is sent again: stores shed load with 503.
-const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(2)];
-const SIGNED_HEADERS: &str = "host;x-amz-content-sha256;x-amz-date";
+/// Attempts of one request. With [`BACKOFF`] they span 8 to 16 seconds, because one lost part loses the whole upload.
+const ATTEMPTS: u32 = 6;
+/// The longest pause before the first retry; it doubles with each further one.
+const BACKOFF: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 500 });
+/// The longest `Retry-After` that is honoured, which is the longest pause of AWS's SDKs.
+const PAUSE_MAX: Duration = Duration::from_secs(20);
+
+/// Where a bucket is and how to sign in to it. Empty fields have defaults.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Settings<'a> {
+    /// Default: AWS in the region.
+    pub(crate) endpoint: &'a str,
+    /// Default: `us-east-1`, which stores without regions expect.
+    pub(crate) region: &'a str,
+    pub(crate) bucket: &'a str,
+    pub(crate) access_key: &'a str,
+    pub(crate) secret_key: &'a str,
+    pub(crate) session_token: &'a str,
+    /// Puts the bucket into the host name instead of the path.
+    pub(crate) virtual_host: bool,
+    /// Certificates in PEM that are trusted besides the system's.
+    pub(crate) ca: &'a str,
+}
 
 /// A bucket, and the credentials for it.
 pub(crate) struct Bucket {
     client: Client,
-    scheme: &'static str,
-    authority: Authority,
-    region: String,
+    /// The scheme and host; none for AWS, whose host depends on the region.
+    endpoint: Option<(&'static str, Authority)>,
+    /// Changes when the store names another one.
+    region: Mutex<String>,
     name: String,
+    virtual_host: bool,
     access_key: String,
     secret_key: Zeroizing<String>,
+    session_token: Zeroizing<String>,
+    attempts: u32,
 }
 
 /// The parameters of a request, not encoded.
 type Query<'a> = &'a [(&'a str, &'a str)];
 
+/// A request that can be signed and sent more than once.
+struct Call<'a> {
+    method: Method,
+    path: &'a str,
+    query: Query<'a>,
+    body: Bytes,
+    sha256: String,
+    md5: Option<String>,
+}
+
+impl<'a> Call<'a> {
+    fn new(method: Method, path: &'a str, query: Query<'a>) -> Call<'a> {
+        Call {
+            method,
+            path,
+            query,
+            body: Bytes::new(),
+            sha256: sha256(b""),
+            md5: None,
+        }
+    }
+
+    async fn with_body(mut self, body: Bytes) -> Result<Call<'a>> {
+        self.body = body.clone();
+        let digests = move || (sha256(&body), Some(STANDARD.encode(md5::md5(&body))));
+        (self.sha256, self.md5) = tokio::task::spawn_blocking(digests).await?;
+        Ok(self)
+    }
+}
+
 impl Bucket {
-    /// Checks the arguments, and sends nothing. An empty `endpoint` is that of AWS in `region`; an empty region is
-    /// `us-east-1`, which stores without regions expect.
-    pub(crate) fn new(
-        endpoint: &str,
-        region: &str,
-        bucket: &str,
-        access_key: &str,
-        secret_key: &str,
-    ) -> Result<Bucket> {
-        let [endpoint, region, bucket, access_key, secret_key] =
-            [endpoint, region, bucket, access_key, secret_key].map(str::trim);
+    /// Checks the settings, and sends nothing.
+    pub(crate) fn new(settings: Settings<'_>) -> Result<Bucket> {
+        let [endpoint, region, bucket, access_key, secret_key, session_token] = [
+            settings.endpoint,
+            settings.region,
+            settings.bucket,
+            settings.access_key,
+            settings.secret_key,
+            settings.session_token,
+        ]
+        .map(str::trim);
         let region = if region.is_empty() { "us-east-1" } else { region };
         for (what, name) in [("region", region), ("bucket", bucket)] {
-            let is_name = name.starts_with(char::is_alphanumeric) && encode(name) == name;
             ensure!(
-                is_name,
+                is_name(name),
                 "{name:?} is no {what}; use letters, digits, '.', '-' and '_'"
             );
         }
@@ -74,25 +136,56 @@ impl Bucket {
             !access_key.is_empty() && !secret_key.is_empty(),
             "the access key or the secret key is empty"
         );
-        let url = match endpoint {
-            "" if region.starts_with("cn-") => format!("https://s3.{region}.amazonaws.com.cn"),
-            "" => format!("https://s3.{region}.amazonaws.com"),
-            url if url.contains("://") => url.to_ascii_lowercase(),
-            host => format!("https://{host}"),
-        };
+        ensure!(
+            session_token.bytes().all(|byte| byte.is_ascii_graphic()),
+            "the session token must be one word of ASCII characters"
+        );
         // The message leaves the endpoint out, because a wrong one may hold a password.
-        let (is_https, authority) =
-            origin(&url).context("write the endpoint as https://HOST[:PORT] or http://HOST[:PORT]")?;
-        let advice = "add the store's CA certificate to SSL_CERT_FILE of palyrad";
+        let form = "write the endpoint as https://HOST[:PORT] or http://HOST[:PORT], without a path";
+        let endpoint = match endpoint {
+            "" => None,
+            url => Some(origin(url).context(form)?),
+        };
+        if settings.virtual_host {
+            let host = endpoint.as_ref().map_or("", |(_, authority)| authority.host());
+            ensure!(
+                host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err(),
+                "--s3-virtual-host needs an endpoint with a host name, not {host}"
+            );
+            ensure!(
+                !bucket.contains(|one: char| one.is_ascii_uppercase() || one == '_'),
+                "the bucket {bucket:?} cannot be part of a host name; leave out --s3-virtual-host"
+            );
+        }
+        let mut trust =
+            Trust::system("give the CA's certificate, or the store's self-signed one, with --s3-ca FILE");
+        if !settings.ca.is_empty() {
+            let is_plain = endpoint.as_ref().is_some_and(|(scheme, _)| *scheme == "http");
+            ensure!(!is_plain, "--s3-ca has no effect with an http:// endpoint");
+            trust = trust.and(outbound::certificates(settings.ca).context("--s3-ca")?);
+        }
         Ok(Bucket {
-            client: Client::new(Trust::system(advice))?,
-            scheme: if is_https { "https" } else { "http" },
-            authority,
-            region: region.to_owned(),
+            client: Client::new(trust)?,
+            endpoint,
+            region: Mutex::new(region.to_owned()),
             name: bucket.to_owned(),
+            virtual_host: settings.virtual_host,
             access_key: access_key.to_owned(),
             secret_key: Zeroizing::new(secret_key.to_owned()),
+            session_token: Zeroizing::new(session_token.to_owned()),
+            attempts: ATTEMPTS,
         })
+    }
+
+    /// Limits the pauses between the attempts of a request to about three seconds, for a caller who waits.
+    pub(crate) fn hurry(&mut self) {
+        self.attempts = 4;
+    }
+
+    /// Stores an object with one request.
+    pub(crate) async fn put_bytes(&self, key: &str, bytes: Bytes) -> Result<()> {
+        let stored = async { self.put_whole(&self.path(key)?, bytes).await };
+        stored.await.with_context(|| self.failed("write", key))
     }
 
     /// Stores a file. The object appears whole or not at all.
@@ -104,24 +197,27 @@ impl Bucket {
                 .with_context(|| file.display().to_string())?;
             let size = source.metadata().await?.len();
             if size <= PART {
-                let whole = read_part(&mut source, size).await?;
-                return self.send(Method::PUT, &path, &[], whole).await.map(drop);
+                return self.put_whole(&path, read_part(&mut source, size).await?).await;
             }
             let begun = self
-                .send(Method::POST, &path, &[("uploads", "")], Bytes::new())
+                .send(&Call::new(Method::POST, &path, &[("uploads", "")]))
                 .await?;
-            let upload =
-                first(&text(begun, PATIENCE).await?, "UploadId").context("the store names no UploadId")?;
+            let upload = first(begun.body(), "UploadId").context("the store names no UploadId")?;
             let sent = self.put_parts(&path, &upload, &mut source, size).await;
             if sent.is_err() {
-                // The store bills the parts of an upload until it is aborted. The first error is the one to tell.
+                // The store bills the parts of an upload until it is aborted. The first error is the one to report.
                 let _ = self
-                    .send(Method::DELETE, &path, &[("uploadId", &upload)], Bytes::new())
+                    .send(&Call::new(Method::DELETE, &path, &[("uploadId", &upload)]))
                     .await;
             }
             sent
         };
         stored.await.with_context(|| self.failed("write", key))
+    }
+
+    async fn put_whole(&self, path: &str, bytes: Bytes) -> Result<()> {
+        let call = Call::new(Method::PUT, path, &[]).with_body(bytes).await?;
+        self.send(&call).await.map(drop)
     }
 
     async fn put_parts(&self, path: &str, upload: &str, source: &mut File, size: u64) -> Result<()> {
@@ -131,7 +227,8 @@ impl Bucket {
             let part = read_part(source, length.min(size - index * length)).await?;
             let number = (index + 1).to_string();
             let query = [("partNumber", number.as_str()), ("uploadId", upload)];
-            let answer = self.send(Method::PUT, path, &query, part).await?;
+            let call = Call::new(Method::PUT, path, &query).with_body(part).await?;
+            let answer = self.send(&call).await?;
             let tag = answer
                 .headers()
                 .get(header::ETAG)
@@ -140,54 +237,51 @@ impl Bucket {
             parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>");
         }
         let list = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
-        let answer = self
-            .send(Method::POST, path, &[("uploadId", upload)], list.into())
+        let query = [("uploadId", upload)];
+        let call = &Call::new(Method::POST, path, &query)
+            .with_body(list.into())
             .await?;
-        // The status is sent before the parts are joined, so only the body tells a failure.
-        let told = text(answer, JOINING).await?;
-        ensure!(
-            told.contains("<CompleteMultipartUploadResult"),
-            refusal(StatusCode::OK, &told)
-        );
-        Ok(())
+        self.retry(|| async move {
+            // The status is sent before the parts are joined, so only the body shows a failure.
+            let (head, body) = text(self.attempt(call).await?, JOINING).await?.into_parts();
+            if body.contains("<CompleteMultipartUploadResult") {
+                return Ok(());
+            }
+            let mut fault = Fault::of(StatusCode::OK, &head.headers, &body);
+            // A body without an error code was cut off.
+            fault.is_transient |= first(&body, "Code").is_none();
+            Err(fault)
+        })
+        .await
     }
 
     /// Writes an object into a file, a new one with mode 0600. A download that breaks off leaves no file.
     pub(crate) async fn get(&self, key: &str, file: &Path) -> Result<()> {
         let fetched = async {
-            let answer = self
-                .send(Method::GET, &self.path(key)?, &[], Bytes::new())
-                .await?;
-            let target = File::options()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(file)
-                .await;
-            let target = target.with_context(|| file.display().to_string())?;
-            let written = download(answer.into_body(), target).await;
-            if written.is_err() {
-                let _ = tokio::fs::remove_file(file).await;
-            }
-            written
+            let path = self.path(key)?;
+            let call = &Call::new(Method::GET, &path, &[]);
+            self.retry(|| async move { download(self.attempt(call).await?.into_body(), file).await })
+                .await
         };
-        fetched.await.with_context(|| self.failed("read", key))
+        let fetched = fetched.await;
+        if fetched.is_err() {
+            let _ = tokio::fs::remove_file(file).await;
+        }
+        fetched.with_context(|| self.failed("read", key))
     }
 
     /// All keys that begin with `prefix`, whole and sorted.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<String>> {
         let listed = async {
-            let path = format!("/{}", self.name);
+            let path = format!("/{}", if self.virtual_host { "" } else { &self.name });
             let (mut keys, mut token) = (Vec::new(), None::<String>);
             for _ in 0..PAGES_MAX {
                 let mut query = vec![("list-type", "2"), ("prefix", prefix)];
                 query.extend(token.as_deref().map(|token| ("continuation-token", token)));
-                let page = text(
-                    self.send(Method::GET, &path, &query, Bytes::new()).await?,
-                    PATIENCE,
-                )
-                .await?;
+                let page = self
+                    .send(&Call::new(Method::GET, &path, &query))
+                    .await?
+                    .into_body();
                 ensure!(
                     page.contains("<ListBucketResult"),
                     "the answer is no listing; is this the port of the S3 API?"
@@ -206,81 +300,130 @@ impl Bucket {
 
     /// Deletes an object. S3 makes no error of one that is absent.
     pub(crate) async fn delete(&self, key: &str) -> Result<()> {
-        let deleted = self
-            .send(Method::DELETE, &self.path(key)?, &[], Bytes::new())
-            .await;
+        let deleted = self.send(&Call::new(Method::DELETE, &self.path(key)?, &[])).await;
         deleted.map(drop).with_context(|| self.failed("delete", key))
     }
 
     fn failed(&self, verb: &str, key: &str) -> String {
-        format!("cannot {verb} s3://{}/{key} at {}", self.name, self.authority)
+        format!("cannot {verb} s3://{}/{key} at {}", self.name, self.host().1)
     }
 
     /// The path of an object. An empty key would mean the bucket, and some stores resolve dots.
-    fn path(&self, key: &str) -> Result<String> {
+    pub(crate) fn path(&self, key: &str) -> Result<String> {
         let is_plain = key.split('/').all(|part| !matches!(part, "" | "." | ".."));
         ensure!(is_plain, "the key {key:?} has a part that is empty, . or ..");
-        Ok(format!("/{}/{}", self.name, encode(key).replace("%2F", "/")))
+        let key = encode(key).replace("%2F", "/");
+        Ok(match self.virtual_host {
+            true => format!("/{key}"),
+            false => format!("/{}/{key}", self.name),
+        })
     }
 
-    /// A successful response. Failures of the network and of the store itself are retried.
-    async fn send(
-        &self,
-        method: Method,
-        path: &str,
-        query: Query<'_>,
-        body: Bytes,
-    ) -> Result<Response<Body>> {
-        let limit = PATIENCE + Duration::from_secs(body.len() as u64 / SLOWEST_RATE);
-        let hashed = body.clone();
-        let hash = tokio::task::spawn_blocking(move || sha256(&hashed)).await?;
-        let mut pauses = RETRY_PAUSES.into_iter();
-        loop {
-            let request = self
-                .signed(&method, path, query, &hash, jiff::Timestamp::now())
-                .header(header::CONTENT_LENGTH, body.len())
-                .body(body.clone())?;
-            let sent = self.client.send(request);
-            let error = match within(limit, sent).await.flatten() {
-                Ok(answer) if answer.status().is_success() => return Ok(answer),
-                Ok(answer) => {
-                    let status = answer.status();
-                    let error = refusal(status, &text(answer, PATIENCE).await.unwrap_or_default());
-                    ensure!(
-                        status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS,
-                        error
-                    );
-                    error
-                }
-                Err(error) => error,
-            };
-            tokio::time::sleep(pauses.next().ok_or(error)?).await;
+    fn region(&self) -> String {
+        self.region.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The scheme and the host that requests go to.
+    fn host(&self) -> (&'static str, String) {
+        let region = self.region();
+        let (scheme, host) = match &self.endpoint {
+            Some((scheme, authority)) => (*scheme, authority.to_string()),
+            None if region.starts_with("cn-") => ("https", format!("s3.{region}.amazonaws.com.cn")),
+            None => ("https", format!("s3.{region}.amazonaws.com")),
+        };
+        match self.virtual_host {
+            true => (scheme, format!("{}.{host}", self.name)),
+            false => (scheme, host),
         }
     }
 
-    /// The head of a request whose body has the SHA-256 `hash`.
-    fn signed(
-        &self,
-        method: &Method,
-        path: &str,
-        query: Query<'_>,
-        hash: &str,
-        now: jiff::Timestamp,
-    ) -> http::request::Builder {
-        let mut pairs = query.to_vec();
+    /// A successful response, read to its end.
+    async fn send(&self, call: &Call<'_>) -> Result<Response<String>> {
+        self.retry(|| async move { text(self.attempt(call).await?, PATIENCE).await })
+            .await
+    }
+
+    /// Repeats `attempt` after transient faults, with exponential backoff and jitter, and once in the region that the
+    /// store names.
+    async fn retry<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T, Fault>>,
+    {
+        let (mut failed, mut has_moved) = (0, false);
+        loop {
+            let fault = match Box::pin(attempt()).await {
+                Ok(value) => return Ok(value),
+                Err(fault) => fault,
+            };
+            if let Some(region) = fault
+                .region
+                .filter(|region| !has_moved && *region != self.region())
+            {
+                *self.region.lock().unwrap_or_else(PoisonError::into_inner) = region;
+                has_moved = true;
+                continue;
+            }
+            failed += 1;
+            if !fault.is_transient || failed == self.attempts {
+                return Err(fault.error);
+            }
+            let mut jitter = [0];
+            palyra_platform::fill_random(&mut jitter);
+            let pause = BACKOFF * (1 << (failed - 1)) * (256 + u32::from(jitter[0])) / 512;
+            tokio::time::sleep(pause.max(fault.retry_after.min(PAUSE_MAX))).await;
+        }
+    }
+
+    /// Sends a request once, and returns the response if its status is a success.
+    async fn attempt(&self, call: &Call<'_>) -> Result<Response<Body>, Fault> {
+        let limit = PATIENCE + Duration::from_secs(call.body.len() as u64 / SLOWEST_RATE);
+        let request = self.signed(call, jiff::Timestamp::now())?;
+        let answer = within(limit, self.client.send(request)).await?;
+        if answer.status().is_success() {
+            return Ok(answer);
+        }
+        let (head, body) = answer.into_parts();
+        let xml = text(Response::new(body), PATIENCE).await.unwrap_or_default();
+        Err(Fault::of(head.status, &head.headers, xml.body()))
+    }
+
+    fn signed(&self, call: &Call<'_>, now: jiff::Timestamp) -> Result<Request<Bytes>> {
+        let Call {
+            method,
+            path,
+            sha256: hash,
+            ..
+        } = call;
+        let mut pairs = call.query.to_vec();
         pairs.sort_unstable();
         let pairs: Vec<String> = pairs
             .iter()
             .map(|(name, value)| format!("{name}={}", encode(value)))
             .collect();
-        let query = pairs.join("&");
+        let (query, (scheme, host)) = (pairs.join("&"), self.host());
         let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
-        let headers = format!(
-            "host:{}\nx-amz-content-sha256:{hash}\nx-amz-date:{time}\n",
-            self.authority
-        );
-        let canonical = format!("{method}\n{path}\n{query}\n{headers}\n{SIGNED_HEADERS}\n{hash}");
-        let scope = format!("{}/{}/s3/aws4_request", &time[..8], self.region);
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{scheme}://{host}{path}?{query}").trim_end_matches('?'))
+            .header(header::CONTENT_LENGTH, call.body.len());
+        let (mut names, mut headers) = (Vec::new(), String::new());
+        // The signature needs them sorted by name.
+        for (name, value) in [
+            ("content-md5", call.md5.as_deref().unwrap_or_default()),
+            ("host", &host),
+            ("x-amz-content-sha256", hash),
+            ("x-amz-date", &time),
+            ("x-amz-security-token", &self.session_token),
+        ] {
+            if !value.is_empty() {
+                names.push(name);
+                headers += &format!("{name}:{value}\n");
+                request = request.header(name, value);
+            }
+        }
+        let names = names.join(";");
+        let canonical = format!("{method}\n{path}\n{query}\n{headers}\n{names}\n{hash}");
+        let scope = format!("{}/{}/s3/aws4_request", &time[..8], self.region());
         let statement = format!(
             "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
             sha256(canonical.as_bytes())
@@ -292,38 +435,44 @@ impl Bucket {
                 hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref())
             });
         let authorization = format!(
-            "AWS4-HMAC-SHA256 Credential={}/{scope},SignedHeaders={SIGNED_HEADERS},Signature={}",
+            "AWS4-HMAC-SHA256 Credential={}/{scope},SignedHeaders={names},Signature={}",
             self.access_key,
             hex::encode(hmac::sign(&key, statement.as_bytes()))
         );
-        Request::builder()
-            .method(method)
-            .uri(format!("{}://{}{path}?{query}", self.scheme, self.authority).trim_end_matches('?'))
-            .header("x-amz-content-sha256", hash)
-            .header("x-amz-date", time)
+        Ok(request
             .header(header::AUTHORIZATION, authorization)
+            .body(call.body.clone())?)
     }
 }
 
-/// Whether a URL of a host alone has TLS, and the host. Stores verify signatures without the scheme's usual port.
-fn origin(url: &str) -> Option<(bool, Authority)> {
+fn is_name(name: &str) -> bool {
+    name.starts_with(char::is_alphanumeric) && encode(name) == name
+}
+
+/// The scheme and host of a URL without a path. Stores verify signatures without the scheme's usual port.
+fn origin(url: &str) -> Option<(&'static str, Authority)> {
+    let url = match url.contains("://") {
+        true => url.to_ascii_lowercase(),
+        false => format!("https://{url}"),
+    };
     let url: Uri = url.parse().ok()?;
-    let (is_https, usual) = match url.scheme_str()? {
-        "https" => (true, ":443"),
-        "http" => (false, ":80"),
+    let (scheme, usual) = match url.scheme_str()? {
+        "https" => ("https", ":443"),
+        "http" => ("http", ":80"),
         _ => return None,
     };
     let host = url.authority()?.as_str();
     let is_plain = !host.contains('@') && url.path() == "/" && url.query().is_none();
     let port_is_valid = url.port().is_some() || url.host() == Some(host);
     let authority = host.strip_suffix(usual).unwrap_or(host).parse().ok()?;
-    (is_plain && port_is_valid).then_some((is_https, authority))
+    (is_plain && port_is_valid).then_some((scheme, authority))
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
-    tokio::time::timeout(limit, work)
-        .await
-        .map_err(|_| anyhow!("no answer within {} s", limit.as_secs()))
+/// Limits the time of a step on the network.
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T, Fault> {
+    let done = tokio::time::timeout(limit, work).await;
+    done.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", limit.as_secs())))
+        .map_err(Fault::transient)
 }
 
 async fn read_part(file: &mut File, length: u64) -> Result<Bytes> {
@@ -332,63 +481,26 @@ async fn read_part(file: &mut File, length: u64) -> Result<Bytes> {
     Ok(part.into())
 }
 
-async fn download(body: Body, mut file: File) -> Result<()> {
+async fn download(body: Body, path: &Path) -> Result<(), Fault> {
+    let unwritten = |error| anyhow::Error::new(error).context(path.display().to_string());
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let mut file = options.open(path).await.map_err(unwritten)?;
     let mut chunks = body.into_data_stream();
-    while let Some(chunk) = within(PATIENCE, chunks.next()).await? {
-        file.write_all(&chunk?).await?;
+    while let Some(chunk) = within(PATIENCE, async { Ok(chunks.next().await.transpose()?) }).await? {
+        file.write_all(&chunk).await.map_err(unwritten)?;
     }
-    file.flush().await?;
-    Ok(file.sync_all().await?)
+    file.flush().await.map_err(unwritten)?;
+    Ok(file.sync_all().await.map_err(unwritten)?)
 }
 
-async fn text(answer: Response<Body>, limit: Duration) -> Result<String> {
-    let body = within(limit, to_bytes(answer.into_body(), ANSWER_MAX)).await??;
-    Ok(String::from_utf8_lossy(&body).into_owned())
-}
-
-fn refusal(status: StatusCode, xml: &str) -> anyhow::Error {
-    let told = ["Code", "Message"]
-        .into_iter()
-        .filter_map(|name| first(xml, name));
-    let told = told.fold(status.to_string(), |all, part| format!("{all}: {part:.300}"));
-    anyhow!("the store answers {}", told.replace(char::is_control, " "))
-}
-
-fn first(xml: &str, name: &str) -> Option<String> {
-    elements(xml, name).into_iter().next()
-}
-
-/// The texts of all elements of a name. The elements read here have neither attributes nor children.
-fn elements(xml: &str, name: &str) -> Vec<String> {
-    xml.split(&format!("<{name}>"))
-        .skip(1)
-        .filter_map(|rest| Some(unescape(rest.split_once('<')?.0)))
-        .collect()
-}
-
-fn unescape(text: &str) -> String {
-    let entity = |name: &str| match name {
-        "amp" => Some('&'),
-        "lt" => Some('<'),
-        "gt" => Some('>'),
-        "quot" => Some('"'),
-        "apos" => Some('\''),
-        _ => char::from_u32(match name.strip_prefix("#x") {
-            Some(digits) => u32::from_str_radix(digits, 16).ok()?,
-            None => name.strip_prefix('#')?.parse().ok()?,
-        }),
-    };
-    let mut pieces = text.split('&');
-    let mut plain = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        let known = piece
-            .split_once(';')
-            .and_then(|(name, rest)| Some((entity(name)?, rest)));
-        let (character, rest) = known.unwrap_or(('&', piece));
-        plain.push(character);
-        plain.push_str(rest);
-    }
-    plain
+async fn text(answer: Response<Body>, limit: Duration) -> Result<Response<String>, Fault> {
+    let (head, body) = answer.into_parts();
+    let body = within(limit, async { Ok(to_bytes(body, ANSWER_MAX).await?) }).await?;
+    Ok(Response::from_parts(
+        head,
+        String::from_utf8_lossy(&body).into_owned(),
+    ))
 }
 
 /// Percent-encodes all but the unreserved characters of RFC 3986.

@@ -8,18 +8,20 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use palyra_backup::{Manifest, Part, Writer};
-use palyra_control::{BackupWriter, Error};
+use palyra_control::{Answers, BackupWriter, Error, PROBE_LIMIT, Refusal};
 use palyra_pki::{Keyring, layout};
 use palyra_proto::backup::v1::SaveBackupResponse;
-use palyra_replica::{Replica, offline};
-use palyra_state::backup;
+use palyra_replica::Replica;
+use palyra_state::backup::{self, Schedule};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::copy::{self, Database, Keys, Scratch};
-use crate::exit::Failure;
-use crate::startup::{engine_failure, open_failure};
+use super::store::Store;
+use crate::exit::{Code, Failure};
+use crate::startup::engine_failure;
 
 /// Backups that one replica sends at a time. Each keeps deleted tables on disk.
 const AT_ONCE: usize = 2;
@@ -39,13 +41,12 @@ pub(super) struct Checkpoint {
 impl Checkpoint {
     /// Takes the replica by value, so that a slow backup does not keep its database open at a stop.
     pub(super) fn take(scratch: &Path, replica: Replica, ring: &Keyring) -> Result<Checkpoint, Failure> {
+        copy::check_room(scratch, 0)?;
         let scratch = Scratch::within(scratch)?;
         let (db, taken_at_ms) = (scratch.0.join(layout::DB), replica.log_ms());
-        copy::check_room(&scratch.0, 0)?;
         replica.checkpoint(&db).map_err(engine_failure)?;
         drop(replica);
-        let database = Database::open(&db)?;
-        offline::drop_log(&database.0).map_err(|error| open_failure(&error))?;
+        let database = Database::open_without_log(&db)?;
         let view = database.view()?;
         let keys = copy::keys_of(&view, ring)?;
         let mut salt = [0; 32];
@@ -108,15 +109,45 @@ fn parts_of(db: &Path) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// Answers `SaveBackup`.
-pub(super) fn writer(scratch: PathBuf) -> BackupWriter {
-    let places = Arc::new(Semaphore::new(AT_ONCE));
-    Box::new(move |replica, ring| {
-        let place = Arc::clone(&places)
+/// The control plane's access to this machine's disks and to backup stores.
+pub(super) struct Host {
+    scratch: PathBuf,
+    places: Arc<Semaphore>,
+    has_kek_command: bool,
+}
+
+impl Host {
+    pub(super) fn new(scratch: PathBuf, has_kek_command: bool) -> Host {
+        Host {
+            scratch,
+            places: Arc::new(Semaphore::new(AT_ONCE)),
+            has_kek_command,
+        }
+    }
+}
+
+/// Keeps the cause of a failure that the operator can fix.
+pub(super) fn error_of(failure: &Failure) -> Error {
+    match failure.code() {
+        Code::Disk | Code::Precondition => Refusal::Disk {
+            cause: failure.cause().to_owned(),
+        }
+        .into(),
+        _ => Error::Internal(format!("the backup failed: {failure}")),
+    }
+}
+
+impl BackupWriter for Host {
+    fn check_room(&self) -> Result<(), Error> {
+        copy::check_room(&self.scratch, 0).map_err(|failure| error_of(&failure))
+    }
+
+    fn write(&self, replica: Replica, ring: Keyring) -> Result<Answers<SaveBackupResponse>, Error> {
+        let place = Arc::clone(&self.places)
             .try_acquire_owned()
             .map_err(|_| Error::Busy { what: "backups" })?;
         let (pieces, stream) = mpsc::channel(AHEAD);
-        let (scratch, runtime) = (scratch.clone(), tokio::runtime::Handle::current());
+        let (scratch, runtime) = (self.scratch.clone(), tokio::runtime::Handle::current());
         tokio::task::spawn_blocking(move || {
             let _place = place;
             let send = |piece| {
@@ -124,22 +155,44 @@ pub(super) fn writer(scratch: PathBuf) -> BackupWriter {
                     .block_on(pieces.send_timeout(piece, STALL))
                     .map_err(|_| io::Error::other("its reader has left"))
             };
-            let sent = Checkpoint::take(&scratch, replica, &ring)
-                .map_err(io::Error::other)
-                .and_then(|checkpoint| {
-                    let size = checkpoint.size();
-                    checkpoint.write(&mut |chunk| {
-                        send(Ok(SaveBackupResponse {
-                            chunk: chunk.into(),
-                            size,
-                        }))
-                    })
+            let sent = Checkpoint::take(&scratch, replica, &ring).and_then(|checkpoint| {
+                let size = checkpoint.size();
+                let written = checkpoint.write(&mut |chunk| {
+                    send(Ok(SaveBackupResponse {
+                        chunk: chunk.into(),
+                        size,
+                    }))
                 });
+                written.map_err(|error| Failure::new(Code::Disk, error))
+            });
             if let Err(cause) = sent {
                 tracing::warn!(%cause, "a backup was not sent");
-                let _ = send(Err(Error::Internal(format!("the backup failed: {cause}"))));
+                let _ = send(Err(error_of(&cause)));
             }
         });
         Ok(ReceiverStream::new(stream).boxed())
-    })
+    }
+
+    fn check_target(&self, schedule: &Schedule, keys: &Keyring) -> Result<(), String> {
+        Store::new(schedule, keys)
+            .map(drop)
+            .map_err(|error| format!("{error:#}"))
+    }
+
+    fn probe(&self, schedule: Schedule, keys: Keyring) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(async move {
+            let probe = async { Store::open(&schedule, &keys).await?.probe().await };
+            match tokio::time::timeout(PROBE_LIMIT, probe).await {
+                Ok(probed) => probed.map_err(|error| format!("{error:#}")),
+                Err(_) => Err(format!(
+                    "{} did not answer within {PROBE_LIMIT:?}",
+                    schedule.target
+                )),
+            }
+        })
+    }
+
+    fn has_kek_command(&self) -> bool {
+        self.has_kek_command
+    }
 }

@@ -1,61 +1,170 @@
-//! The leader's runs of the backup schedule: write, store, try, prune.
+//! The leader's runs of the backup schedule: write and store a file, restore it on trial, prune older files.
 //!
-//! Invariant: older files are deleted only after the new one is stored, and has passed its trial when one is due.
+//! Invariants: a stored file stays unless its trial finds it damaged; older files make way for a new one only after it
+//! is stored, and has passed its trial when one is due; a failed trial or pruning is retried without a new backup.
 
+#[cfg(test)]
+mod tests;
+
+use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use palyra_backup::Manifest;
+use anyhow::{Result, anyhow};
 use palyra_backup::offline::Target;
+use palyra_backup::{Manifest, Reader};
 use palyra_control::Control;
 use palyra_host::files::{Folder, Mode, Replacement};
 use palyra_pki::Keyring;
 use palyra_replica::Replica;
-use palyra_state::backup::{self, Backup, Backups, Record};
+use palyra_state::backup::{self, Backup, Backups, RETRY, Record, Step};
 use palyra_state::{cluster, limits};
 use tokio::task::spawn_blocking;
 
 use super::copy::{self, Scratch};
 use super::offline;
 use super::save::Checkpoint;
-use super::store::{self, Store};
+use super::store::{self, Retention, Store};
+use crate::exit::Failure;
 
 /// Pause between two looks at the schedule.
 const LOOK: Duration = Duration::from_secs(1);
 /// Pause after an outcome could not be recorded, which leaves the schedule due.
 const UNRECORDED: Duration = Duration::from_secs(30);
 
-pub(super) async fn run(scratch: PathBuf, control: Control, replica: Replica) {
-    let due = || {
-        let known = replica.look(|state| backup::backups(state));
-        (replica.leads() && known.next_at()? <= replica.log_ms()).then_some(known)
-    };
-    loop {
-        tokio::time::sleep(LOOK).await;
-        if due().is_none() {
-            continue;
+/// The step that failed, and why.
+type Failed = (Step, anyhow::Error);
+
+/// A file in the store.
+#[derive(Clone)]
+struct Stored {
+    manifest: Manifest,
+    backup: Backup,
+}
+
+/// A stored backup whose trial or pruning failed. Only this replica knows it: under another leader, the step waits for
+/// the next run.
+#[derive(Clone)]
+struct Unfinished {
+    stored: Stored,
+    step: Step,
+    failed_at: u64,
+    /// [`Backups::revision`] and [`Backups::scheduled_at`] of its run.
+    run: (u64, u64),
+}
+
+/// Runs the schedule while this replica leads.
+pub(super) struct Runner {
+    scratch: PathBuf,
+    control: Control,
+    replica: Replica,
+    unfinished: Option<Unfinished>,
+    /// When this replica last gave up the leadership for lack of room.
+    handed_over_at: u64,
+}
+
+impl Runner {
+    pub(super) fn new(scratch: PathBuf, control: Control, replica: Replica) -> Runner {
+        Runner {
+            scratch,
+            control,
+            replica,
+            unfinished: None,
+            handed_over_at: 0,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        loop {
+            tokio::time::sleep(LOOK).await;
+            Box::pin(self.tick(self.replica.log_ms())).await;
+        }
+    }
+
+    fn known(&self) -> Backups {
+        self.replica.look(|state| backup::backups(state))
+    }
+
+    /// The state if work is due, with the backup to finish unless a new one is due.
+    fn due(&self, now: u64) -> Option<(Backups, Option<Unfinished>)> {
+        let known = self.replica.leads().then(|| self.known())?;
+        let run = (known.revision, known.scheduled_at);
+        let Some(unfinished) = self.unfinished.as_ref().filter(|it| it.run == run) else {
+            return (known.next_at()? <= now).then_some((known, None));
+        };
+        // Below feature level 5 the state takes any failure for a missing backup, and cannot record a retry.
+        if known.scheduled_at + known.schedule.as_ref()?.every <= now {
+            return Some((known, None));
+        }
+        let is_due = known.failed_at() == Some(unfinished.step) && unfinished.failed_at + RETRY <= now;
+        is_due.then(|| (known, Some(unfinished.clone())))
+    }
+
+    /// Does the work that is due at `now`, and records its outcome.
+    async fn tick(&mut self, now: u64) {
+        if self.due(now).is_none() {
+            return;
         }
         // The barrier shows a new leader whether the one before has done this run.
-        let (Ok(ring), Some(known)) = (control.prepare_backup().await, due()) else {
-            continue;
+        let (Ok(ring), Some((known, retried))) = (self.control.prepare_backup().await, self.due(now)) else {
+            return;
         };
+        if retried.is_none() && self.hands_over(&known, now).await {
+            return;
+        }
         let mut record = Record {
             revision: known.revision,
+            is_retry: retried.is_some(),
             ..Record::default()
         };
-        if let Err(error) = Box::pin(run_once(&scratch, &replica, ring, known, &mut record)).await {
-            record.failure = format!("on {}: {error:#}", own_name(&replica)).replace(char::is_control, " ");
-            record
-                .failure
-                .truncate(record.failure.floor_char_boundary(limits::BACKUP_TEXT_MAX));
-            tracing::warn!(cause = record.failure, "the scheduled backup has failed");
+        let mut stored = retried.as_ref().map(|it| it.stored.clone());
+        let tries = match &retried {
+            Some(retried) => retried.step == Step::Trial,
+            None => known.is_trial_due(now),
+        };
+        let outcome = match Run::open(self, known, ring).await {
+            Ok(run) => run.complete(&mut stored, tries, &mut record.tried).await,
+            Err(error) => Err((retried.as_ref().map_or(Step::Write, |it| it.step), error)),
+        };
+        let step = outcome.as_ref().err().map(|failed| failed.0);
+        if let Err((step, error)) = outcome {
+            let text = format!("on {}: {error:#}", own_name(&self.replica)).replace(char::is_control, " ");
+            text[..text.floor_char_boundary(limits::BACKUP_TEXT_MAX)].clone_into(&mut record.failure);
+            record.set_failed_step(step);
+            tracing::warn!(
+                step = step.as_str(),
+                cause = record.failure,
+                "the scheduled backup has failed"
+            );
         }
-        if let Err(error) = control.record_scheduled_backup(record).await {
+        let stored = stored.filter(|_| step != Some(Step::Write));
+        record.backup = stored.as_ref().map(|stored| stored.backup.clone());
+        let revision = record.revision;
+        let is_news = retried.is_none_or(|it| Some(it.step) != step);
+        if is_news && let Err(error) = self.control.record_scheduled_backup(record).await {
             tracing::warn!(%error, "the outcome of the scheduled backup is not recorded");
-            tokio::time::sleep(UNRECORDED).await;
+            return tokio::time::sleep(UNRECORDED).await;
         }
+        self.unfinished = stored.zip(step).map(|(stored, step)| Unfinished {
+            stored,
+            step,
+            failed_at: now.max(self.replica.log_ms()),
+            run: (revision, self.known().scheduled_at),
+        });
+    }
+
+    /// Leaves the run to another replica if this one has no room for it. That happens once in [`RETRY`] at most, so
+    /// replicas that misjudge each other's disks do not pass the leadership around.
+    async fn hands_over(&mut self, known: &Backups, now: u64) -> bool {
+        let uploads = known.schedule.as_ref().is_some_and(|it| it.bucket().is_some());
+        let size = known.newest.as_ref().filter(|_| uploads).map_or(0, |it| it.size);
+        if copy::check_room(&self.scratch, size).is_ok() || now < self.handed_over_at + RETRY {
+            return false;
+        }
+        self.handed_over_at = now;
+        tracing::warn!("this replica has no room for the scheduled backup, and looks for another leader");
+        self.control.hand_over_for_backup(size).await
     }
 }
 
@@ -65,67 +174,151 @@ fn own_name(replica: &Replica) -> String {
         .name
 }
 
-/// Notes in `record` how far it has come.
-async fn run_once(
-    scratch: &Path,
-    replica: &Replica,
-    ring: Keyring,
+/// One run, or the retry of its last steps.
+struct Run {
+    replica: Replica,
     known: Backups,
-    record: &mut Record,
-) -> Result<()> {
-    let is_trial_due = known.is_trial_due(replica.log_ms());
-    let schedule = known.schedule.unwrap_or_default();
-    let store = Store::open(&schedule, &ring).await?;
-    let scratch = Scratch::within(scratch)?;
-    let folder = store.folder(&scratch.0);
-    let (within, to, of, keys) = (
-        scratch.0.clone(),
-        folder.to_owned(),
-        replica.clone(),
-        ring.clone(),
-    );
-    let own_id = replica.id();
-    let (manifest, size) =
-        spawn_blocking(move || write(Checkpoint::take(&within, of, &keys)?, &to, own_id)).await??;
-    let name = store::name_of(&manifest);
-    let file = folder.join(&name);
-    store.put(&name, &file).await?;
-    if is_trial_due {
-        let aside = store::untried_name(&manifest, own_id);
-        if let Err(error) = try_stored(&store, &name, file.clone(), ring, scratch.0.clone()).await {
-            if let Err(cause) = store.set_aside(&name, &file, &aside).await {
-                tracing::warn!(name, %cause, "a backup that failed its trial was not set aside");
-            }
-            return Err(error.context("the trial restore"));
+    ring: Keyring,
+    store: Store,
+    retention: Retention,
+    scratch: Scratch,
+}
+
+impl Run {
+    async fn open(runner: &Runner, known: Backups, ring: Keyring) -> Result<Run> {
+        let schedule = known.schedule.clone().unwrap_or_default();
+        let is_unexported = runner.control.is_kek_unexported(&runner.replica.view());
+        Ok(Run {
+            replica: runner.replica.clone(),
+            store: Store::open(&schedule, &ring).await?,
+            retention: Retention {
+                cluster_id: runner.control.present_id().to_string(),
+                keep: schedule.keep as usize,
+                spare_before: if is_unexported { known.unexported_since } else { 0 },
+            },
+            scratch: Scratch::within(&runner.scratch)?,
+            known,
+            ring,
+        })
+    }
+
+    /// Stores a backup unless `stored` has one, restores it on trial if `tries`, and prunes.
+    async fn complete(
+        &self,
+        stored: &mut Option<Stored>,
+        tries: bool,
+        tried: &mut bool,
+    ) -> Result<(), Failed> {
+        let stored = match stored {
+            Some(stored) => stored,
+            None => stored.insert(self.store_new().await.map_err(|error| (Step::Write, error))?),
+        };
+        if tries {
+            self.try_stored(stored).await?;
+            *tried = true;
+        }
+        match self.store.prune(&self.retention).await {
+            Ok(_) => Ok(()),
+            Err(error) => Err((Step::Prune, error.context("older files were not deleted"))),
         }
     }
-    let machine = if schedule.bucket().is_some() {
-        String::new()
-    } else {
-        own_name(replica) + ":"
-    };
-    let location = format!("{machine}{}/{name}", schedule.target.trim_end_matches('/'));
-    tracing::info!(location, size, tried = is_trial_due, "a backup is stored");
-    record.tried = is_trial_due;
-    record.backup = Some(Backup {
-        index: manifest.index,
-        taken_at: manifest.taken_at_ms,
-        location,
-        size,
-    });
-    match schedule.keep {
-        0 => Ok(()),
-        keep => store
-            .prune(&manifest.cluster_id, keep as usize)
-            .await
-            .context("older files were not deleted"),
+
+    async fn store_new(&self) -> Result<Stored> {
+        let stored = self.write().await;
+        // A lower `keep` must be able to make room in a full store. Later runs do not prune after a failure, because
+        // their surplus may be the only files that have passed a trial.
+        let is_first_run = self.known.scheduled_at == 0 && self.known.failure.is_empty();
+        if stored.is_err()
+            && is_first_run
+            && self
+                .store
+                .prune(&self.retention)
+                .await
+                .is_ok_and(|count| count > 0)
+        {
+            return self.write().await;
+        }
+        stored
+    }
+
+    async fn write(&self) -> Result<Stored> {
+        let dir = self.store.folder(&self.scratch.0);
+        let (scratch, to) = (self.scratch.0.clone(), dir.to_owned());
+        let (replica, ring, own_id) = (self.replica.clone(), self.ring.clone(), self.replica.id());
+        let (manifest, size) =
+            spawn_blocking(move || write(Checkpoint::take(&scratch, replica, &ring)?, &to, own_id)).await??;
+        let name = store::name_of(&manifest);
+        self.store.put(&name, &dir.join(&name)).await?;
+        let machine = match self.store {
+            Store::Folder(_) => own_name(&self.replica) + ":",
+            Store::Bucket(..) => String::new(),
+        };
+        let target = self
+            .known
+            .schedule
+            .as_ref()
+            .map_or("", |it| it.target.trim_end_matches('/'));
+        let location = format!("{machine}{target}/{name}");
+        tracing::info!(location, size, "a backup is stored");
+        let backup = Backup {
+            index: manifest.index,
+            taken_at: manifest.taken_at_ms,
+            location,
+            size,
+        };
+        Ok(Stored { manifest, backup })
+    }
+
+    async fn try_stored(&self, stored: &Stored) -> Result<(), Failed> {
+        let untried = |error: anyhow::Error| (Step::Trial, error.context("the trial restore could not run"));
+        let (name, size, scratch) = (
+            store::name_of(&stored.manifest),
+            stored.backup.size,
+            &self.scratch.0,
+        );
+        let file = self.store.get(&name, size, scratch).await.map_err(untried)?;
+        // The file that was uploaded in this run, if any.
+        let original = scratch.join(&name);
+        let inputs = (file.clone(), original.clone(), self.ring.clone(), scratch.clone());
+        let verdict = spawn_blocking(move || trial(&inputs.0, &inputs.1, &inputs.2, &inputs.3)).await;
+        let damage = match verdict.map_err(|error| untried(error.into()))? {
+            Ok(()) => return Ok(()),
+            Err(failure) if failure.is_damage() => anyhow!(failure).context("the trial restore"),
+            Err(failure) => return Err(untried(failure.into())),
+        };
+        let copy = if original.exists() { original } else { file };
+        let is_download = matches!(self.store, Store::Bucket(..));
+        if is_download && !copy.metadata().is_ok_and(|found| found.len() == size) {
+            // This may be a proxy's error page, which must not take the backup's place.
+            return Err(untried(anyhow!(
+                "the download of {name} does not have {size} bytes"
+            )));
+        }
+        let aside = store::untried_name(&stored.manifest, self.replica.id());
+        if let Err(cause) = self.store.set_aside(&name, &copy, &aside).await {
+            return Err((
+                Step::Write,
+                anyhow!("{damage:#}; {name} was not set aside: {cause:#}"),
+            ));
+        }
+        Err((Step::Write, damage))
     }
 }
 
-async fn try_stored(store: &Store, name: &str, file: PathBuf, ring: Keyring, scratch: PathBuf) -> Result<()> {
-    store.get(name, &file).await?;
-    spawn_blocking(move || offline::trial(&file, &ring, &Target::default(), &scratch, &mut |_| {})).await??;
-    Ok(())
+/// Restores `file` on trial. `original` is removed to make room, but only if `file` is a complete copy of it.
+fn trial(file: &Path, original: &Path, ring: &Keyring, scratch: &Path) -> Result<(), Failure> {
+    let refused = |error| copy::refused(file, &error);
+    let open = || {
+        File::open(file)
+            .map_err(Into::into)
+            .and_then(Reader::new)
+            .map_err(refused)
+    };
+    if original.exists() {
+        open()?.verify(&mut |_| {}).map_err(refused)?;
+        let _ = std::fs::remove_file(original);
+    }
+    offline::trial(file, open()?, ring, &Target::default(), scratch, &mut |_| {}).map(drop)
 }
 
 fn write(checkpoint: Checkpoint, folder: &Path, own_id: u64) -> Result<(Manifest, u64)> {
@@ -138,8 +331,8 @@ fn write(checkpoint: Checkpoint, folder: &Path, own_id: u64) -> Result<(Manifest
         checkpoint.write(&mut |piece| new.file().write_all(&piece))?;
         new.commit()?;
         std::fs::rename(&untried, &path)?;
-        std::fs::File::open(folder)?.sync_all()
+        File::open(folder)?.sync_all()
     });
-    written.with_context(|| format!("cannot write {}", path.display()))?;
+    written.map_err(|error| store::unusable(folder, &error))?;
     Ok((manifest, size))
 }

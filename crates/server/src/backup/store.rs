@@ -1,18 +1,25 @@
 //! Where scheduled backups go: a folder, or a bucket.
 //!
-//! Invariant: only files that this cluster's schedule has named are ever deleted.
+//! Invariants: only files that this cluster's schedule has named are ever deleted; a file that is set aside is deleted
+//! only after its copy is stored.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use palyra_backup::Manifest;
 use palyra_pki::{Keyring, Purpose};
 use palyra_state::backup::Schedule;
 
-use super::s3::Bucket;
+use super::copy;
+use super::s3::{Bucket, Settings};
 
 const SUFFIX: &str = ".backup";
 const DIGITS: usize = 20;
+/// The file of a test write. Its name is fixed, so a store that refuses deletions keeps only one.
+const PROBE: &str = "palyra-write-test";
+/// Failed deletions after which a pruning gives up. A few locked files must not keep all newer ones.
+const PRUNE_FAILURES: usize = 8;
 
 pub(super) enum Store {
     Folder(PathBuf),
@@ -34,44 +41,137 @@ pub(super) fn untried_name(manifest: &Manifest, replica: u64) -> String {
     format!("palyra-{}-untried-{replica}{SUFFIX}", manifest.cluster_id)
 }
 
-/// The cluster's files among `names`, less the newest `keep`.
-fn surplus(mut names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<String> {
-    let start = format!("palyra-{cluster_id}-");
-    names.retain(|name| {
-        let index = name
-            .strip_prefix(&start)
-            .and_then(|rest| rest.strip_suffix(SUFFIX));
-        index.is_some_and(|index| index.len() == DIGITS && index.parse::<u64>().is_ok())
+/// Which of a cluster's files stay.
+pub(super) struct Retention {
+    pub(super) cluster_id: String,
+    /// The number of newest files; 0: all.
+    pub(super) keep: usize,
+    /// The newest file before this index stays too.
+    pub(super) spare_before: u64,
+}
+
+impl Retention {
+    /// The files among `names` that are to be deleted, oldest first.
+    fn surplus(&self, names: Vec<String>) -> Vec<String> {
+        let start = format!("palyra-{}-", self.cluster_id);
+        let indexed = |name: String| {
+            let index = name.strip_prefix(&start)?.strip_suffix(SUFFIX)?;
+            let index: u64 = index.parse().ok().filter(|_| index.len() == DIGITS)?;
+            Some((index, name))
+        };
+        let mut files: Vec<_> = names.into_iter().filter_map(indexed).collect();
+        files.sort();
+        let spared = files
+            .iter()
+            .map(|file| file.0)
+            .rfind(|index| *index < self.spare_before);
+        files.truncate(files.len().saturating_sub(self.keep));
+        files.retain(|file| Some(file.0) != spared);
+        files.into_iter().map(|file| file.1).collect()
+    }
+}
+
+/// Whether `dir` is on one of the mounts of systemd's `PrivateTmp`, by the text of `/proc/self/mountinfo`.
+fn is_private_tmp(mountinfo: &str, dir: &Path) -> bool {
+    let mounts = mountinfo.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        fields.next().zip(fields.next())
     });
-    names.sort();
-    names.truncate(names.len().saturating_sub(keep));
-    names
+    let innermost = mounts
+        .filter(|(_, point)| dir.starts_with(point))
+        .max_by_key(|(_, point)| point.len());
+    innermost.is_some_and(|(root, _)| root.contains("/systemd-private-"))
+}
+
+/// The error for a target directory that cannot be used. Under systemd, the usual cause is the unit's sandbox.
+pub(super) fn unusable(dir: &Path, error: &io::Error) -> anyhow::Error {
+    let dir = dir.display();
+    let text = match error.kind() {
+        io::ErrorKind::NotFound => format!("there is no folder {dir}; make it"),
+        _ => format!("cannot write to {dir}: {error}"),
+    };
+    let may_be_hidden = matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
+    );
+    let is_service = std::env::var_os("INVOCATION_ID").is_some();
+    if error.kind() == io::ErrorKind::ReadOnlyFilesystem || (may_be_hidden && is_service) {
+        return anyhow!(
+            "{text}; the systemd unit can write only to /var/backups/palyra: add ReadWritePaths={dir} with \
+             `systemctl edit palyrad@`, and restart it"
+        );
+    }
+    anyhow!(text)
 }
 
 impl Store {
-    pub(super) async fn open(schedule: &Schedule, ring: &Keyring) -> Result<Store> {
+    /// Checks the form of the target, and contacts nothing.
+    pub(super) fn new(schedule: &Schedule, ring: &Keyring) -> Result<Store> {
         let Some((bucket, prefix)) = schedule.bucket() else {
-            // A folder that is missing may be a disk that is not mounted.
-            let found = tokio::fs::metadata(&schedule.target).await;
-            ensure!(
-                found.is_ok_and(|found| found.is_dir()),
-                "there is no folder {}; make it",
-                schedule.target
-            );
             return Ok(Store::Folder(schedule.target.clone().into()));
         };
-        let secret = ring.open(Purpose::StoreKey, &[], &schedule.s3_secret_sealed)?;
-        let bucket = Bucket::new(
-            &schedule.s3_endpoint,
-            &schedule.s3_region,
+        let open = |blob: &[u8]| match blob {
+            [] => Ok(Vec::new().into()),
+            blob => ring.open(Purpose::StoreKey, &[], blob),
+        };
+        let (secret, token) = (
+            open(&schedule.s3_secret_sealed)?,
+            open(&schedule.s3_token_sealed)?,
+        );
+        let bucket = Bucket::new(Settings {
+            endpoint: &schedule.s3_endpoint,
+            region: &schedule.s3_region,
             bucket,
-            &schedule.s3_access_key,
-            str::from_utf8(&secret)?,
-        )?;
+            access_key: &schedule.s3_access_key,
+            secret_key: str::from_utf8(&secret)?,
+            session_token: str::from_utf8(&token)?,
+            virtual_host: schedule.s3_virtual_host,
+            ca: &schedule.s3_ca,
+        })?;
+        if !prefix.is_empty() {
+            bucket.path(prefix)?;
+        }
         Ok(Store::Bucket(
             Box::new(bucket),
             format!("{prefix}/").trim_start_matches('/').to_owned(),
         ))
+    }
+
+    /// Like [`Store::new`], and checks that a directory exists and outlasts this process.
+    pub(super) async fn open(schedule: &Schedule, ring: &Keyring) -> Result<Store> {
+        let store = Store::new(schedule, ring)?;
+        if let Store::Folder(dir) = &store {
+            // A missing directory is not created, because it may be a disk that is not mounted.
+            let real = tokio::fs::canonicalize(dir.join(".")).await;
+            let mounts = tokio::fs::read_to_string("/proc/self/mountinfo").await;
+            ensure!(
+                !is_private_tmp(&mounts.unwrap_or_default(), real.as_ref().unwrap_or(dir)),
+                "systemd deletes {} when the service stops (PrivateTmp); use /var/backups/palyra",
+                dir.display()
+            );
+            real.map_err(|error| unusable(dir, &error))?;
+        }
+        Ok(store)
+    }
+
+    /// Writes a small file. A backup needs no right to read or delete, so neither does this.
+    pub(super) async fn probe(self) -> Result<()> {
+        const TEXT: &[u8] =
+            b"Palyra has tested whether it can write backups here. This file can be deleted.\n";
+        match self {
+            Store::Folder(dir) => {
+                copy::check_room(&dir, 0)?;
+                let written = tokio::fs::write(dir.join(PROBE), TEXT).await;
+                let _ = tokio::fs::remove_file(dir.join(PROBE)).await;
+                written.map_err(|error| unusable(&dir, &error))
+            }
+            Store::Bucket(mut bucket, prefix) => {
+                bucket.hurry();
+                bucket.put_bytes(&format!("{prefix}{PROBE}"), TEXT.into()).await?;
+                tokio::spawn(async move { bucket.delete(&format!("{prefix}{PROBE}")).await });
+                Ok(())
+            }
+        }
     }
 
     /// The folder that a backup is written to first.
@@ -82,59 +182,81 @@ impl Store {
         }
     }
 
-    /// Moves a file from [`Store::folder`] into the store.
+    /// Uploads a file from [`Store::folder`]. In a directory it is in its place already.
     pub(super) async fn put(&self, name: &str, file: &Path) -> Result<()> {
-        if let Store::Bucket(bucket, prefix) = self {
-            bucket.put(&format!("{prefix}{name}"), file).await?;
-            tokio::fs::remove_file(file).await?;
-        }
-        Ok(())
-    }
-
-    /// Brings a stored file back to [`Store::folder`].
-    pub(super) async fn get(&self, name: &str, file: &Path) -> Result<()> {
         match self {
             Store::Folder(_) => Ok(()),
-            Store::Bucket(bucket, prefix) => bucket.get(&format!("{prefix}{name}"), file).await,
+            Store::Bucket(bucket, prefix) => bucket.put(&format!("{prefix}{name}"), file).await,
         }
     }
 
-    /// Gives a stored file, which [`Store::get`] has brought to `file`, the name `aside`.
-    pub(super) async fn set_aside(&self, name: &str, file: &Path, aside: &str) -> Result<()> {
+    /// Returns the path of a stored file of `size` bytes, after downloading it to `scratch` if necessary.
+    pub(super) async fn get(&self, name: &str, size: u64, scratch: &Path) -> Result<PathBuf> {
         match self {
-            Store::Folder(folder) => Ok(tokio::fs::rename(file, folder.join(aside)).await?),
+            Store::Folder(dir) => Ok(dir.join(name)),
             Store::Bucket(bucket, prefix) => {
-                let put = self.put(aside, file).await;
-                bucket.delete(&format!("{prefix}{name}")).await.and(put)
+                copy::check_room(scratch, size)?;
+                let file = scratch.join("download");
+                bucket.get(&format!("{prefix}{name}"), &file).await?;
+                Ok(file)
             }
         }
     }
 
-    pub(super) async fn prune(&self, cluster_id: &str, keep: usize) -> Result<()> {
+    /// Renames a stored file to `aside`. A bucket gets the content of the local file `copy` under that name.
+    pub(super) async fn set_aside(&self, name: &str, copy: &Path, aside: &str) -> Result<()> {
+        match self {
+            Store::Folder(dir) => Ok(tokio::fs::rename(dir.join(name), dir.join(aside)).await?),
+            Store::Bucket(..) => {
+                self.put(aside, copy).await?;
+                self.delete(name).await
+            }
+        }
+    }
+
+    /// Deletes the files that `retention` does not keep, and returns their number.
+    pub(super) async fn prune(&self, retention: &Retention) -> Result<usize> {
+        if retention.keep == 0 {
+            return Ok(0);
+        }
+        let surplus = retention.surplus(self.list(&retention.cluster_id).await?);
+        let mut errors = Vec::new();
+        for name in &surplus {
+            errors.extend(self.delete(name).await.err());
+            if errors.len() == PRUNE_FAILURES {
+                break;
+            }
+        }
+        errors.into_iter().next().map_or(Ok(surplus.len()), Err)
+    }
+
+    async fn list(&self, cluster_id: &str) -> Result<Vec<String>> {
         let mut names = Vec::new();
         match self {
-            Store::Folder(folder) => {
-                let mut entries = tokio::fs::read_dir(folder).await?;
+            Store::Folder(dir) => {
+                let mut entries = tokio::fs::read_dir(dir).await?;
                 while let Some(entry) = entries.next_entry().await? {
                     names.extend(entry.file_name().into_string());
-                }
-                for name in surplus(names, cluster_id, keep) {
-                    tokio::fs::remove_file(folder.join(&name)).await.context(name)?;
                 }
             }
             Store::Bucket(bucket, prefix) => {
                 let keys = bucket.list(&format!("{prefix}palyra-{cluster_id}-")).await?;
                 names.extend(
                     keys.iter()
-                        .filter_map(|key| key.strip_prefix(prefix))
-                        .map(str::to_owned),
+                        .filter_map(|key| Some(key.strip_prefix(prefix)?.to_owned())),
                 );
-                for name in surplus(names, cluster_id, keep) {
-                    bucket.delete(&format!("{prefix}{name}")).await?;
-                }
             }
         }
-        Ok(())
+        Ok(names)
+    }
+
+    async fn delete(&self, name: &str) -> Result<()> {
+        match self {
+            Store::Folder(dir) => tokio::fs::remove_file(dir.join(name))
+                .await
+                .with_context(|| name.to_owned()),
+            Store::Bucket(bucket, prefix) => bucket.delete(&format!("{prefix}{name}")).await,
+        }
     }
 }
 
@@ -142,40 +264,57 @@ impl Store {
 mod tests {
     use super::*;
 
+    fn manifest(cluster: &str, index: u64) -> Manifest {
+        Manifest {
+            cluster_id: cluster.to_owned(),
+            index,
+            ..Manifest::default()
+        }
+    }
+
+    fn name(cluster: &str, index: u64) -> String {
+        name_of(&manifest(cluster, index))
+    }
+
+    fn keeping(keep: usize, spare_before: u64) -> Retention {
+        Retention {
+            cluster_id: "A".to_owned(),
+            keep,
+            spare_before,
+        }
+    }
+
     #[tokio::test]
     async fn failed_trials_leave_one_file_and_displace_no_backup() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::Folder(dir.path().to_owned());
-        let manifest = |index| Manifest {
-            cluster_id: "C".to_owned(),
-            index,
-            ..Manifest::default()
-        };
         for index in 1..5 {
-            let name = name_of(&manifest(index));
-            let file = dir.path().join(&name);
+            let file = dir.path().join(name("A", index));
             std::fs::write(&file, "").unwrap();
             if index > 1 {
-                store
-                    .set_aside(&name, &file, &untried_name(&manifest(index), 1))
-                    .await
-                    .unwrap();
+                let aside = untried_name(&manifest("A", index), 1);
+                store.set_aside(&name("A", index), &file, &aside).await.unwrap();
             }
         }
-        store.prune("C", 1).await.unwrap();
-        assert!(dir.path().join(name_of(&manifest(1))).exists());
+        store.prune(&keeping(1, 0)).await.unwrap();
+        assert!(dir.path().join(name("A", 1)).exists());
         assert_eq!(dir.path().read_dir().unwrap().count(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_file_that_cannot_be_deleted_does_not_keep_newer_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join(name("A", 1))).unwrap();
+        for index in 2..4 {
+            std::fs::write(dir.path().join(name("A", index)), "").unwrap();
+        }
+        let store = Store::Folder(dir.path().to_owned());
+        store.prune(&keeping(1, 0)).await.unwrap_err();
+        assert!(!dir.path().join(name("A", 2)).exists());
     }
 
     #[test]
     fn only_the_oldest_files_of_this_cluster_are_surplus() {
-        let name = |cluster: &str, index| {
-            name_of(&Manifest {
-                cluster_id: cluster.to_owned(),
-                index,
-                ..Manifest::default()
-            })
-        };
         let names = vec![
             name("A", 100),
             name("A", 9),
@@ -184,6 +323,30 @@ mod tests {
             name("A", 1) + ".keep",
             "palyra-A-0.backup".to_owned(),
         ];
-        assert_eq!(surplus(names, "A", 2), [name("A", 9)]);
+        assert_eq!(keeping(2, 0).surplus(names.clone()), [name("A", 9)]);
+        assert_eq!(keeping(1, 50).surplus(names), [name("A", 9)]);
+    }
+
+    #[test]
+    fn directories_that_systemd_deletes_are_recognised() {
+        let mounts = "1 0 8:1 / / ro - ext4 /dev/sda1 rw\n\
+            2 1 8:1 /tmp/systemd-private-ab-palyrad@r1.service-x/tmp /tmp rw - ext4 /dev/sda1 rw\n\
+            3 1 8:1 /var/tmp/systemd-private-ab-palyrad@r1.service-y/tmp /var/tmp rw - ext4 /dev/sda1 rw\n\
+            4 2 8:2 / /tmp/disk rw - ext4 /dev/sda2 rw\n";
+        let dirs = [
+            "/tmp",
+            "/var/tmp/b",
+            "/tmp/disk/b",
+            "/tmpfiles",
+            "/var/backups/palyra",
+        ];
+        let found = dirs.map(|dir| is_private_tmp(mounts, Path::new(dir)));
+        assert_eq!(found, [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn a_read_only_directory_names_the_setting_of_the_unit() {
+        let error = unusable(Path::new("/srv/b"), &io::ErrorKind::ReadOnlyFilesystem.into());
+        assert!(error.to_string().contains("ReadWritePaths=/srv/b"), "{error}");
     }
 }

@@ -18,7 +18,7 @@ use palyra_state::access::Role;
 use palyra_state::cluster::{Addresses, Genesis};
 use palyra_state::identity::NewCertificate;
 use palyra_state::{Actor, Envelope, Fingerprint, Id};
-use palyra_storage::{Disk, MemEngine};
+use palyra_storage::{Disk, Engine, MemEngine};
 use tonic::Status;
 use tonic::service::Routes;
 use tower::ServiceExt as _;
@@ -128,6 +128,10 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(crate) async fn new() -> Fixture {
+        Fixture::on(Arc::new(MemEngine::open(&Disk::new("r1")).unwrap())).await
+    }
+
+    pub(crate) async fn on(engine: Arc<dyn Engine>) -> Fixture {
         let cluster_id = Id::from_bytes(palyra_platform::new_ulid_bytes());
         let name = cluster_id.to_string();
         let domain = TrustDomain::for_cluster(&name).unwrap();
@@ -180,7 +184,7 @@ impl Fixture {
         );
         let bus = Bus::new();
         let keys = Keys { authority, kek };
-        let (control, replica) = start(&bus, cluster_id, domain, keys, genesis).await;
+        let (control, replica) = start(&bus, engine, cluster_id, domain, keys, genesis).await;
         let (routes, _) = Gateway::new(control.clone()).node_routes(1 << 20).unwrap();
         Fixture {
             control,
@@ -231,12 +235,12 @@ impl Fixture {
 
 async fn start(
     bus: &Arc<Bus>,
+    engine: Arc<dyn Engine>,
     cluster_id: Id,
     domain: TrustDomain,
     keys: Keys,
     genesis: Genesis,
 ) -> (Control, Replica) {
-    let engine = Arc::new(MemEngine::open(&Disk::new("r1")).unwrap());
     let replica = Replica::open(ReplicaConfig::new(1, cluster_id), engine, bus.transport(1))
         .await
         .unwrap();

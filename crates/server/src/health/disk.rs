@@ -49,6 +49,8 @@ pub(crate) struct Disk {
     background_errors: AtomicU64,
     free_bytes: AtomicU64,
     bytes: AtomicU64,
+    free_inodes: AtomicU64,
+    inodes: AtomicU64,
     sync_us: AtomicU64,
 }
 
@@ -74,6 +76,8 @@ impl Disk {
         DiskReport {
             available_bytes: self.free_bytes.load(Ordering::Relaxed),
             size_bytes: self.bytes.load(Ordering::Relaxed),
+            available_inodes: self.free_inodes.load(Ordering::Relaxed),
+            inodes: self.inodes.load(Ordering::Relaxed),
             sync_us: self.sync_us.load(Ordering::Relaxed),
             is_stalled: self.trouble().is_some(),
         }
@@ -81,11 +85,11 @@ impl Disk {
 
     /// The database is what grows, and may have a file system of its own.
     fn measure_room(&self, dir: &Path) {
-        if let Ok(found) = nix::sys::statvfs::statvfs(&dir.join(layout::DB)) {
-            let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-            self.free_bytes
-                .store(bytes(found.blocks_available()), Ordering::Relaxed);
-            self.bytes.store(bytes(found.blocks()), Ordering::Relaxed);
+        if let Some(room) = room_of(&dir.join(layout::DB)) {
+            self.free_bytes.store(room.available_bytes, Ordering::Relaxed);
+            self.bytes.store(room.size_bytes, Ordering::Relaxed);
+            self.free_inodes.store(room.available_inodes, Ordering::Relaxed);
+            self.inodes.store(room.inodes, Ordering::Relaxed);
         }
     }
 
@@ -93,6 +97,19 @@ impl Disk {
     pub(crate) fn background_errors(&self) -> u64 {
         self.background_errors.load(Ordering::Relaxed)
     }
+}
+
+/// The bytes and inodes of the file system that holds `dir`.
+pub(crate) fn room_of(dir: &Path) -> Option<DiskReport> {
+    let found = nix::sys::statvfs::statvfs(dir).ok()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
+    Some(DiskReport {
+        available_bytes: bytes(found.blocks_available()),
+        size_bytes: bytes(found.blocks()),
+        available_inodes: found.files_available(),
+        inodes: found.files(),
+        ..DiskReport::default()
+    })
 }
 
 /// The open database: the monitor first, so that whoever waits for the engine finds the folder closed.
@@ -173,7 +190,7 @@ fn wait_for_the_end(
         }
         if judge.is_over() {
             let what = disk.trouble().unwrap_or_default();
-            let next = format!("`df -h {}` and `dmesg` show more", dir.display());
+            let next = format!("`df -h {}`, `df -i` and `dmesg` show more", dir.display());
             let message = format!("{what}; nothing was stored for {} s; {next}", disk.stalled());
             return Some(Failure::new(Code::Disk, message));
         }

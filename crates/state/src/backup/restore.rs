@@ -140,6 +140,8 @@ pub fn restore(
     let mut known = Backups {
         scheduled_at: 0,
         failure: String::new(),
+        failed_step: 0,
+        unexported_since: 0,
         ..backups(&txn)
     };
     if let Some(file) = &restore.backup {
@@ -180,6 +182,13 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
             "certificates issued since are let in for {} days, even those revoked since; \
              after a break-in use --no-readmit",
             READMISSION / DAY
+        ));
+    }
+    if let Some(schedule) = backups(r).schedule {
+        all.push(format!(
+            "the new cluster writes backups to {} as soon as it starts; in a drill, run palyra backup schedule --off \
+             in its context",
+            schedule.target
         ));
     }
     all

@@ -5,7 +5,7 @@ use crate::limits::{self, BACKUP_TEXT_MAX};
 use crate::reject::Reject;
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, tables};
+use crate::{check, cluster, tables};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -34,7 +34,7 @@ fn set_schedule(txn: &mut Txn<'_>, command: &SetSchedule) -> Result<(), Reject> 
     }
     known.schedule.clone_from(&command.schedule);
     (known.revision, known.scheduled_at) = (txn.index, 0);
-    known.failure.clear();
+    (known.failure, known.failed_step) = Default::default();
     txn.put(&tables::BACKUPS, (), &known);
     Ok(())
 }
@@ -44,6 +44,28 @@ pub(crate) fn make_due(txn: &mut Txn<'_>) {
     let mut known = backups(txn);
     if known.schedule.is_some() {
         (known.revision, known.scheduled_at) = (txn.index, 0);
+        txn.put(&tables::BACKUPS, (), &known);
+    }
+}
+
+/// Called when a new KEK comes into use.
+pub(crate) fn on_rekey(txn: &mut Txn<'_>, is_exported: bool) {
+    make_due(txn);
+    if is_exported {
+        on_kek_exported(txn);
+    } else if cluster::has_level_5(txn) {
+        let mut known = backups(txn);
+        if known.unexported_since == 0 {
+            known.unexported_since = txn.index;
+            txn.put(&tables::BACKUPS, (), &known);
+        }
+    }
+}
+
+/// Called when the KEK in use is exported.
+pub(crate) fn on_kek_exported(txn: &mut Txn<'_>) {
+    let mut known = backups(txn);
+    if std::mem::take(&mut known.unexported_since) != 0 {
         txn.put(&tables::BACKUPS, (), &known);
     }
 }
@@ -59,7 +81,25 @@ fn check_schedule(schedule: &Schedule) -> Result<(), Reject> {
     check::text("the endpoint", &schedule.s3_endpoint, limits::REASON_MAX)?;
     check::text("the region", &schedule.s3_region, limits::SHORT_NAME_MAX)?;
     check::text("the access key", &schedule.s3_access_key, limits::REASON_MAX)?;
-    let is_for_a_store = !schedule.s3_endpoint.is_empty() || !schedule.s3_secret_sealed.is_empty();
+    let mut is_for_a_store =
+        !schedule.s3_endpoint.is_empty() || !schedule.s3_secret_sealed.is_empty() || schedule.s3_virtual_host;
+    for (field, value, max) in [
+        (
+            "the session token",
+            &schedule.s3_token_sealed[..],
+            limits::SEALED_MAX,
+        ),
+        (
+            "the CA certificate",
+            schedule.s3_ca.as_bytes(),
+            limits::BACKUP_CA_MAX,
+        ),
+    ] {
+        if !value.is_empty() {
+            check::bytes(field, value, max)?;
+            is_for_a_store = true;
+        }
+    }
     match schedule.bucket() {
         Some((bucket, _)) => {
             check::filled("the bucket", bucket, limits::SHORT_NAME_MAX)?;
@@ -102,7 +142,7 @@ fn record(txn: &mut Txn<'_>, command: &Record) -> Result<(), Reject> {
         if command.tried {
             known.tried_at = txn.now;
             txn.emit("backup.verified", backup.index, detail);
-        } else {
+        } else if !command.is_retry {
             txn.emit("backup.saved", backup.index, detail);
         }
         if known
@@ -119,7 +159,10 @@ fn record(txn: &mut Txn<'_>, command: &Record) -> Result<(), Reject> {
         txn.emit("backup.failed", "schedule", [("cause", command.failure.clone())]);
     }
     if command.revision != 0 && command.revision == known.revision {
-        known.scheduled_at = txn.now;
+        if !command.is_retry {
+            known.scheduled_at = txn.now;
+        }
+        known.failed_step = command.failed_step;
         known.failure.clone_from(&command.failure);
     }
     txn.put(&tables::BACKUPS, (), &known);

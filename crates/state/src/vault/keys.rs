@@ -150,7 +150,7 @@ pub enum Place {
     /// [`Keks::seed_sealed`].
     #[prost(message, tag = "7")]
     Seed(()),
-    /// The secret key of the store that backups go to.
+    /// The secret key or the session token of the store that backups go to.
     #[prost(message, tag = "8")]
     StoreKey(()),
 }
@@ -165,11 +165,11 @@ pub fn keks(r: &dyn Read) -> Keks {
 #[must_use]
 pub fn sealed(r: &dyn Read) -> Vec<(Place, Bytes)> {
     let mut all = vec![(Place::Seed(()), keks(r).seed_sealed)];
-    all.extend(
-        backup::backups(r)
-            .schedule
-            .map(|schedule| (Place::StoreKey(()), schedule.s3_secret_sealed)),
-    );
+    if let Some(schedule) = backup::backups(r).schedule {
+        all.extend(
+            [schedule.s3_secret_sealed, schedule.s3_token_sealed].map(|blob| (Place::StoreKey(()), blob)),
+        );
+    }
     for root in ca::roots(r) {
         all.push((Place::Root(root.number), root.key_sealed));
     }

@@ -91,7 +91,7 @@ pub(super) fn advance(txn: &mut Txn<'_>, command: &AdvanceRekey) -> Result<(), R
     }
     state.current = std::mem::take(&mut state.next);
     state.rekeyed_at = txn.now;
-    crate::backup::make_due(txn);
+    crate::backup::on_rekey(txn, state.exported == state.current);
     if state.predecessors.len() > limits::KEK_PREDECESSORS {
         state.predecessors.remove(0);
     }
@@ -122,6 +122,9 @@ pub(super) fn export(txn: &mut Txn<'_>, command: &ExportKek) -> Result<(), Rejec
     check::filled("the key's id", &command.kek, limits::SHORT_NAME_MAX)?;
     let mut state = keks(txn);
     state.exported.clone_from(&command.kek);
+    if state.exported == state.current {
+        crate::backup::on_kek_exported(txn);
+    }
     txn.put(&KEKS, (), &state);
     txn.emit("vault.kek_exported", state.exported, []);
     Ok(())
@@ -151,7 +154,7 @@ pub(super) fn reseal(txn: &mut Txn<'_>, command: &Reseal) -> Result<(), Reject> 
             Some(Place::StoreKey(())) => swap(txn, &tables::BACKUPS, (), blob, |it| {
                 it.schedule
                     .iter_mut()
-                    .map(|one| &mut one.s3_secret_sealed)
+                    .flat_map(|one| [&mut one.s3_secret_sealed, &mut one.s3_token_sealed])
                     .collect()
             }),
             Some(Place::Seed(())) => swap(txn, &KEKS, (), blob, |it| vec![&mut it.seed_sealed]),

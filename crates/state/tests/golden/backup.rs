@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palyra_state::backup::{Backups, Issuer, Restoration};
+use palyra_state::backup::{Backups, Issuer, Record, Restoration, Schedule, Step};
 use palyra_state::{Actor, Envelope};
 
 use super::records::{add, id, text};
@@ -17,8 +17,28 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         newest: backup::stored(3, 0).backup,
         tried_at: 4,
         exported_at: 5,
+        ..Backups::default()
     };
     add(all, "backups", &known);
+    let schedule = Schedule {
+        s3_token_sealed: "token".into(),
+        s3_virtual_host: true,
+        s3_ca: text("pem"),
+        ..backup::schedule()
+    };
+    let known = Backups {
+        schedule: Some(schedule),
+        failed_step: Step::Trial.into(),
+        unexported_since: 6,
+        ..known
+    };
+    add(all, "backups.level_5", &known);
+    let retry = Record {
+        failed_step: Step::Prune.into(),
+        is_retry: true,
+        ..backup::stored(1, 4)
+    };
+    add(all, "backups.retry", &retry);
     add(
         all,
         "restoration",

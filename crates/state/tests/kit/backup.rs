@@ -71,6 +71,7 @@ pub fn schedule() -> Schedule {
         s3_region: "north".to_owned(),
         s3_access_key: "key".to_owned(),
         s3_secret_sealed: "sealed".into(),
+        ..Schedule::default()
     }
 }
 
@@ -85,7 +86,7 @@ pub fn stored(index: u64, revision: u64) -> Record {
         backup: Some(backup),
         tried: true,
         revision,
-        failure: String::new(),
+        ..Record::default()
     }
 }
 

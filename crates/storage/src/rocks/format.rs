@@ -32,10 +32,15 @@ pub(super) struct Lock {
 /// Makes sure that `dir` is a data folder that this release may open and that nobody else has open; creates
 /// it when there is none.
 pub(super) fn prepare(dir: &Path) -> Result<Lock> {
-    let io = |during| move |error: std::io::Error| EngineError::from_io(dir, during, &error);
     // Only its owner: the state holds who may do what, and sealed secrets.
     let create = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    create.map_err(io("creating the data folder"))?;
+    create.map_err(|error| EngineError::from_io(dir, "creating the data folder", &error))?;
+    lock(dir, true)
+}
+
+/// Checks and locks an existing data folder. Without `writes`, nothing is written and other readers are admitted.
+pub(super) fn lock(dir: &Path, writes: bool) -> Result<Lock> {
+    let io = |during| move |error: std::io::Error| EngineError::from_io(dir, during, &error);
     let data = holds_data(dir).map_err(io("listing the data folder"))?;
     for needed in [FILE, "CURRENT"] {
         if data && !dir.join(needed).exists() {
@@ -45,14 +50,19 @@ pub(super) fn prepare(dir: &Path) -> Result<Lock> {
             ));
         }
     }
-    if !dir.join(FILE).exists() {
+    if writes && !dir.join(FILE).exists() {
         mark(dir)?;
     }
     let read = io("reading the file FORMAT");
     // For writing too: on NFS, a lock that keeps others out is given on such a file only.
-    let open = File::options().read(true).write(true).open(dir.join(FILE));
+    let open = File::options().read(true).write(writes).open(dir.join(FILE));
     let mut file = open.map_err(read)?;
-    match file.try_lock() {
+    let locked = if writes {
+        file.try_lock()
+    } else {
+        file.try_lock_shared()
+    };
+    match locked {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
             return Err(EngineError::Locked {

@@ -67,10 +67,43 @@ impl RocksEngine {
     /// folder; `Corrupt` when its content contradicts itself, which includes a damaged record in the middle
     /// of the log; `Io` and `Full` from the operating system.
     pub fn open(dir: &Path, options: Options) -> Result<RocksEngine> {
-        let lock = format::prepare(dir)?;
+        RocksEngine::open_with(dir, options, format::prepare(dir)?, || {
+            DB::open_cf_descriptors(&options.database(), dir, options.families())
+        })
+    }
+
+    /// Opens `dir` without writing to it, so this works on a full or read-only disk. The log is replayed in memory.
+    ///
+    /// # Errors
+    /// As [`RocksEngine::open`].
+    pub fn open_read_only(dir: &Path, options: Options) -> Result<RocksEngine> {
+        RocksEngine::open_with(dir, options, format::lock(dir, false)?, || {
+            DB::open_cf_descriptors_read_only(&options.database(), dir, options.families(), false)
+        })
+    }
+
+    /// Opens `dir` and empties `family`, deleting all of its files. Deleting its keys and calling [`Engine::reclaim`]
+    /// would leave the files of level 0.
+    ///
+    /// # Errors
+    /// As [`RocksEngine::open`].
+    pub fn open_without(dir: &Path, options: Options, family: Family) -> Result<RocksEngine> {
+        RocksEngine::open_with(dir, options, format::prepare(dir)?, || {
+            let open = || DB::open_cf_descriptors(&options.database(), dir, options.families());
+            open()?.drop_cf(family.name())?;
+            // Opening creates the missing family and deletes files that no family uses.
+            open()
+        })
+    }
+
+    fn open_with(
+        dir: &Path,
+        options: Options,
+        lock: format::Lock,
+        open: impl FnOnce() -> Result<DB, rocksdb::Error>,
+    ) -> Result<RocksEngine> {
         wal::check(dir, || oldest_needed_log(dir, &options))?;
-        let db = DB::open_cf_descriptors(&options.database(), dir, options.families())
-            .map_err(|error| classify(dir, "opening the database", &error))?;
+        let db = open().map_err(|error| classify(dir, "opening the database", &error))?;
         let sequence = db.latest_sequence_number();
         tracing::debug!(folder = %dir.display(), sequence, "data folder opened");
         Ok(RocksEngine {

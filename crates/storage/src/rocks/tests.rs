@@ -463,3 +463,23 @@ fn a_database_that_takes_no_writes_is_seen_from_outside() {
     });
     assert_eq!(monitor.writes(), Calls { begun: 2, ended: 2 });
 }
+
+#[test]
+fn a_read_only_open_sees_unflushed_writes_and_changes_no_file() {
+    let dir = tempfile::tempdir().unwrap();
+    put(&open(dir.path()).unwrap(), b"key", b"value");
+    let files = || {
+        let entries = fs::read_dir(dir.path())
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        entries
+            .map(|path| (fs::read(&path).unwrap(), path))
+            .collect::<std::collections::BTreeSet<_>>()
+    };
+    let before = files();
+    let engine = RocksEngine::open_read_only(dir.path(), Options::default()).unwrap();
+    assert_eq!(engine.get(Family::State, b"key").unwrap().unwrap(), "value");
+    assert!(matches!(open(dir.path()), Err(EngineError::Locked { .. })));
+    drop(engine);
+    assert!(files() == before);
+}

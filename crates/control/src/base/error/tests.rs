@@ -45,6 +45,8 @@ fn all() -> Vec<Error> {
         Refusal::ShownOnce { what: text() },
         Refusal::WrongJoinProof,
         Refusal::DiskFull,
+        Refusal::Disk { cause: text() },
+        Refusal::BackupTarget { cause: text() },
         Refusal::WouldLoseMajority {
             replica_id: 1,
             voters_left: 2,

@@ -1,19 +1,36 @@
-//! The client against published signatures, a scripted store and SeaweedFS.
+//! The client against published signatures, a scripted store, a strict one and SeaweedFS.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
+use super::mock::{BUCKET, Mock};
 use super::*;
+
+fn at(endpoint: &str) -> Settings<'_> {
+    Settings {
+        endpoint,
+        bucket: BUCKET,
+        access_key: "a",
+        secret_key: "s",
+        ..Settings::default()
+    }
+}
 
 /// The examples "GET Bucket Lifecycle" and "List Objects" of the S3 API reference. Nothing is sent.
 #[test]
 fn signatures_are_the_published_ones() {
     let (host, secret) = (
-        "http://examplebucket.s3.amazonaws.com",
+        "http://s3.amazonaws.com",
         "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",
     );
-    let bucket = Bucket::new(host, "", "examplebucket", "AKIAIOSFODNN7EXAMPLE", secret).unwrap();
+    let bucket = Bucket::new(Settings {
+        bucket: "examplebucket",
+        secret_key: secret,
+        virtual_host: true,
+        ..at(host)
+    })
+    .unwrap();
     for (query, signature) in [
         (
             &[("lifecycle", "")][..],
@@ -25,20 +42,20 @@ fn signatures_are_the_published_ones() {
         ),
     ] {
         let request = bucket.signed(
-            &Method::GET,
-            "/",
-            query,
-            &sha256(b""),
+            &Call::new(Method::GET, "/", query),
             "2013-05-24T00:00:00Z".parse().unwrap(),
         );
-        let told = request.headers_ref().unwrap()["authorization"].to_str().unwrap();
+        let told = request.unwrap().headers()["authorization"]
+            .to_str()
+            .unwrap()
+            .to_owned();
         assert!(told.ends_with(signature), "{told}");
     }
 }
 
 #[test]
 fn endpoints_and_keys_that_mean_something_else_are_refused() {
-    let new = |endpoint| Bucket::new(endpoint, "", "b", "a", "s");
+    let new = |endpoint| Bucket::new(at(endpoint));
     for endpoint in [
         "ftp://h",
         "http://h/b",
@@ -49,7 +66,7 @@ fn endpoints_and_keys_that_mean_something_else_are_refused() {
         assert!(new(endpoint).is_err(), "{endpoint}");
     }
     let bucket = new(" HTTP://H:80/\n").unwrap();
-    assert_eq!(bucket.authority, "h");
+    assert_eq!(bucket.host().1, "h");
     for key in ["", "/a", "a/../b"] {
         assert!(bucket.path(key).is_err(), "{key}");
     }
@@ -69,7 +86,7 @@ async fn scripted(answers: &'static [(u16, &str)]) -> (Bucket, Arc<Mutex<Vec<Str
         (StatusCode::from_u16(status).unwrap(), [("etag", "t")], text)
     });
     tokio::spawn(axum::serve(socket, store).into_future());
-    (Bucket::new(&endpoint, "", "b", "a", "s").unwrap(), requests)
+    (Bucket::new(at(&endpoint)).unwrap(), requests)
 }
 
 #[tokio::test]
@@ -96,7 +113,7 @@ async fn an_upload_that_fails_under_status_200_is_aborted() {
         (200, ""),
         (
             200,
-            "<Error><Code>InternalError</Code><Message>No room</Message></Error>",
+            "<Error><Code>InvalidPart</Code><Message>No room</Message></Error>",
         ),
         (204, ""),
     ])
@@ -105,10 +122,152 @@ async fn an_upload_that_fails_under_status_200_is_aborted() {
     file.as_file().set_len(PART + 1).unwrap();
     let error = bucket.put("k", file.path()).await.unwrap_err();
     assert!(
-        format!("{error:#}").ends_with("InternalError: No room"),
+        format!("{error:#}").ends_with("InvalidPart: No room"),
         "{error:#}"
     );
-    assert_eq!(requests.lock().unwrap()[4], "DELETE /b/k?uploadId=u");
+    assert_eq!(requests.lock().unwrap()[4], "DELETE /127/k?uploadId=u");
+}
+
+#[tokio::test]
+async fn an_upload_is_retried_after_the_errors_that_sdks_retry() {
+    let (bucket, requests) = scripted(&[
+        (200, "<UploadId>u</UploadId>"),
+        (400, "<Error><Code>RequestTimeout</Code></Error>"),
+        (503, ""),
+        (500, ""),
+        (429, ""),
+        (200, ""),
+        (200, ""),
+        (200, "<Error><Code>InternalError</Code></Error>"),
+        (200, " "),
+        (200, "<CompleteMultipartUploadResult/>"),
+        (501, ""),
+    ])
+    .await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(PART + 1).unwrap();
+    bucket.put("k", file.path()).await.unwrap();
+    bucket.delete("k").await.unwrap_err();
+    assert_eq!(requests.lock().unwrap().len(), 11);
+}
+
+/// Writes, lists, reads and deletes an object of `size` bytes. Returns the error, or "ok".
+async fn round_trip(settings: Settings<'_>, size: u64) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let (sent, got) = (dir.path().join("sent"), dir.path().join("got"));
+    std::fs::write(&sent, vec![7; size as usize]).unwrap();
+    let done = async {
+        let bucket = Bucket::new(settings)?;
+        bucket.put("p/k", &sent).await?;
+        assert_eq!(bucket.list("p/").await?, ["p/k"]);
+        bucket.get("p/k", &got).await?;
+        assert!(std::fs::read(&got)? == std::fs::read(&sent)?);
+        bucket.delete("p/k").await
+    };
+    done.await
+        .map_or_else(|error| format!("{error:#}"), |()| "ok".to_owned())
+}
+
+#[track_caller]
+fn says(text: &str, part: &str) {
+    assert!(text.contains(part), "{text}");
+}
+
+#[tokio::test]
+async fn a_bucket_with_object_lock_takes_whole_files_and_parts() {
+    let store = Mock::start(None).await;
+    for size in [1, PART + 1] {
+        assert_eq!(round_trip(at(&store.endpoint()), size).await, "ok");
+    }
+}
+
+#[tokio::test]
+async fn the_bucket_can_be_part_of_the_host_name() {
+    let store = Mock::start(None).await;
+    store.state().virtual_host = true;
+    let (by_address, by_name) = (store.endpoint(), format!("http://0.0.1:{}", store.port));
+    let hosted = |endpoint| Settings {
+        virtual_host: true,
+        ..at(endpoint)
+    };
+    says(&round_trip(at(&by_address), 1).await, "try --s3-virtual-host");
+    says(
+        &round_trip(hosted(&by_address), 1).await,
+        "needs an endpoint with a host name",
+    );
+    assert_eq!(round_trip(hosted(&by_name), 1).await, "ok");
+}
+
+#[tokio::test]
+async fn a_session_token_is_sent_and_signed() {
+    let store = Mock::start(None).await;
+    let (endpoint, session_token) = (store.endpoint(), "token/+=");
+    store.state().session_token = Some(session_token);
+    says(&round_trip(at(&endpoint), 1).await, "InvalidAccessKeyId");
+    assert_eq!(
+        round_trip(
+            Settings {
+                session_token,
+                ..at(&endpoint)
+            },
+            1
+        )
+        .await,
+        "ok"
+    );
+}
+
+#[tokio::test]
+async fn the_region_that_the_store_names_is_tried_once_and_then_reported() {
+    let store = Mock::start(None).await;
+    store.state().region = Some("eu-west-1");
+    assert_eq!(round_trip(at(&store.endpoint()), 1).await, "ok");
+    let moved = "<Error><Code>PermanentRedirect</Code><Region>eu-west-1</Region></Error>";
+    let (bucket, _) = scripted(vec![(301, moved); 2].leak()).await;
+    says(
+        &format!("{:#}", bucket.delete("k").await.unwrap_err()),
+        "--s3-region eu-west-1",
+    );
+}
+
+#[tokio::test]
+async fn a_private_ca_and_a_self_signed_certificate_are_trusted_when_given() {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+    let (ca_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let mut server = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    let mut authority = server.clone();
+    server.distinguished_name.push(rcgen::DnType::CommonName, "store");
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca = authority.self_signed(&ca_key).unwrap();
+    let issued = server
+        .signed_by(&key, &Issuer::from_params(&authority, &ca_key))
+        .unwrap();
+    for (certificate, key) in [(&issued, &key), (&ca, &ca_key)] {
+        let config = rustls::ServerConfig::builder_with_provider(palyra_pki::tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(
+                vec![certificate.der().clone()],
+                key.serialize_der().try_into().unwrap(),
+            );
+        let store = Mock::start(Some(Arc::new(config.unwrap()).into())).await;
+        let endpoint = format!("127.0.0.1:{}", store.port);
+        says(&round_trip(at(&endpoint), 1).await, "--s3-ca FILE");
+        assert_eq!(
+            round_trip(
+                Settings {
+                    ca: &ca.pem(),
+                    ..at(&endpoint)
+                },
+                1
+            )
+            .await,
+            "ok"
+        );
+    }
+    let plain = format!("127.0.0.1:{}", Mock::start(None).await.port);
+    says(&round_trip(at(&plain), 1).await, &format!("use http://{plain}"));
 }
 
 #[tokio::test]
@@ -135,7 +294,16 @@ async fn files_come_back_from_a_real_store() {
 }
 
 async fn round_trips(endpoint: &str, dir: &Path) {
-    let bucket = Bucket::new(endpoint, "", "files", "palyra", "palyra-secret").unwrap();
+    let with = |secret_key| {
+        Bucket::new(Settings {
+            bucket: "files",
+            access_key: "palyra",
+            secret_key,
+            ..at(endpoint)
+        })
+        .unwrap()
+    };
+    let bucket = with("palyra-secret");
     let (sent, got) = (dir.join("sent"), dir.join("got"));
     let keys = ["p/empty", "p/large", "p/ä +&<%'?#=:"];
     for (key, size) in keys.into_iter().zip([0, 2 * PART + 1, 1_000]) {
@@ -148,7 +316,7 @@ async fn round_trips(endpoint: &str, dir: &Path) {
     bucket.put("other", &sent).await.unwrap();
     assert_eq!(bucket.list("p/").await.unwrap(), keys);
     bucket.delete(keys[2]).await.unwrap();
-    let wrong = Bucket::new(endpoint, "", "files", "palyra", "wrong").unwrap();
+    let wrong = with("wrong");
     for (outcome, code) in [
         (bucket.get(keys[2], &got).await, "NoSuchKey"),
         (wrong.put("k", &sent).await, "SignatureDoesNotMatch"),

@@ -1,0 +1,121 @@
+//! Reads the replies of an S3 store: the few XML elements that are needed, and which errors are worth a retry.
+
+use std::time::Duration;
+
+use anyhow::anyhow;
+use http::{HeaderMap, StatusCode, header};
+
+/// Error codes that AWS's SDKs retry whatever the status is, and `BadDigest`, which means damage in transit.
+const TRANSIENT: [&str; 10] = [
+    "BadDigest",
+    "InternalError",
+    "PriorRequestNotComplete",
+    "RequestLimitExceeded",
+    "RequestTimeout",
+    "RequestTimeoutException",
+    "ServiceUnavailable",
+    "SlowDown",
+    "Throttling",
+    "ThrottlingException",
+];
+
+/// Why one attempt of a request failed.
+pub(super) struct Fault {
+    pub(super) error: anyhow::Error,
+    /// Whether the same request may succeed later.
+    pub(super) is_transient: bool,
+    /// The pause that the store asks for.
+    pub(super) retry_after: Duration,
+    /// The bucket's region, if the store names it.
+    pub(super) region: Option<String>,
+}
+
+impl Fault {
+    /// A failure of the network.
+    pub(super) fn transient(error: anyhow::Error) -> Fault {
+        Fault {
+            is_transient: true,
+            ..Fault::from(error)
+        }
+    }
+
+    /// An error reply.
+    pub(super) fn of(status: StatusCode, headers: &HeaderMap, xml: &str) -> Fault {
+        let header = |name: &str| headers.get(name)?.to_str().ok();
+        let [code, message] = ["Code", "Message"].map(|name| first(xml, name).unwrap_or_default());
+        let region = header("x-amz-bucket-region")
+            .map(str::to_owned)
+            .or_else(|| first(xml, "Region"))
+            .filter(|region| super::is_name(region));
+        let mut text = status.to_string();
+        for part in [&code, &message].into_iter().filter(|part| !part.is_empty()) {
+            text += &format!(": {part:.300}");
+        }
+        let is_misdirected = status.is_redirection() || code == "AuthorizationHeaderMalformed";
+        if let Some(region) = region.as_ref().filter(|_| is_misdirected) {
+            text +=
+                &format!("; the bucket is in {region}: give --s3-region {region} and that region's endpoint");
+        } else if code == "ExpiredToken" {
+            text += "; set the schedule again with new credentials";
+        } else if message.to_ascii_lowercase().contains("virtual") {
+            text += "; try --s3-virtual-host";
+        }
+        let seconds = header(header::RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
+        Fault {
+            error: anyhow!("the store answers {}", text.replace(char::is_control, " ")),
+            is_transient: matches!(status.as_u16(), 408 | 429 | 500 | 502..=504)
+                || TRANSIENT.contains(&code.as_str()),
+            retry_after: Duration::from_secs(seconds.unwrap_or(0)),
+            region,
+        }
+    }
+}
+
+impl From<anyhow::Error> for Fault {
+    fn from(error: anyhow::Error) -> Fault {
+        Fault {
+            error,
+            is_transient: false,
+            retry_after: Duration::ZERO,
+            region: None,
+        }
+    }
+}
+
+/// The text of the first element of a name.
+pub(super) fn first(xml: &str, name: &str) -> Option<String> {
+    elements(xml, name).into_iter().next()
+}
+
+/// The texts of all elements of a name. The elements read here have neither attributes nor children.
+pub(super) fn elements(xml: &str, name: &str) -> Vec<String> {
+    xml.split(&format!("<{name}>"))
+        .skip(1)
+        .filter_map(|rest| Some(unescape(rest.split_once('<')?.0)))
+        .collect()
+}
+
+fn unescape(text: &str) -> String {
+    let entity = |name: &str| match name {
+        "amp" => Some('&'),
+        "lt" => Some('<'),
+        "gt" => Some('>'),
+        "quot" => Some('"'),
+        "apos" => Some('\''),
+        _ => char::from_u32(match name.strip_prefix("#x") {
+            Some(digits) => u32::from_str_radix(digits, 16).ok()?,
+            None => name.strip_prefix('#')?.parse().ok()?,
+        }),
+    };
+    let mut pieces = text.split('&');
+    let mut plain = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let known = piece
+            .split_once(';')
+            .and_then(|(name, rest)| Some((entity(name)?, rest)));
+        let (character, rest) = known.unwrap_or(('&', piece));
+        plain.push(character);
+        plain.push_str(rest);
+    }
+    plain
+}
