@@ -72,6 +72,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} has less than 10% of its disk free.
           runbook: docs/alerts/PalyraDiskFilling.md
+      - alert: PalyraInodesLow
+        expr: palyra_disk_available_inodes / palyra_disk_size_inodes < 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} has less than 10% of its inodes free.
+          runbook: docs/alerts/PalyraInodesLow.md
       - alert: PalyraOpenFilesHigh
         expr: process_open_fds / process_max_fds > 0.8 and palyra_ready
         for: 5m
@@ -114,6 +121,20 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} sees more than a quarter of the nodes offline.
           runbook: docs/alerts/PalyraNodesOffline.md
+      - alert: PalyraBackupFailing
+        expr: palyra_backup_failing == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports that a step of the scheduled backup keeps failing.
+          runbook: docs/alerts/PalyraBackupFailing.md
+      - alert: PalyraBackupKeyNotExported
+        expr: palyra_backup_kek_unexported == 1 and palyra_backup_last_success_timestamp_seconds > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} knows no export of the key that opens the backups.
+          runbook: docs/alerts/PalyraBackupKeyNotExported.md
       - alert: PalyraBackupOverdue
         expr: time() - palyra_backup_last_success_timestamp_seconds > 2 * (palyra_backup_interval_seconds > 0)
         for: 30m

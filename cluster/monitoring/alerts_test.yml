@@ -133,6 +133,46 @@ tests:
               runbook: docs/alerts/PalyraDiskFilling.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_disk_available_inodes{job="palyra",instance="bad"}', values: 9+0x90}
+      - {series: 'palyra_disk_available_inodes{job="palyra",instance="good"}', values: 11+0x90}
+      - {series: 'palyra_disk_size_inodes{job="palyra",instance="bad"}', values: 100+0x90}
+      - {series: 'palyra_disk_size_inodes{job="palyra",instance="good"}', values: 100+0x90}
+    alert_rule_test:
+      - alertname: PalyraInodesLow
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad has less than 10% of its inodes free.
+              runbook: docs/alerts/PalyraInodesLow.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_backup_failing{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_backup_failing{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraBackupFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad reports that a step of the scheduled backup keeps failing.
+              runbook: docs/alerts/PalyraBackupFailing.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_backup_kek_unexported{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_backup_kek_unexported{job="palyra",instance="good"}', values: 1+0x90}
+      - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="bad"}', values: 5+0x90}
+      - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraBackupKeyNotExported
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad knows no export of the key that opens the backups.
+              runbook: docs/alerts/PalyraBackupKeyNotExported.md
+  - interval: 1m
+    input_series:
       - {series: 'process_open_fds{job="palyra",instance="bad"}', values: 900+0x90}
       - {series: 'process_open_fds{job="palyra",instance="good"}', values: 700+0x90}
       - {series: 'process_max_fds{job="palyra",instance="bad"}', values: 1024+0x90}
