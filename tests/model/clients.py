@@ -38,6 +38,7 @@ def official(client):
     assert vectors[0] == vectors[1] != vectors[2] and sum(vectors[0]) == 1
     raises(openai.NotFoundError, client.responses.create, model="absent", input="a")
     raises(openai.BadRequestError, client.responses.create, model="echo", input="a", previous_response_id="x")
+    raises(openai.APIError, list, client.responses.create(model="echo", input="/break 1", stream=True))
     raises(openai.APIError, list, client.chat.completions.create(model="echo", messages=asking("/break 1"), stream=True))
     palyra("budget", "set", "none", "--requests", "0", "--per", "day")
     raises(openai.RateLimitError, client.embeddings.create, model="echo", input="a")

@@ -19,15 +19,16 @@ class Provider(BaseHTTPRequestHandler):
         self.wfile.write(f"data:{json.dumps(chunk)}\r\n\r\n".encode())
 
     def refuse(self, status):
-        body = json.dumps({"error": {"message": self.headers["Authorization"][:-1], "code": "theirs"}}).encode()
+        body = json.dumps({"error": {"message": self.headers.get("Authorization", "")[:-1], "code": "theirs"}}).encode()
         self.send_response(status)
         self.send_header("Content-Length", len(body))
+        self.send_header("retry-after-ms", "30000")
         self.end_headers()
         self.wfile.write(body)
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        asked.append((self.path, self.headers["Authorization"], body))
+        asked.append((self.path, self.headers, body))
         prompt = body["messages"][0]["content"]
         if prompt.isdigit():
             return self.refuse(int(prompt))
@@ -49,7 +50,8 @@ class Provider(BaseHTTPRequestHandler):
 
 def key_and_fields_pass():
     answer = json.load(chat("mock", "hello", top_k=3))
-    path, key, body = asked[-1]
+    path, headers, body = asked[-1]
+    key = headers["Authorization"]
     assert (path, key, body["model"], body["top_k"]) == ("/v1/chat/completions", "Bearer canary-key", "theirs", 3)
     assert (answer["model"], answer["novel"], answer["usage"]["total_tokens"]) == ("mock", 1, 7), answer
     assert json.load(chat("mock", "wordy", max_completion_tokens=1))["choices"][0]["message"]["content"] == "real"
@@ -65,14 +67,27 @@ def the_next_provider_answers_until_the_first_byte():
     assert error["code"] == "theirs" and "Bearer [redacted]" in error["message"], error
 
 
-def a_repetition_joins():
+def a_retry_joins():
     asked.clear()
-    first, second = chat("mock", "hold", stream=True), chat("mock", "hold", stream=True)
+    again = {"x-stainless-retry-count": "1"}
+    first, second = chat("mock", "hold", stream=True), chat("mock", "hold", stream=True, headers=again)
     released.set()
     events = first.read()
-    retry = chat("mock", "hold", stream=True, headers={"x-stainless-retry-count": "1"})
-    assert events == second.read() == retry.read() and len(asked) == 1
+    assert events == second.read() == chat("mock", "hold", stream=True, headers=again).read() and len(asked) == 1
     assert chat("mock", "hold", stream=True).read() != events
+
+
+def settings_reach_the_provider():
+    url = f"https://localhost:{sys.argv[1]}/deployments/d?api-version=2024-10-21"
+    settings = ["--omit", "stream_options", "--header", "X-Title: shop", "--pass-header", "Anthropic-Beta"]
+    palyra("provider", "set", "odd", "--url", url, "--loopback", "--model", "odd", *settings)
+    (listed,) = [item for item in palyra("provider", "ls")["items"] if item["name"] == "odd"]
+    assert (listed["url"], listed["settings"]["headers"]) == (url, ["x-title: shop"]), listed
+    assert chat("odd", "hello", headers={"anthropic-beta": "b"}).status == 200
+    path, headers, body = asked[-1]
+    assert path == "/deployments/d/chat/completions?api-version=2024-10-21" and "stream_options" not in body
+    assert [headers[name] for name in ["X-Title", "Anthropic-Beta", "Authorization"]] == ["shop", "b", None]
+    assert chat("odd", "503").headers["retry-after"] == "30"
 
 
 def a_client_that_hangs_up_stops_the_provider_and_pays():
@@ -88,5 +103,6 @@ server.socket = tls.wrap_socket(server.socket, server_side=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 key_and_fields_pass()
 the_next_provider_answers_until_the_first_byte()
-a_repetition_joins()
+a_retry_joins()
+settings_reach_the_provider()
 a_client_that_hangs_up_stops_the_provider_and_pays()

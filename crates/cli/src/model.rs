@@ -1,6 +1,7 @@
 //! `palyra model`: the cluster's language models, from this machine.
 
 pub(crate) mod budget;
+mod call;
 pub(crate) mod project;
 pub(crate) mod provider;
 mod proxy;
@@ -10,7 +11,7 @@ use std::path::Path;
 
 use clap::Subcommand;
 use palyra_client::{Class, Client};
-use palyra_openai::{Decoder, text};
+use palyra_openai::{Decoder, Ending, text, text_of};
 use palyra_proto::model::v1 as wire;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -127,28 +128,62 @@ async fn list(global: &Global, client: &Client) -> Result {
     global.out().list(&all, answer.read.into())
 }
 
+/// What the objects of an answer say about its completeness.
+#[derive(Default)]
+struct Outcome {
+    has_text: bool,
+    is_refusal: bool,
+    reason: String,
+    cut: Option<String>,
+}
+
+impl Outcome {
+    /// Takes note of a chunk or a whole completion, and returns its text.
+    fn add(&mut self, object: &Value) -> String {
+        let choice = &object["choices"][0];
+        let message = choice.get("delta").unwrap_or(&choice["message"]);
+        let written = text_of(&message["content"]) + text(&message["refusal"]);
+        self.has_text |= !written.is_empty();
+        self.is_refusal |= !text(&message["refusal"]).is_empty();
+        if let Some(reason) = choice["finish_reason"].as_str() {
+            reason.clone_into(&mut self.reason);
+        }
+        if let Some(cause) = object[palyra_openai::CUT].as_str() {
+            self.cut = Some(cause.to_owned());
+        }
+        written
+    }
+
+    /// Why the answer is not a whole one.
+    fn problem(&self) -> Option<String> {
+        Some(match Ending::of(&self.reason) {
+            Ending::Length => {
+                let cause = self.cut.as_deref().unwrap_or("it is as long as the model allows");
+                format!("the answer was cut: {cause}")
+            }
+            Ending::Filtered => "the provider has withheld the answer or a part of it".to_owned(),
+            Ending::Failed => format!("the provider ended the answer with the reason `{}`", self.reason),
+            Ending::Complete if self.is_refusal => "the model has refused to answer".to_owned(),
+            Ending::Complete if !self.has_text => {
+                "the answer has no text; -o json shows all of it".to_owned()
+            }
+            Ending::Complete => return None,
+        })
+    }
+}
+
 async fn ask(global: &Global, client: &Client, call: wire::CallModelRequest) -> Result {
-    let mut pieces = client.call_model(call).await?;
+    let mut pieces = call::Call::start(client.clone(), call).await?;
     let first = pieces.next().await?.unwrap_or_default();
     let mut decoder = Decoder::new(first.headers.get("content-type").map_or("", String::as_str));
-    let (mut body, mut cut) = (Some(first.body), None);
+    let (mut body, mut outcome) = (Some(first.body), Outcome::default());
     loop {
         let objects = decoder
             .push(body.as_deref())
             .map_err(|cause| Failure::local(Class::Internal, cause, "ask again"))?;
         for object in objects {
             refuse_error(first.status, &object)?;
-            global.out().plain(
-                &object,
-                &printable(text(&object["choices"][0]["delta"]["content"])),
-            )?;
-            if object["choices"][0]["finish_reason"] == "length" {
-                cut = Some(printable(
-                    object[palyra_openai::CUT]
-                        .as_str()
-                        .unwrap_or("it is as long as the model allows"),
-                ));
-            }
+            global.out().plain(&object, &printable(&outcome.add(&object)))?;
         }
         if body.is_none() {
             break;
@@ -158,8 +193,8 @@ async fn ask(global: &Global, client: &Client, call: wire::CallModelRequest) -> 
     if global.output.is_table() {
         global.out().write("\n")?;
     }
-    if let Some(cause) = cut {
-        note(&format!("the answer was cut: {cause}"));
+    if let Some(problem) = outcome.problem() {
+        note(&printable(&problem));
         return Err(Failure::Silent(PARTIAL));
     }
     Ok(())
@@ -169,7 +204,8 @@ fn refuse_error(status: u32, object: &Value) -> Result {
     let Some(told) = object["error"]["message"].as_str() else {
         return Ok(());
     };
-    let class = match status {
+    // An error in a stream has its status in the event.
+    let class = match object["status"].as_u64().unwrap_or(status.into()) {
         400 | 413 | 422 => Class::Invalid,
         401 | 403 => Class::Denied,
         404 => Class::NotFound,
@@ -184,7 +220,7 @@ fn refuse_error(status: u32, object: &Value) -> Result {
             Some((code, (cause, next))) => palyra_client::Error::new(class, code, cause)
                 .with_next(next)
                 .into(),
-            None => Failure::local(class, told, "change the question"),
+            None => Failure::local(class, printable(told), "change the question"),
         },
     )
 }
@@ -202,4 +238,37 @@ fn show_change(global: &Global, what: &str, name: &str, change: wire::SettingCha
     global
         .out()
         .one(&json!({ "name": name }), change.write.into(), &[(what, name)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ask_prints_all_text_and_reports_incomplete_answers() {
+        let parts = json!([{"type": "thinking", "thinking": "hm"}, {"type": "text", "text": "42"}]);
+        for (message, reason, printed, problem) in [
+            (json!({"content": parts}), "stop", "42", ""),
+            (
+                json!({"content": "The disk"}),
+                "insufficient_system_resource",
+                "The disk",
+                "insufficient_system",
+            ),
+            (json!({"refusal": "No."}), "stop", "No.", "refused"),
+            (json!({}), "stop", "", "no text"),
+            (json!({}), "content_filter", "", "withheld"),
+        ] {
+            for field in ["delta", "message"] {
+                let mut outcome = Outcome::default();
+                let object = json!({"choices": [{field: message, "finish_reason": reason}]});
+                assert_eq!(outcome.add(&object), printed);
+                let found = outcome.problem().unwrap_or_default();
+                assert!(
+                    found.contains(problem) && found.is_empty() == problem.is_empty(),
+                    "{found}"
+                );
+            }
+        }
+    }
 }

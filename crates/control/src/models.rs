@@ -3,8 +3,10 @@
 //! Invariant: the first piece is awaited before the call is answered, so a client may go elsewhere until then.
 
 mod budgets;
+mod output;
 mod providers;
 mod relay;
+mod settings;
 mod upstream;
 
 use std::collections::BTreeMap;
@@ -33,6 +35,8 @@ pub(crate) struct Order {
     pub(crate) actor: Actor,
     pub(crate) project: String,
     pub(crate) task_id: Option<Id>,
+    /// The client's headers, by lower-case name.
+    pub(crate) headers: BTreeMap<String, String>,
 }
 
 impl Control {
@@ -75,6 +79,7 @@ impl Control {
             actor,
             project: providers::name_of(&call.project),
             task_id: None,
+            headers: call.headers,
         };
         let pieces = self.join_call(
             Digest::of(key.as_bytes()),
@@ -107,7 +112,7 @@ impl Control {
         admitted.fuse().boxed()
     }
 
-    /// The pieces of the call under this key, which begins now unless it is known.
+    /// The pieces of the call under this key, which begins now unless this is a retry of a known one.
     pub(crate) fn join_call(
         &self,
         key: Digest,

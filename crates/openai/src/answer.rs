@@ -4,7 +4,18 @@ use serde_json::{Value, json};
 
 use crate::completion::Completion;
 use crate::responses::Response;
-use crate::{Request, Route, embeddings, items, objects, take, tokens_of_chunk};
+use crate::{Request, Route, embeddings, is_blank, items, objects, take, tokens_of_chunk};
+
+/// Fields that every chunk has. A chunk without choices is passed on only if it has others.
+const ROUTINE: [&str; 7] = [
+    "id",
+    "object",
+    "created",
+    "model",
+    "system_fingerprint",
+    "service_tier",
+    "obfuscation",
+];
 
 /// One provider's answer to a request.
 #[derive(Debug)]
@@ -17,6 +28,8 @@ pub struct Answer<'a> {
     embeddings: Value,
     /// The provider's newest report.
     usage: Value,
+    /// The chunk that had the report and no choices. Only a client that asked for the usage expects one.
+    trailer: Value,
     /// The estimate of the chunks so far.
     counted: u32,
     /// The chunks so far that had any text.
@@ -38,6 +51,7 @@ impl<'a> Answer<'a> {
             response: Response::new(request, call_id, created),
             embeddings: Value::Null,
             usage: Value::Null,
+            trailer: json!({}),
             counted: 0,
             written: 0,
             is_cut: false,
@@ -48,7 +62,8 @@ impl<'a> Answer<'a> {
     /// Takes an object of the provider, and returns the events for a client that streams.
     pub fn push(&mut self, mut chunk: Value) -> String {
         let usage = take(&mut chunk, "usage");
-        if usage.is_object() {
+        let has_usage = usage.is_object();
+        if has_usage {
             self.usage = usage;
         }
         chunk["model"] = self.request.model.as_str().into();
@@ -60,12 +75,14 @@ impl<'a> Answer<'a> {
         for choice in objects(chunk.get_mut("choices")).filter(|choice| choice["delta"].is_null()) {
             choice["delta"] = take(choice, "message");
         }
-        self.counted = self.counted.saturating_add(tokens_of_chunk(&chunk));
-        self.written += tokens_of_chunk(&chunk).min(1);
+        let tokens = tokens_of_chunk(&chunk);
+        self.counted = self.counted.saturating_add(tokens);
+        self.written += tokens.min(1);
         self.label(&mut chunk);
         self.completion.add(&mut chunk);
         let events = match items(&chunk["choices"]) {
-            [] => String::new(),
+            [] if self.request.route == Route::Responses => String::new(),
+            [] => self.without_choices(chunk, has_usage),
             [first, ..] if self.request.route == Route::Responses => self.response.add(&first["delta"]),
             _ => self.chat_events(chunk),
         };
@@ -77,6 +94,29 @@ impl<'a> Answer<'a> {
         } else {
             std::mem::take(&mut self.held)
         }
+    }
+
+    fn without_choices(&mut self, mut chunk: Value, has_usage: bool) -> String {
+        chunk["choices"] = json!([]);
+        let mut fields = chunk.as_object().into_iter().flatten();
+        if has_usage {
+            self.trailer = chunk;
+        } else if fields.any(|(name, value)| !ROUTINE.contains(&name.as_str()) && !is_blank(value)) {
+            return self.event(chunk);
+        }
+        String::new()
+    }
+
+    /// Whether the provider has written anything.
+    #[must_use]
+    pub fn has_begun(&self) -> bool {
+        self.counted > 0
+    }
+
+    /// Whether the provider has ended the answer at a token limit.
+    #[must_use]
+    pub fn has_reached_limit(&self) -> bool {
+        self.completion.has_reached_limit()
     }
 
     fn label(&self, chunk: &mut Value) {
@@ -146,7 +186,7 @@ impl<'a> Answer<'a> {
 
     /// The last events, or the whole body. An answer with a cause for its `cut` ends as one that is too long.
     pub fn end(&mut self, cut: Option<&str>) -> String {
-        self.is_cut = cut.is_some();
+        self.is_cut = cut.is_some() && !self.has_reached_limit();
         if self.request.route == Route::Embeddings {
             embeddings::encode(
                 &mut self.embeddings,
@@ -176,7 +216,9 @@ impl<'a> Answer<'a> {
             };
         }
         if self.request.body["stream_options"]["include_usage"] == true {
-            events += &self.event(json!({"choices": [], "usage": whole["usage"]}));
+            let mut trailer = self.trailer.take();
+            (trailer["choices"], trailer["usage"]) = (json!([]), whole["usage"].clone());
+            events += &self.event(trailer);
         }
         if self.request.streams {
             events + "data: [DONE]\n\n"

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use crate::{objects, take, text};
-
-/// Fields of a delta that providers repeat, and that are not joined like its texts.
-pub(crate) const LABELS: [&str; 3] = ["role", "id", "type"];
+use crate::join::Joined;
+use crate::message::flatten_content;
+use crate::{Ending, is_blank, objects, take, text};
 
 #[derive(Debug, Default)]
 pub(crate) struct Completion {
@@ -18,10 +17,10 @@ pub(crate) struct Completion {
 #[derive(Debug, Default)]
 struct Choice {
     fields: Map<String, Value>,
-    message: Value,
-    logprobs: Value,
+    message: Joined,
+    logprobs: Joined,
     /// Each call with the index that the provider gave it.
-    calls: Vec<(Value, Value)>,
+    calls: Vec<(Value, Joined)>,
 }
 
 impl Completion {
@@ -54,6 +53,15 @@ impl Completion {
             .collect()
     }
 
+    /// Whether a choice has ended at a token limit.
+    pub(crate) fn has_reached_limit(&self) -> bool {
+        let mut reasons = self
+            .choices
+            .values()
+            .filter_map(|choice| choice.fields.get("finish_reason"));
+        reasons.any(|reason| Ending::of(text(reason)) == Ending::Length)
+    }
+
     pub(crate) fn whole(&self, usage: Value) -> Value {
         let mut whole = Value::Object(self.fields.clone());
         whole["object"] = "chat.completion".into();
@@ -68,16 +76,20 @@ impl Choice {
         let mut delta = Some(take(choice, "delta"))
             .filter(Value::is_object)
             .unwrap_or_else(|| json!({}));
-        if self.message.is_null() {
+        if matches!(self.message, Joined::Empty) {
             delta["role"] = "assistant".into();
         } else {
             take(&mut delta, "role");
         }
+        flatten_content(&mut delta);
         let mut calls = take(&mut delta, "tool_calls");
-        join(&mut self.message, &delta);
-        let calls: Vec<_> = objects(Some(&mut calls))
+        self.message.add("", &delta);
+        let mut calls: Vec<_> = objects(Some(&mut calls))
             .map(|call| self.add_call(call.take(), call_prefix))
             .collect();
+        if Ending::of(text(&choice["finish_reason"])) == Ending::Complete {
+            self.fill_arguments(&mut calls);
+        }
         if !calls.is_empty() {
             delta["tool_calls"] = calls.into();
         }
@@ -86,9 +98,27 @@ impl Choice {
             "stop" if !self.calls.is_empty() => "tool_calls".into(),
             other => other.into(),
         };
-        join(&mut self.logprobs, &choice["logprobs"]);
+        self.logprobs.add("", &choice["logprobs"]);
         keep_newest(&mut self.fields, choice, "logprobs");
         choice["delta"] = delta;
+    }
+
+    /// Gives `{}` to each call without arguments, in `deltas` too. Clients and providers parse the arguments as JSON.
+    fn fill_arguments(&mut self, deltas: &mut Vec<Value>) {
+        let filling = json!({"function": {"arguments": "{}"}});
+        for (at, (_, call)) in self.calls.iter_mut().enumerate() {
+            if matches!(call.field("function").field("arguments"), Joined::Text { all, .. } if all.trim().is_empty())
+            {
+                call.add("", &filling);
+                match deltas
+                    .iter_mut()
+                    .rfind(|delta| delta["index"] == at && delta["function"].is_object())
+                {
+                    Some(delta) => delta["function"]["arguments"] = "{}".into(),
+                    None => deltas.push(json!({"index": at, "function": filling["function"]})),
+                }
+            }
+        }
     }
 
     /// Clients join every text of a call, so only its first delta may have the id, the type and the name.
@@ -100,12 +130,12 @@ impl Choice {
         );
         let is_named = !text(&call["function"]["name"]).is_empty();
         // Some providers give all calls one index or none, and tell them apart by id or by their naming a function.
-        let begins_another = |known: &Value| {
+        let begins_another = |known: &Joined| {
             is_named
                 && if text(&id).is_empty() {
                     index.is_null()
                 } else {
-                    known["id"] != id
+                    known.field("id").text() != text(&id)
                 }
         };
         let found = self
@@ -124,10 +154,10 @@ impl Choice {
             } else {
                 kind
             };
-            self.calls.push((index, Value::Null));
+            self.calls.push((index, Joined::Empty));
         }
         if let Some(function) = call.get_mut("function").filter(|function| function.is_object()) {
-            if !is_named || function["name"] == self.calls[at].1["function"]["name"] {
+            if !is_named || function["name"] == self.calls[at].1.field("function").field("name").text() {
                 take(function, "name");
             }
             function["arguments"] = match function["arguments"].take() {
@@ -136,45 +166,29 @@ impl Choice {
                 parsed => parsed.to_string().into(),
             };
         }
-        join(&mut self.calls[at].1, &call);
+        self.calls[at].1.add("", &call);
         call["index"] = at.into();
         call
     }
 
     fn whole(&self) -> Value {
-        let (mut whole, mut message) = (Value::Object(self.fields.clone()), json!({"content": null}));
-        join(&mut message, &self.message);
+        let (mut whole, mut message) = (Value::Object(self.fields.clone()), self.message.to_value());
+        // The channel labels a delta. Groq, which sends it, has none in a message and refuses it in a history.
+        take(&mut message, "channel");
+        message["content"] = message["content"].take();
         if !self.calls.is_empty() {
-            message["tool_calls"] = self.calls.iter().map(|(_, call)| call.clone()).collect();
+            message["tool_calls"] = self.calls.iter().map(|(_, call)| call.to_value()).collect();
         }
         whole["message"] = message;
-        whole["logprobs"] = self.logprobs.clone();
+        whole["logprobs"] = self.logprobs.to_value();
         whole
     }
 }
 
 fn keep_newest(kept: &mut Map<String, Value>, object: &Value, except: &str) {
-    let given = object
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter(|(name, value)| *name != except && !value.is_null());
-    kept.extend(given.map(|(name, value)| (name.clone(), value.clone())));
-}
-
-fn join(whole: &mut Value, delta: &Value) {
-    match (whole, delta) {
-        (_, Value::Null) => {}
-        (Value::String(whole), Value::String(more)) => whole.push_str(more),
-        (Value::Array(whole), Value::Array(more)) => whole.extend_from_slice(more),
-        (Value::Object(whole), Value::Object(more)) => {
-            for (name, value) in more {
-                let known = whole.entry(name).or_insert(Value::Null);
-                if known.is_null() || !LABELS.contains(&name.as_str()) {
-                    join(known, value);
-                }
-            }
+    for (name, value) in object.as_object().into_iter().flatten() {
+        if name != except && !value.is_null() && !(is_blank(value) && kept.contains_key(name)) {
+            kept.insert(name.clone(), value.clone());
         }
-        (whole, delta) => *whole = delta.clone(),
     }
 }

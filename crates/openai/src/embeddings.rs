@@ -1,4 +1,4 @@
-//! Embeddings in the encoding that the client asked for, which some providers ignore.
+//! Embeddings in the encoding that the client asked for, each with its index.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
@@ -7,7 +7,12 @@ use crate::objects;
 
 /// Base64 holds little-endian floats of 32 bits.
 pub(crate) fn encode(answer: &mut Value, as_base64: bool) {
-    for vector in objects(answer.get_mut("data")).map(|item| &mut item["embedding"]) {
+    for (index, item) in objects(answer.get_mut("data")).enumerate() {
+        // Gemini leaves out the index 0.
+        if item["index"].is_null() {
+            item["index"] = index.into();
+        }
+        let vector = &mut item["embedding"];
         match vector {
             Value::Array(numbers) if as_base64 => {
                 let bytes = numbers

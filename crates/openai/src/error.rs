@@ -3,6 +3,8 @@
 use palyra_proto::model::v1::CallModelResponse;
 use serde_json::{Value, json};
 
+use crate::{Route, responses};
+
 /// A refusal or failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
@@ -14,6 +16,8 @@ pub struct ApiError {
     pub message: String,
     /// Seconds after which a retry may succeed; none when it would not.
     pub retry_after: Option<u64>,
+    /// Further fields of the error object, from a provider.
+    pub fields: Vec<(String, Value)>,
 }
 
 impl ApiError {
@@ -24,6 +28,7 @@ impl ApiError {
             code: code.to_owned(),
             message: message.into(),
             retry_after: (status >= 500).then_some(1),
+            fields: Vec::new(),
         }
     }
 
@@ -54,15 +59,81 @@ impl ApiError {
             500.. => "server_error",
             _ => "invalid_request_error",
         };
-        json!({"error": {"message": self.message, "type": kind, "param": null, "code": self.code}})
+        let mut error = json!({"message": self.message, "type": kind, "param": null, "code": self.code});
+        for (name, value) in &self.fields {
+            error[name] = value.clone();
+        }
+        json!({"error": error})
+    }
+}
+
+/// Follows a stream on its way to the client, so that it can end the stream with an error at any point.
+#[derive(Debug)]
+pub struct StreamEnd {
+    is_response: bool,
+    /// The response as its first event had it.
+    response: Value,
+    /// The number of the next event.
+    sequence: u64,
+}
+
+impl StreamEnd {
+    /// For a stream of this route.
+    #[must_use]
+    pub fn new(route: Option<Route>) -> StreamEnd {
+        StreamEnd {
+            is_response: route == Some(Route::Responses),
+            response: json!({"object": "response", "output": []}),
+            sequence: 0,
+        }
     }
 
-    /// The last event of a stream, which readers of chunks and of responses both understand.
+    /// Takes note of a piece that the client gets.
+    pub fn observe(&mut self, piece: &[u8]) {
+        if !self.is_response {
+            return;
+        }
+        let piece = String::from_utf8_lossy(piece);
+        let first = piece
+            .strip_prefix("event: response.created\ndata: ")
+            .and_then(|rest| rest.lines().next());
+        if let Some(first) = first.and_then(|data| serde_json::from_str::<Value>(data).ok())
+            && first["response"].is_object()
+        {
+            self.response = first["response"].clone();
+        }
+        let number = |line: &str| {
+            line.strip_suffix('}')?
+                .rsplit_once("\"sequence_number\":")?
+                .1
+                .parse::<u64>()
+                .ok()
+        };
+        if let Some(last) = piece.lines().rev().find_map(number) {
+            self.sequence = last.saturating_add(1);
+        }
+    }
+
+    /// The last events. They have the error's status, since the stream's own was 200.
     #[must_use]
-    pub fn to_event(&self) -> String {
-        let error = &self.to_json()["error"];
-        let event = json!({"type": "error", "code": self.code, "message": self.message, "error": error});
-        format!("data: {event}\n\n")
+    pub fn fail(&self, error: &ApiError) -> String {
+        let details = &error.to_json()["error"];
+        let event = json!({
+            "type": "error", "code": error.code, "message": error.message, "param": details["param"],
+            "status": error.status, "retry_after": error.retry_after, "error": details,
+        });
+        if !self.is_response {
+            return format!("data: {event}\n\n");
+        }
+        let mut response = self.response.clone();
+        response["status"] = "failed".into();
+        response["error"] = json!({"code": error.code, "message": error.message});
+        let failed = responses::event(
+            "response.failed",
+            json!({"response": response}),
+            self.sequence.saturating_add(1),
+        );
+        responses::event("error", event, self.sequence) + &failed
     }
 }
 

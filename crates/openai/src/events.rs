@@ -1,9 +1,11 @@
 //! A provider's body as JSON objects: one for each server-sent event, or one for a body that is no stream.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Bytes of one event or whole body: 2,048 embeddings of 3,072 dimensions fit, in base64.
 const OBJECT_MAX: usize = 64 << 20;
+/// Bytes of a body that is no JSON which an error quotes.
+const QUOTED_MAX: usize = 200;
 
 /// Takes a body in pieces of any size.
 #[derive(Debug, Default)]
@@ -12,6 +14,8 @@ pub struct Decoder {
     line: Vec<u8>,
     data: Vec<u8>,
     after_return: bool,
+    /// Whether the current event is marked as an error.
+    is_error: bool,
     is_done: bool,
 }
 
@@ -25,6 +29,12 @@ impl Decoder {
         }
     }
 
+    /// Whether the body is a stream of events.
+    #[must_use]
+    pub fn streams(&self) -> bool {
+        self.streams
+    }
+
     /// Whether `[DONE]` has come.
     #[must_use]
     pub fn is_done(&self) -> bool {
@@ -34,9 +44,11 @@ impl Decoder {
     /// The objects that this piece completes; `None` stands for the end of the body.
     ///
     /// # Errors
-    /// When one is too large, or no JSON object.
+    /// When one is too large, or no JSON object. The error may quote the body.
     pub fn push(&mut self, piece: Option<&[u8]>) -> Result<Vec<Value>, String> {
         let mut found = Vec::new();
+        // Some servers send events under another content type.
+        self.streams |= self.data.is_empty() && piece.is_some_and(|piece| piece.starts_with(b"data:"));
         match piece {
             Some(piece) if !self.streams => self.data.extend(piece),
             Some(piece) => {
@@ -61,24 +73,40 @@ impl Decoder {
 
     fn end_line(&mut self) -> Result<Option<Value>, String> {
         let line = std::mem::take(&mut self.line);
-        if let Some(data) = without_mark(&line).strip_prefix(b"data:") {
+        let field = without_mark(&line);
+        // Some servers send an error as a field `error`, or as JSON without a field's name.
+        let error = field.strip_prefix(b"error:");
+        let bare = Some(field).filter(|field| field.starts_with(b"{"));
+        if let Some(data) = field.strip_prefix(b"data:").or(error).or(bare) {
             self.data.extend(data.iter().chain(b"\n"));
         }
-        if !line.is_empty() {
+        self.is_error |= error.is_some()
+            || field
+                .strip_prefix(b"event:")
+                .is_some_and(|name| name.trim_ascii() == b"error");
+        // An `error` field is complete without an empty line.
+        if !line.is_empty() && error.is_none() {
             return Ok(None);
         }
+        let is_error = std::mem::take(&mut self.is_error);
         match without_mark(&std::mem::take(&mut self.data)).trim_ascii() {
+            _ if self.is_done => Ok(None),
             // Some providers send their keep-alive comments as data.
             [] | [b':', ..] => Ok(None),
             b"[DONE]" => {
                 self.is_done = true;
                 Ok(None)
             }
-            data => match serde_json::from_slice(data) {
+            data => match serde_json::from_slice::<Value>(data) {
+                Ok(error) if is_error && error["error"].is_null() => Ok(Some(json!({"error": error}))),
                 Ok(object @ Value::Object(_)) => Ok(Some(object)),
                 // Some providers put their error into a list.
                 Ok(list) if list[0]["error"].is_object() => Ok(Some(list[0].clone())),
-                _ => Err("its answer is no JSON object".to_owned()),
+                _ if is_error => Ok(Some(json!({"error": String::from_utf8_lossy(data)}))),
+                _ => Err(format!(
+                    "its answer is no JSON object: {}",
+                    String::from_utf8_lossy(&data[..data.len().min(QUOTED_MAX)])
+                )),
             },
         }
     }

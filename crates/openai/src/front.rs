@@ -7,12 +7,49 @@ use http::{HeaderName, Response, StatusCode};
 use palyra_proto::model::v1::{CallModelRequest, CallModelResponse};
 use serde_json::Value;
 
-use crate::{ApiError, EVENT_STREAM, JSON};
+use crate::{ApiError, EVENT_STREAM, JSON, Route, StreamEnd};
 
 /// The paths that are read.
 pub const GET: [&str; 2] = ["/v1/models", "/v1/models/{*name}"];
 /// The paths that call a model.
 pub const POST: [&str; 3] = ["/v1/chat/completions", "/v1/responses", "/v1/embeddings"];
+
+/// The comment that keeps a silent stream open.
+pub const KEEP_ALIVE: &str = ": keep-alive\n\n";
+/// Headers that describe one connection or body.
+const HOP_HEADERS: [&str; 9] = [
+    "host",
+    "connection",
+    "keep-alive",
+    "upgrade",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "expect",
+    "accept-encoding",
+];
+
+/// Whether a header of this lower-case name may be set for a provider or forwarded to one. Headers with credentials may
+/// not: a provider's come from the vault, and a client's are for Palyra.
+#[must_use]
+pub fn is_forwardable(name: &str) -> bool {
+    let is_credential = name.split(['-', '_']).any(|word| {
+        [
+            "authorization",
+            "auth",
+            "key",
+            "apikey",
+            "token",
+            "secret",
+            "cookie",
+            "password",
+        ]
+        .contains(&word)
+    });
+    let is_reserved =
+        HOP_HEADERS.contains(&name) || name.starts_with("content-") || name.starts_with("proxy-");
+    name.parse::<HeaderName>().is_ok() && !is_credential && !is_reserved
+}
 
 /// The pieces of a response.
 pub type Pieces = BoxStream<'static, Result<CallModelResponse, ApiError>>;
@@ -27,6 +64,14 @@ pub fn call_of(parts: &Parts, body: Bytes) -> CallModelRequest {
             .map(|value| String::from_utf8_lossy(value.as_bytes()));
         value.unwrap_or_default().trim().to_owned()
     };
+    let all_values = |name: &HeaderName| {
+        let values = parts
+            .headers
+            .get_all(name)
+            .iter()
+            .filter_map(|value| value.to_str().ok());
+        (name.to_string(), values.collect::<Vec<_>>().join(","))
+    };
     // A model's name may have a slash, which clients escape.
     let path = parts.uri.path().trim_start_matches("/v1/").replace('+', "%2B");
     CallModelRequest {
@@ -36,6 +81,12 @@ pub fn call_of(parts: &Parts, body: Bytes) -> CallModelRequest {
         body,
         project: header("openai-project"),
         idempotency_key: header("idempotency-key"),
+        headers: parts
+            .headers
+            .keys()
+            .filter(|name| is_forwardable(name.as_str()))
+            .map(all_values)
+            .collect(),
         is_retry: header("x-stainless-retry-count")
             .parse()
             .is_ok_and(|count: u32| count > 0),
@@ -52,8 +103,9 @@ pub fn json(status: u16, body: &Value) -> CallModelResponse {
     }
 }
 
-/// The HTTP response. A later failure becomes the last event of a stream, and breaks any other body off.
+/// The HTTP response for `path`. A later failure becomes the last event of a stream, and breaks any other body off.
 pub async fn respond(
+    path: &str,
     called: Result<Pieces, ApiError>,
 ) -> Response<BoxStream<'static, Result<Bytes, String>>> {
     let (first, rest) = called
@@ -67,9 +119,14 @@ pub async fn respond(
         .headers
         .get("content-type")
         .is_some_and(|kind| kind == EVENT_STREAM);
+    let mut end = StreamEnd::new(Route::of(path.trim_start_matches("/v1/")).filter(|_| streams));
+    end.observe(&first.body);
     let rest = rest.map(move |piece| match piece {
-        Ok(piece) => Ok(piece.body),
-        Err(error) if streams => Ok(error.to_event().into()),
+        Ok(piece) => {
+            end.observe(&piece.body);
+            Ok(piece.body)
+        }
+        Err(error) if streams => Ok(end.fail(&error).into()),
         Err(error) => Err(error.message),
     });
     let mut response = Response::new(stream::iter([Ok(first.body)]).chain(rest).boxed());

@@ -4,10 +4,14 @@
 
 mod answer;
 mod completion;
+mod dialect;
 mod embeddings;
 mod error;
 mod events;
 pub mod front;
+mod join;
+mod message;
+mod provider_error;
 mod request;
 mod responses;
 pub mod test_provider;
@@ -16,8 +20,11 @@ mod tests;
 mod tokens;
 
 pub use answer::Answer;
-pub use error::ApiError;
+pub use dialect::{Dialect, LIMIT_FIELDS};
+pub use error::{ApiError, StreamEnd};
 pub use events::Decoder;
+pub use message::{Ending, text_of};
+pub use provider_error::{ErrorKind, ProviderError, redact, retry_after};
 pub use request::{Request, Route};
 pub use tokens::tokens_of_chunk;
 
@@ -41,6 +48,25 @@ pub fn items(value: &Value) -> &[Value] {
 #[must_use]
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+/// Whether a value is null, or an empty string, array or object.
+fn is_blank(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::String(all) => all.is_empty(),
+        Value::Array(all) => all.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        _ => false,
+    }
+}
+
+/// Appends to an array, which replaces any other value.
+fn push(list: &mut Value, entry: Value) {
+    match list {
+        Value::Array(all) => all.push(entry),
+        other => *other = vec![entry].into(),
+    }
 }
 
 /// The objects of an array. Indexing any other value for writing would panic.

@@ -1,6 +1,6 @@
-//! A client's request, and what a provider gets of it.
+//! A client's request, checked and estimated.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::events::without_mark;
 use crate::{ApiError, items, responses, text, tokens};
@@ -21,6 +21,19 @@ pub enum Route {
     Responses,
     /// `embeddings`.
     Embeddings,
+}
+
+impl Route {
+    /// The route of a path that follows `/v1/`.
+    #[must_use]
+    pub fn of(path: &str) -> Option<Route> {
+        match path {
+            "chat/completions" => Some(Route::Chat),
+            "responses" => Some(Route::Responses),
+            "embeddings" => Some(Route::Embeddings),
+            _ => None,
+        }
+    }
 }
 
 /// A checked request.
@@ -50,20 +63,14 @@ impl Request {
     /// # Errors
     /// What is wrong with it.
     pub fn parse(path: &str, body: &[u8]) -> Result<Request, ApiError> {
-        let route = match path {
-            "chat/completions" => Route::Chat,
-            "responses" => Route::Responses,
-            "embeddings" => Route::Embeddings,
-            _ => {
-                return Err(ApiError::new(
-                    404,
-                    "unknown_url",
-                    "use chat/completions, responses, embeddings or models",
-                ));
-            }
-        };
-        let footprint =
-            COPIES * (body.len() + VALUE * body.iter().filter(|byte| b",[{".contains(byte)).count());
+        let route = Route::of(path).ok_or_else(|| {
+            ApiError::new(
+                404,
+                "unknown_url",
+                "use chat/completions, responses, embeddings or models",
+            )
+        })?;
+        let footprint = COPIES * (body.len() + VALUE * values_in(body));
         let mut body: Value = serde_json::from_slice(without_mark(body))
             .map_err(|cause| ApiError::invalid(format!("the body is no JSON: {cause}")))?;
         let model = text(&body["model"]).trim().to_owned();
@@ -84,7 +91,7 @@ impl Request {
             Route::Embeddings if text(&body["input"]).is_empty() && items(&body["input"]).is_empty() => {
                 return Err(ApiError::invalid("`input` is a text or a list, and not empty"));
             }
-            Route::Embeddings => (tokens::of_prompt(&body) + 2 * items(&body["input"]).len(), 0),
+            Route::Embeddings => (tokens::of_embeddings(&body) + 2 * items(&body["input"]).len(), 0),
             _ if items(&body["messages"]).is_empty() => {
                 return Err(ApiError::invalid("`messages` is a list, and not empty"));
             }
@@ -104,22 +111,20 @@ impl Request {
             settings,
         })
     }
+}
 
-    /// Path and body for a provider. A chat always streams, so that it can be counted and stopped on its way.
-    #[must_use]
-    pub fn for_provider(&self, model: &str) -> (&'static str, Value) {
-        let mut body = self.body.clone();
-        body["model"] = model.into();
-        if self.route == Route::Embeddings {
-            return ("embeddings", body);
+/// An upper bound on the values in a JSON text: its commas and opening brackets outside of strings.
+pub(crate) fn values_in(json: &[u8]) -> usize {
+    let (mut values, mut in_string, mut bytes) = (0, false, json.iter());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => in_string = !in_string,
+            b',' | b'[' | b'{' if !in_string => values += 1,
+            _ => {}
         }
-        body["stream"] = true.into();
-        if !body["stream_options"].is_object() {
-            body["stream_options"] = json!({});
-        }
-        body["stream_options"]["include_usage"] = true.into();
-        ("chat/completions", body)
     }
+    values
 }
 
 pub(crate) fn max_tokens(chat: &Value) -> u64 {

@@ -6,6 +6,11 @@ use serde_json::{Value, json};
 
 use super::*;
 
+mod errors;
+mod joining;
+mod requests;
+mod responses;
+
 fn request(path: &str, mut body: Value) -> Request {
     body["model"] = "ours".into();
     if path == "chat/completions" {
@@ -47,9 +52,15 @@ fn events_are_read_wherever_the_pieces_end() {
 }
 
 #[test]
+fn events_are_read_under_any_content_type() {
+    let found = Decoder::new("text/plain").push(Some(b"data: {}\n\n"));
+    assert_eq!(found.unwrap(), [json!({})]);
+}
+
+#[test]
 fn unknown_fields_pass_both_ways() {
     let asked = request("chat/completions", json!({"top_k": 3}));
-    assert_eq!(asked.for_provider("theirs").1["top_k"], 3);
+    assert_eq!(Dialect::default().request(&asked, "theirs", None).1["top_k"], 3);
     let mut chunks = vec![delta(json!({"role": "assistant", "reasoning_content": "hm"})); 2];
     chunks.push(json!({"timings": 5, "usage": {"total_tokens": 9, "cost": 1}}));
     let whole = &relayed(&asked, chunks, false)[0];
@@ -95,7 +106,7 @@ fn the_reason_has_its_own_chunk_and_usage_comes_when_asked_for() {
             json!({"stream": true, "stream_options": {"include_usage": is_asked}}),
         );
         assert_eq!(
-            asked.for_provider("theirs").1["stream_options"]["include_usage"],
+            Dialect::default().request(&asked, "theirs", None).1["stream_options"]["include_usage"],
             true
         );
         let seen = relayed(
@@ -140,7 +151,7 @@ fn a_history_of_responses_becomes_a_chat() {
         "responses",
         json!({"instructions": "be", "input": input, "tools": tools, "store": true}),
     );
-    let chat = asked.for_provider("theirs").1;
+    let chat = Dialect::default().request(&asked, "theirs", None).1;
     let roles: Vec<_> = items(&chat["messages"])
         .iter()
         .map(|one| text(&one["role"]))
@@ -224,7 +235,7 @@ fn any_shape_is_answered_or_refused() {
         for odd in damaged(&body) {
             match Request::parse(path, odd.to_string().as_bytes()) {
                 Ok(asked) => {
-                    let (path, body) = asked.for_provider("m");
+                    let (path, body) = Dialect::default().request(&asked, "m", None);
                     assert!(!relayed(&asked, test_provider::answer(path, &body).0, false).is_empty());
                 }
                 Err(error) => assert_eq!(error.status, 400),

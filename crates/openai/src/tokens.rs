@@ -2,26 +2,64 @@
 
 use serde_json::Value;
 
-use crate::items;
+use crate::join::LABELS;
+use crate::{items, text};
 
-/// An image, sound or file, whose bytes say little about its tokens.
+/// An image, sound, video or file, whose bytes say little about its tokens.
 const ATTACHMENT: usize = 2_000;
-const ATTACHED: [&str; 3] = ["image_url", "input_audio", "file"];
+/// Types of parts with an attachment, besides those that end in `_url`.
+const ATTACHED: [&str; 8] = [
+    "image",
+    "audio",
+    "video",
+    "file",
+    "document",
+    "input_image",
+    "input_audio",
+    "input_video",
+];
+/// Bytes of raw base64 in an answer that count as a token. Sound takes about 3,000, and comes in many small chunks.
+const ENCODED_PER_TOKEN: usize = 1_000;
+/// Bytes of an answer's text that count as a token.
+const TEXT_PER_TOKEN: usize = 4;
 
-/// Tokens of a chat. Only the payload of a message's part counts as an attachment, or any text could pose as one.
-pub(crate) fn of_chat(chat: &Value) -> usize {
-    let parts = items(&chat["messages"])
-        .iter()
-        .flat_map(|message| items(&message["content"]));
-    let payloads =
-        parts.filter_map(|part| part.get(part["type"].as_str().filter(|kind| ATTACHED.contains(kind))?));
-    payloads.fold(of_prompt(chat), |tokens, payload| {
+/// The attachment in a part. Only its payload counts as one, or any text could pose as an attachment.
+fn payload(part: &Value) -> Option<&Value> {
+    let kind = text(&part["type"]);
+    let source = Some(&part["source"]).filter(|source| source["type"] == "base64");
+    let fields = [kind, "image_url", "data"].into_iter();
+    let found = fields.filter_map(|name| part.get(name)).chain(source).next();
+    found.filter(|_| ATTACHED.contains(&kind) || kind.ends_with("_url"))
+}
+
+fn with_attachments<'a>(body: &Value, payloads: impl Iterator<Item = &'a Value>) -> usize {
+    payloads.fold(of_prompt(body), |tokens, payload| {
         tokens - of_prompt(payload) + ATTACHMENT
     })
 }
 
+/// Tokens of a chat.
+pub(crate) fn of_chat(chat: &Value) -> usize {
+    let payloads = items(&chat["messages"]).iter().flat_map(|message| {
+        let parts = ["content", "images"]
+            .into_iter()
+            .flat_map(|name| items(&message[name]));
+        parts.filter_map(payload).chain(message["audio"].get("data"))
+    });
+    with_attachments(chat, payloads)
+}
+
+/// Tokens of a request for embeddings, whose inputs may be images.
+pub(crate) fn of_embeddings(body: &Value) -> usize {
+    let inputs = items(&body["input"]).iter();
+    with_attachments(
+        body,
+        inputs.filter_map(|input| payload(input).or(input.get("image"))),
+    )
+}
+
 /// Tokens of a prompt, on the high side: letters merge into tokens, where digits, signs and other scripts may not.
-pub(crate) fn of_prompt(value: &Value) -> usize {
+fn of_prompt(value: &Value) -> usize {
     let of_text = |text: &str| {
         let merging = text
             .bytes()
@@ -45,23 +83,37 @@ pub(crate) fn of_prompt(value: &Value) -> usize {
 pub fn tokens_of_chunk(chunk: &Value) -> u32 {
     let sizes = items(&chunk["choices"])
         .iter()
-        .map(|choice| written_bytes(&choice["delta"]));
+        .map(|choice| written_bytes("", &choice["delta"]));
     sizes
         .filter(|bytes| *bytes > 0)
-        .map(|bytes| (bytes / 4).max(1) as u32)
+        .map(|bytes| (bytes / TEXT_PER_TOKEN).max(1) as u32)
         .sum()
 }
 
-fn written_bytes(delta: &Value) -> usize {
+/// The bytes of text in the field `name`. Encoded media count as the text that has as many tokens.
+fn written_bytes(name: &str, delta: &Value) -> usize {
+    let most = ATTACHMENT * TEXT_PER_TOKEN;
+    let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=-_".contains(byte);
     match delta {
-        Value::String(text) => text.len(),
-        Value::Array(all) => all.iter().map(written_bytes).sum(),
-        Value::Object(fields) => {
-            let written = fields
-                .iter()
-                .filter(|(name, _)| !crate::completion::LABELS.contains(&name.as_str()));
-            written.map(|(_, value)| written_bytes(value)).sum()
+        _ if LABELS.contains(&name) || name.ends_with("signature") => 0,
+        Value::String(all)
+            if ["data", "b64_json"].contains(&name) && all.as_bytes().iter().all(is_base64) =>
+        {
+            (all.len().div_ceil(ENCODED_PER_TOKEN) * TEXT_PER_TOKEN).min(most)
         }
-        _ => 0,
+        // A data URL is a field of its own, or stands in Markdown.
+        Value::String(all) => {
+            let encoded = all
+                .split(";base64,")
+                .skip(1)
+                .map(|rest| rest.bytes().take_while(is_base64).count());
+            all.len() - encoded.map(|length| length.saturating_sub(most)).sum::<usize>()
+        }
+        Value::Array(all) => all.iter().map(|one| written_bytes(name, one)).sum(),
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, value)| written_bytes(name, value))
+            .sum(),
+        _ => usize::from(name == "content" && !delta.is_null()),
     }
 }

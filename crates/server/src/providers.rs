@@ -65,7 +65,7 @@ async fn send(call: ProviderRequest) -> Result<Upstream> {
     let (uri, addresses): (Uri, _) = (call.url.parse()?, resolve(&call).await?);
     let client = CLIENT.as_ref().map_err(|error| anyhow!("{error:#}"))?;
     let mut request = Request::post(uri).header(header::CONTENT_TYPE, palyra_openai::JSON);
-    if let Some((name, value)) = &call.credential {
+    for (name, value) in &call.headers {
         let mut value = HeaderValue::from_bytes(value)?;
         value.set_sensitive(true);
         request = request.header(name, value);
@@ -83,10 +83,7 @@ async fn send(call: ProviderRequest) -> Result<Upstream> {
         .map_err(|error| format!("it broke off: {error}"));
     Ok(Upstream {
         status: parts.status.as_u16(),
-        retry_after: parts
-            .headers
-            .get(header::RETRY_AFTER)
-            .and_then(|seconds| seconds.to_str().ok()?.parse().ok()),
+        retry_after: palyra_openai::retry_after(&parts.headers, std::time::SystemTime::now()),
         content_type: content_type.unwrap_or_default().to_owned(),
         body: body.boxed(),
     })
@@ -116,7 +113,7 @@ mod tests {
                 url: String::new(),
                 allowlist: allowlist.cloned(),
                 listeners: vec!["10.1.0.1:80".to_owned()],
-                credential: None,
+                headers: Vec::new(),
                 body: String::new(),
             };
             match judge(&call, &[address.parse().unwrap()]).await {

@@ -122,7 +122,7 @@ impl Command {
     /// brought the command.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        if backup::needs_level_5(self) {
+        if backup::needs_level_5(self) || models::has_settings(self) {
             return 5;
         }
         if policy::has_verdict(self) {

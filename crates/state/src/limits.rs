@@ -81,6 +81,8 @@ pub const SLOT_WITHIN_MIN: u64 = 10_000;
 pub const PROVIDERS: usize = 64;
 /// Models of one provider.
 pub const PROVIDER_MODELS: usize = 64;
+/// Entries in each list of a provider's settings.
+pub const PROVIDER_SETTINGS: usize = 16;
 /// Bytes of a model's name.
 pub const MODEL_NAME: usize = 128;
 /// Projects.

@@ -60,6 +60,54 @@ pub struct Provider {
     /// Tokens of an answer that are reserved at a time.
     #[prost(uint32, tag = "8")]
     pub step: u32,
+    /// `None` if all settings have their defaults. Needs feature level 5.
+    #[prost(message, optional, tag = "9")]
+    pub settings: Option<Settings>,
+}
+
+/// How requests to a provider differ from the default. The proposing replica checks the syntax.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Settings {
+    /// Whether the provider is asked for whole answers.
+    #[prost(bool, tag = "1")]
+    pub no_stream: bool,
+    /// Fields that are never sent: `NAME` of the request, or `messages.NAME` of each message.
+    #[prost(string, repeated, tag = "2")]
+    pub omit: Vec<String>,
+    /// The field that carries the answer's token limit; empty for the one that the client used.
+    #[prost(string, tag = "3")]
+    pub max_tokens_field: String,
+    /// Fixed headers, as `Name: value`.
+    #[prost(string, repeated, tag = "4")]
+    pub headers: Vec<String>,
+    /// Lower-case names of the client's headers that are forwarded.
+    #[prost(string, repeated, tag = "5")]
+    pub pass_headers: Vec<String>,
+    /// Secrets that are sent in addition to [`Provider::secret`].
+    #[prost(string, repeated, tag = "6")]
+    pub extra_secrets: Vec<String>,
+    /// The query of each request's URL, with its `?`; may be empty.
+    #[prost(string, tag = "7")]
+    pub query: String,
+}
+
+impl Provider {
+    /// The names of all secrets that are sent to the provider.
+    pub fn secrets(&self) -> impl Iterator<Item = &String> {
+        let extra = self.settings.iter().flat_map(|settings| &settings.extra_secrets);
+        std::iter::once(&self.secret)
+            .chain(extra)
+            .filter(|name| !name.is_empty())
+    }
+}
+
+/// Whether the command sets a provider with [`Settings`].
+pub(crate) fn has_settings(command: &crate::Command) -> bool {
+    matches!(
+        command,
+        crate::Command::Models(Command { action: Some(Action::SetProvider(set)) })
+            if set.provider.settings.is_some()
+    )
 }
 
 /// Principals whose calls are counted together.

@@ -5,7 +5,7 @@ use palyra_state::access::Role;
 use palyra_state::limits::{DAY, RESERVATION_TTL};
 use palyra_state::models::{self, Budget, Reserve, SetBudget, Window};
 
-use crate::kit::models::{budget, command, project, reserve, settle};
+use crate::kit::models::{budget, command, project, provider_with_settings, reserve, settle};
 use crate::kit::{World, commands, operator};
 
 fn limited(change: impl FnOnce(&mut Budget)) -> World {
@@ -22,6 +22,18 @@ fn limited(change: impl FnOnce(&mut Budget)) -> World {
 fn used(world: &World) -> (u64, u64) {
     let usage = &models::usages(&world.state, "b")[0];
     (usage.spent, usage.reserved)
+}
+
+#[test]
+fn provider_settings_need_level_5_and_are_bounded() {
+    let (mut world, mut set) = (limited(|_| {}), provider_with_settings());
+    world.refuse("E0115", operator("root"), set.clone());
+    world.raise_level(5);
+    let applied = world.accept(operator("root"), set.clone());
+    assert_eq!(applied.rows[0].detail("secret"), "key,gateway");
+    assert_eq!(models::providers(&world.state), [set.provider.clone()]);
+    set.provider.settings.as_mut().unwrap().omit = vec!["field".to_owned(); 17];
+    world.refuse("E0907", operator("root"), set);
 }
 
 #[test]

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use palyra_client::Client;
+use palyra_client::{Class, Client};
 use palyra_proto::model::v1 as wire;
 use serde::Serialize;
 
 use super::{removal, show_change};
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output::table::{Column, column, text, wide};
 use crate::output::time::{millis, parse_limit, span};
 use crate::output::{Record, note};
@@ -44,9 +44,9 @@ pub(crate) struct Set {
     /// A model that it serves, or NAME=UPSTREAM under another name; several
     #[arg(long = "model", value_name = "NAME", required = true, value_delimiter = ',')]
     models: Vec<String>,
-    /// The vault's secret with its key, set with --tool provider.NAME
-    #[arg(long, value_name = "NAME")]
-    secret: Option<String>,
+    /// The vault's secret with its key, set with --tool provider.NAME; repeat it for further headers
+    #[arg(long = "secret", value_name = "NAME")]
+    secrets: Vec<String>,
     /// Of the providers of one model, the lowest number is tried first
     #[arg(long, value_name = "N", default_value_t = 0)]
     priority: u32,
@@ -59,6 +59,49 @@ pub(crate) struct Set {
     /// Tokens of an answer that budgets reserve at a time; more for hidden reasoning
     #[arg(long, value_name = "TOKENS", default_value_t = 512)]
     step: u32,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+/// How requests to a provider differ from the default.
+#[derive(Debug, Args, Serialize)]
+#[command(next_help_heading = "Settings for providers that differ from OpenAI")]
+struct Settings {
+    /// Ask for whole answers, for a provider that cannot stream
+    #[arg(long)]
+    no_stream: bool,
+    /// Never send this field, such as stream_options or messages.reasoning_content; several
+    #[arg(long, value_name = "FIELD", value_delimiter = ',')]
+    omit: Vec<String>,
+    /// The field for the answer's token limit. Default: the one that the client used
+    #[arg(long, value_name = "FIELD", value_parser = palyra_openai::LIMIT_FIELDS)]
+    max_tokens_field: Option<String>,
+    /// Send this header with each request; several. Every role can read it, so use --secret for keys
+    #[arg(long = "header", value_name = "NAME: VALUE")]
+    headers: Vec<String>,
+    /// Forward this header of the client, such as anthropic-beta; several
+    #[arg(long = "pass-header", value_name = "NAME", value_delimiter = ',')]
+    pass_headers: Vec<String>,
+}
+
+impl Settings {
+    /// The flags that give these settings.
+    fn flags(&self) -> String {
+        let flags = (self.no_stream.then(|| "--no-stream".to_owned()).into_iter())
+            .chain(self.omit.iter().map(|field| format!("--omit {field}")))
+            .chain(
+                self.max_tokens_field
+                    .iter()
+                    .map(|field| format!("--max-tokens-field {field}")),
+            )
+            .chain(self.headers.iter().map(|line| format!("--header '{line}'")))
+            .chain(
+                self.pass_headers
+                    .iter()
+                    .map(|name| format!("--pass-header {name}")),
+            );
+        flags.collect::<Vec<_>>().join(" ")
+    }
 }
 
 #[derive(Serialize)]
@@ -72,11 +115,22 @@ struct ProviderView {
     timeout_ms: u64,
     step: u32,
     problem: String,
+    extra_secrets: Vec<String>,
+    settings: Settings,
 }
 
 impl From<wire::ProviderInfo> for ProviderView {
     fn from(it: wire::ProviderInfo) -> ProviderView {
+        let settings = it.settings.unwrap_or_default();
         ProviderView {
+            extra_secrets: settings.extra_secrets,
+            settings: Settings {
+                no_stream: settings.no_stream,
+                omit: settings.omit,
+                max_tokens_field: Some(settings.max_tokens_field).filter(|field| !field.is_empty()),
+                headers: settings.headers,
+                pass_headers: settings.pass_headers,
+            },
             name: it.name,
             url: it.url,
             models: it.models,
@@ -98,6 +152,8 @@ impl Record for ProviderView {
         column("PRIORITY"),
         wide("SECRET"),
         wide("IDLE TIMEOUT"),
+        wide("STEP"),
+        wide("SETTINGS"),
     ];
 
     fn key(&self) -> String {
@@ -110,8 +166,12 @@ impl Record for ProviderView {
             self.url.clone(),
             self.models.join(","),
             self.priority.to_string(),
-            self.secret.clone(),
+            [std::slice::from_ref(&self.secret), &self.extra_secrets]
+                .concat()
+                .join(","),
             span(self.timeout_ms),
+            self.step.to_string(),
+            self.settings.flags(),
         ]
     }
 }
@@ -138,13 +198,44 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     Ok(())
 }
 
+/// A replica of an older release would ignore the settings, and store the provider without them.
+async fn require_settings(client: &Client) -> Result {
+    let status = client.status().await?;
+    // The cluster's level follows that of its replicas a moment later.
+    if status.feature_level >= 5 || status.replicas.iter().all(|replica| replica.feature_level >= 5) {
+        return Ok(());
+    }
+    Err(Failure::local(
+        Class::Precondition,
+        format!(
+            "a provider's settings need feature level 5, and the cluster has {}",
+            status.feature_level
+        ),
+        "upgrade every replica first: palyra cluster upgrade status",
+    ))
+}
+
 async fn set(global: &Global, client: &Client, it: Set) -> Result {
+    let mut secrets = it.secrets.into_iter();
+    let secret = secrets.next().unwrap_or_default();
+    let settings = wire::ProviderSettings {
+        no_stream: it.settings.no_stream,
+        omit: it.settings.omit,
+        max_tokens_field: it.settings.max_tokens_field.unwrap_or_default(),
+        headers: it.settings.headers,
+        pass_headers: it.settings.pass_headers,
+        extra_secrets: secrets.collect(),
+    };
+    if settings != wire::ProviderSettings::default() || it.url.contains("?api-version=") {
+        require_settings(client).await?;
+    }
     let request = wire::SetProviderRequest {
         request_id: global.request_id(),
         name: it.name.clone(),
         url: it.url,
         models: it.models,
-        secret: it.secret.unwrap_or_default(),
+        secret,
+        settings: Some(settings),
         priority: it.priority,
         loopback: it.loopback,
         timeout_ms: millis(it.idle_timeout),

@@ -22,6 +22,7 @@ use palyra_state::Digest;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use super::call::Call;
 use crate::failure::{Failure, Result};
 use crate::output::note;
 use crate::session::{Global, Session};
@@ -98,13 +99,14 @@ pub(super) async fn serve(global: &Global, session: Session, options: Options) -
 
 async fn missing() -> Response {
     let message = format!("the paths are /v1/models, {}", front::POST.join(", "));
-    front::respond(Err(ApiError::new(404, "unknown_url", message)))
+    front::respond("", Err(ApiError::new(404, "unknown_url", message)))
         .await
         .map(Body::from_stream)
 }
 
 async fn answer(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
-    front::respond(proxy.call(request).await)
+    let path = request.uri().path().to_owned();
+    front::respond(&path, proxy.call(request).await)
         .await
         .map(Body::from_stream)
 }
@@ -170,7 +172,7 @@ impl Proxy {
             call.project = self.options.project.clone().unwrap_or_default();
         }
         let client = self.client.borrow().clone();
-        let pieces = client.call_model(call).await.map_err(told)?;
+        let pieces = Call::start(client, call).await.map_err(told)?;
         let pieces = stream::try_unfold(pieces, |mut pieces| async move {
             Ok(pieces.next().await.map_err(told)?.map(|piece| (piece, pieces)))
         });

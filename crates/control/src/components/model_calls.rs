@@ -1,6 +1,5 @@
 //! The model calls that this replica relays, where a repetition finds them; and the seam to providers' sockets.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -32,14 +31,14 @@ const KEPT_MAX: (usize, usize) = (256, 1 << 20);
 pub struct ProviderRequest {
     /// Scheme, host and port.
     pub target: Target,
-    /// The whole URL.
+    /// The whole URL, which may have a query.
     pub url: String,
     /// The policy for the host's addresses; none when they must be loopback.
     pub allowlist: Option<Allowlist>,
     /// The cluster's own listeners, which are never called.
     pub listeners: Vec<String>,
-    /// Name and value of the header with the key.
-    pub credential: Option<(String, Zeroizing<Vec<u8>>)>,
+    /// Names and values of the headers from the provider's secrets and settings. Any of them may hold a key.
+    pub headers: Vec<(String, Zeroizing<Vec<u8>>)>,
     /// The JSON.
     pub body: String,
 }
@@ -50,7 +49,7 @@ pub struct Upstream {
     pub status: u16,
     /// The content type.
     pub content_type: String,
-    /// The seconds in `Retry-After`.
+    /// The seconds for which the headers ask to wait.
     pub retry_after: Option<u64>,
     /// The body.
     pub body: BoxStream<'static, Result<Bytes, String>>,
@@ -79,7 +78,8 @@ pub(crate) struct ModelCalls {
 
 #[derive(Default)]
 struct Known {
-    running: BTreeMap<Digest, watch::Sender<Progress>>,
+    /// Equal requests have equal keys.
+    running: Vec<(Digest, watch::Sender<Progress>)>,
     /// The oldest first.
     finished: Vec<(Digest, Instant, watch::Receiver<Progress>)>,
 }
@@ -130,10 +130,15 @@ impl ModelCalls {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Only a retry gets a finished answer: anybody else who asks again wants a new one.
+    /// Only a retry joins a known call: anybody else who sends the same request wants another sample.
     pub(crate) fn join(&self, key: Digest, is_retry: bool) -> Result<Joined, Error> {
         let mut known = self.lock();
-        if let Some(running) = known.running.get(&key) {
+        // Of equal calls, the one that has lost its reader is the one that is retried.
+        let equal = known
+            .running
+            .iter()
+            .filter(|(running, _)| is_retry && *running == key);
+        if let Some((_, running)) = equal.min_by_key(|(_, writer)| writer.receiver_count()) {
             return Ok((running.subscribe(), None));
         }
         if let Some((_, _, answer)) = known.finished.iter().rfind(|(kept, ..)| is_retry && *kept == key) {
@@ -143,16 +148,15 @@ impl ModelCalls {
             return Err(Error::Busy { what: "model calls" });
         }
         let (writer, reader) = watch::channel(Progress::default());
-        known.running.insert(key, writer.clone());
+        known.running.push((key, writer.clone()));
         Ok((reader, Some(writer)))
     }
 
     /// Ends the joining of a call. `answered` has the bytes of an answer that is worth keeping.
-    pub(crate) fn finish(&self, key: Digest, answered: Option<usize>) {
+    pub(crate) fn finish(&self, key: Digest, writer: &watch::Sender<Progress>, answered: Option<usize>) {
         let mut known = self.lock();
-        if let Some(writer) = known.running.remove(&key)
-            && answered.is_some_and(|bytes| bytes <= KEPT_MAX.1)
-        {
+        known.running.retain(|(_, running)| !running.same_channel(writer));
+        if answered.is_some_and(|bytes| bytes <= KEPT_MAX.1) {
             known.finished.push((key, platform::now(), writer.subscribe()));
         }
         if known.finished.len() > KEPT_MAX.0 {

@@ -5,6 +5,7 @@ use palyra_state::allowlist::Target;
 use palyra_state::models::{self, Kind, Offer, Provider};
 use palyra_state::{Command, limits};
 
+use super::settings;
 use super::upstream::clearance;
 use crate::base::caller::Caller;
 use crate::base::error::Error;
@@ -12,6 +13,8 @@ use crate::control::Control;
 
 /// The word that stands for the test provider in place of a URL.
 const TEST: &str = "test";
+/// The ends of URLs that are pasted in place of the base URL.
+const ROUTES: [&str; 4] = ["/chat/completions", "/completions", "/embeddings", "/responses"];
 /// A provider's silence, unless it is set: a local model may have to be loaded first.
 const TIMEOUT: u64 = 2 * limits::MINUTE;
 /// A provider's step, unless it is set: some seconds of a fast model.
@@ -23,12 +26,32 @@ pub(super) fn name_of(typed: &str) -> String {
     typed.trim().to_lowercase()
 }
 
+/// Splits off a URL's query, with its `?`. Only Azure's `api-version` is allowed: any other may hold a key, and every
+/// role can read the URL.
+fn split_query(typed: &str) -> Result<(&str, String), Error> {
+    let Some((url, query)) = typed.trim().split_once('?') else {
+        return Ok((typed, String::new()));
+    };
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    match query.strip_prefix("api-version=") {
+        Some(version) if !version.is_empty() && version.bytes().all(is_plain) => {
+            Ok((url, format!("?{query}")))
+        }
+        _ => Err(Error::invalid(
+            "url",
+            "its query has something other than api-version=VERSION",
+            "remove the rest; a key goes into a header, with `palyra secret set --header` and --secret",
+        )),
+    }
+}
+
 /// The base URL, also of one that was pasted with its route. An error repeats nothing of it, since it may hold a key.
 fn base_url(typed: &str, loopback: bool) -> Result<String, Error> {
-    let url = typed
-        .trim()
-        .trim_end_matches('/')
-        .trim_end_matches("/chat/completions");
+    let url = typed.trim().trim_end_matches('/');
+    let url = ROUTES
+        .iter()
+        .find_map(|route| url.strip_suffix(route))
+        .unwrap_or(url);
     if url.eq_ignore_ascii_case(TEST) {
         return Ok(String::new());
     }
@@ -37,7 +60,7 @@ fn base_url(typed: &str, loopback: bool) -> Result<String, Error> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%:/[]@".contains(&byte);
     if !["http", "https"].contains(&target.scheme.as_str()) || !url.bytes().all(is_plain) {
         return Err(wrong(
-            "it has another scheme than http or https, a query, or odd characters",
+            "it has another scheme than http or https, or characters that need escaping",
         ));
     }
     let is_loopback = target
@@ -86,7 +109,11 @@ impl Control {
             .await
     }
 
-    pub(crate) async fn set_provider(&self, caller: &Caller, request: wire::SetProviderRequest) -> Change {
+    /// Makes or replaces a provider.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a URL, secret or setting that cannot work, and what the state machine refuses.
+    pub async fn set_provider(&self, caller: &Caller, request: wire::SetProviderRequest) -> Change {
         let offer = |typed: &String| {
             let (name, upstream) = typed.split_once('=').unwrap_or((typed, typed));
             Offer {
@@ -94,9 +121,11 @@ impl Control {
                 upstream: upstream.trim().to_owned(),
             }
         };
+        let (url, query) = split_query(&request.url)?;
         let provider = Provider {
+            settings: settings::checked(&request.settings.unwrap_or_default(), query)?,
             name: name_of(&request.name),
-            url: base_url(&request.url, request.loopback)?,
+            url: base_url(url, request.loopback)?,
             models: request.models.iter().map(offer).collect(),
             secret: request.secret.trim().to_owned(),
             priority: request.priority,
@@ -115,9 +144,12 @@ impl Control {
             },
         };
         // A key that was pasted in place of its secret's name must not enter the log.
-        if !provider.secret.is_empty()
-            && palyra_state::vault::secret(&self.read(None).await?.0, &provider.secret).is_none()
-        {
+        let view = self.read(None).await?.0;
+        let is_unknown = provider
+            .secrets()
+            .any(|name| palyra_state::vault::secret(&view, name).is_none());
+        drop(view);
+        if is_unknown {
             let next = "store the key first, for the tool provider.NAME: palyra secret set --help";
             return Err(Error::invalid("secret", "the vault has none of this name", next));
         }
@@ -137,7 +169,11 @@ impl Control {
         self.remove_setting(caller, Kind::Provider, request).await
     }
 
-    pub(crate) async fn list_providers(
+    /// All providers, in the order in which they are tried.
+    ///
+    /// # Errors
+    /// When the read cannot be confirmed.
+    pub async fn list_providers(
         &self,
         _: &Caller,
         request: wire::ListSettingsRequest,
@@ -156,11 +192,12 @@ impl Control {
                 .filter(|_| !it.url.is_empty())
                 .unwrap_or_default(),
             name: it.name,
-            url: if it.url.is_empty() {
-                TEST.to_owned()
-            } else {
-                it.url
-            },
+            url: format!(
+                "{}{}",
+                if it.url.is_empty() { TEST } else { &it.url },
+                it.settings.as_ref().map_or("", |settings| &settings.query)
+            ),
+            settings: Some(settings::to_wire(it.settings.unwrap_or_default())),
             models: it.models.into_iter().map(typed).collect(),
             secret: it.secret,
             priority: it.priority,
@@ -185,6 +222,8 @@ mod tests {
             "https://a.test",
             " https://a.test/v1/\r\n",
             "https://a.test/v1/chat/completions",
+            "https://a.test/v1/embeddings",
+            "https://a.test/v1/responses/",
         ] {
             assert_eq!(base_url(typed, false).unwrap(), "https://a.test/v1");
         }

@@ -1,21 +1,21 @@
 //! One model call: reserve, ask the providers in turn, count what passes, settle.
 //!
 //! Invariants: no chunk of a provider's stream reaches the client before its tokens are reserved; another provider is
-//! asked only while the client has nothing; the answer's end follows its settlement.
+//! asked only while the client has nothing but comments; the answer's end follows its settlement.
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use palyra_openai::{Answer, ApiError, EVENT_STREAM, JSON, tokens_of_chunk};
+use palyra_openai::{Answer, ApiError, Dialect, ErrorKind, ProviderError, tokens_of_chunk};
 use palyra_platform as platform;
-use palyra_proto::model::v1::CallModelResponse;
 use palyra_state::models::{self, Extend, Provider, Reserve, Settle};
 use palyra_state::{Actor, Command, Digest, Id, Reply, limits};
+use serde_json::Value;
 use tokio::sync::watch;
 
+use super::output::Output;
 use super::providers::STEP;
-use super::upstream::Fault;
-use super::{Order, is_only_held};
+use super::upstream::{Fault, transient};
+use super::{Order, is_only_held, settings};
 use crate::base::error::Error;
 use crate::components::model_calls::{Progress, Share};
 use crate::control::Control;
@@ -28,18 +28,20 @@ const GRACE: Duration = Duration::from_secs(3);
 const PERSISTENCE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(200));
 /// The longest call.
 const CALL_MAX: Duration = Duration::from_secs(3_600);
-/// Bytes of a piece, well within a message of gRPC.
-const PIECE_MAX: usize = 1 << 20;
+/// Tokens that are reserved for an answer that does not stream and has no limit: a long answer of most models.
+const WHOLE_ANSWER: u32 = 4_096;
+/// Retries at one provider, each without a field that it has refused.
+const ADAPTATIONS_MAX: usize = 4;
 const NO_PROVIDER: &str = "E1810";
 
 struct Relay<'a> {
     control: &'a Control,
     order: &'a Order,
-    progress: &'a watch::Sender<Progress>,
+    output: Output<'a>,
     reserved: u32,
     step: u32,
     memory: Share<'a>,
-    /// Bytes that the client has got.
+    /// Bytes of the answer that the client has got. Comments do not count.
     sent: usize,
     /// The settlement, should the call end now.
     account: Settle,
@@ -54,7 +56,12 @@ pub(super) async fn run(control: Control, key: Digest, order: Order, progress: w
     let mut relay = Relay {
         control: &control,
         order: &order,
-        progress: &progress,
+        output: Output {
+            progress: &progress,
+            request: &order.request,
+            call_id: account.call_id,
+            replica_id: control.replica_id(),
+        },
         reserved: 0,
         step: offering(&control, &order)
             .iter()
@@ -66,28 +73,36 @@ pub(super) async fn run(control: Control, key: Digest, order: Order, progress: w
         account,
     };
     let outcome = relay.accounted().await;
-    control
-        .model_calls()
-        .finish(key, outcome.as_ref().ok().map(|rest| relay.sent + rest.len()));
+    control.model_calls().finish(
+        key,
+        &progress,
+        outcome.as_ref().ok().map(|rest| relay.sent + rest.len()),
+    );
     let mut end = Ok(());
     match outcome {
         Ok(rest) => relay.send(rest),
         Err(Fault::Cluster(error)) if error.is_retryable() => end = Err(error),
-        Err(Fault::Cluster(error)) => relay.refuse(control.api_error(&error)),
-        Err(Fault::Request(error)) => relay.refuse(error),
-        Err(Fault::Provider(causes)) => relay.refuse(unanswered(502, &causes, 1)),
-        Err(Fault::Throttled(causes, seconds)) => relay.refuse(unanswered(429, &causes, seconds)),
+        Err(Fault::Cluster(error)) => relay.output.refuse(control.api_error(&error)),
+        Err(Fault::Final(error)) => relay.output.refuse(error),
+        Err(Fault::Provider(error)) => relay.output.refuse(unanswered(&error, &error.cause)),
     }
     progress.send_modify(|progress| progress.end = Some(end));
 }
 
-fn unanswered(status: u16, causes: &str, retry_after: u64) -> ApiError {
+fn unanswered(error: &ProviderError, causes: &str) -> ApiError {
     let message =
         format!("{NO_PROVIDER}: the model gave no whole answer: {causes}; see `palyra provider ls`");
-    ApiError {
-        retry_after: Some(retry_after),
-        ..ApiError::new(status, NO_PROVIDER, message)
-    }
+    let mut told = error.to_api_error(NO_PROVIDER, message);
+    told.retry_after = told.retry_after.map(|seconds| seconds.min(CALL_MAX.as_secs()));
+    told
+}
+
+/// Orders the errors of several providers; the first decides what the client is told. A retry is advised if any
+/// provider may recover, after the shortest pause that one has asked for.
+fn precedence(error: &ProviderError) -> impl Ord + use<> {
+    let is_throttled = error.kind == ErrorKind::Throttled;
+    let pause = error.retry_after.or(is_throttled.then_some(1));
+    (!error.is_retryable(), pause.unwrap_or(u64::MAX), !is_throttled)
 }
 
 /// The providers of the call's model, each with its own name for it.
@@ -181,12 +196,13 @@ async fn abandoned(progress: &watch::Sender<Progress>) {
 impl Relay<'_> {
     /// The rest of the response.
     async fn accounted(&mut self) -> Result<String, Fault> {
-        let (control, progress, call_id) = (self.control, self.progress, self.account.call_id);
+        let (control, output, call_id) = (self.control, self.output, self.account.call_id);
         let Order {
             request,
             actor,
             project,
             task_id,
+            ..
         } = self.order;
         if !self.memory.grow_to(request.footprint) {
             return Err(Error::Busy {
@@ -215,16 +231,23 @@ impl Relay<'_> {
             Err(error) => Err(error.into()),
             Ok(reserved) => {
                 self.reserved = reserved;
+                let offers = offering(control, self.order);
+                // A head that goes out before the answer can name the provider only if no other may take over.
+                let only = offers
+                    .first()
+                    .filter(|_| offers.len() == 1)
+                    .map(|(provider, _)| provider.name.as_str());
                 tokio::select! {
                     biased;
-                    () = abandoned(progress) => {
+                    () = abandoned(output.progress) => {
                         "abandoned".clone_into(&mut self.account.outcome);
-                        Err(Fault::Provider("its client had left".to_owned()))
+                        Err(transient("its client had left").into())
                     }
                     _ = cut_off.wait_for(|is_cut| *is_cut) => Err(Error::Unavailable { leader_hint: None }.into()),
                     error = renew(control, call_id) => Err(error.into()),
-                    () = platform::sleep(CALL_MAX) => Err(Fault::Provider("it took more than an hour".to_owned())),
-                    outcome = Box::pin(self.ask_in_turn()) => outcome,
+                    () = platform::sleep(CALL_MAX) => Err(transient("it took more than an hour").into()),
+                    outcome = Box::pin(self.ask_in_turn(&offers)) => outcome,
+                    never = output.keep_alive(only) => match never {},
                 }
             }
         };
@@ -236,86 +259,153 @@ impl Relay<'_> {
         outcome
     }
 
-    async fn ask_in_turn(&mut self) -> Result<String, Fault> {
-        let (mut causes, mut pauses) = (Vec::new(), Vec::new());
-        for (provider, model) in offering(self.control, self.order) {
-            let cause = match self.ask(&provider, &model).await {
-                Err(Fault::Provider(cause)) => cause,
-                Err(Fault::Throttled(cause, seconds)) => {
-                    pauses.push(seconds);
-                    cause
-                }
+    async fn ask_in_turn(&mut self, offers: &[(Provider, String)]) -> Result<String, Fault> {
+        let (mut causes, mut errors) = (Vec::new(), Vec::new());
+        for (provider, model) in offers {
+            let error = match self.ask_adapting(provider, model).await {
+                Err(Fault::Provider(error)) => error,
                 outcome => return outcome,
             };
-            tracing::warn!(provider = provider.name, cause, "a provider has failed");
-            causes.push(format!("{}: {cause}", provider.name));
+            let cause = format!("{}: {}", provider.name, error.cause);
+            if error.kind == ErrorKind::Request {
+                return Err(Fault::Final(error.to_api_error("invalid_request", cause)));
+            }
+            tracing::warn!(
+                provider = provider.name,
+                cause = error.cause,
+                "a provider has failed"
+            );
+            causes.push(cause);
+            errors.push(error);
             if self.sent > 0 {
                 break;
             }
         }
-        Err(match pauses.into_iter().min() {
-            Some(seconds) => Fault::Throttled(causes.join("; "), seconds.min(CALL_MAX.as_secs())),
-            None => Fault::Provider(causes.join("; ")),
-        })
+        let decisive = errors.into_iter().min_by_key(precedence);
+        let decisive = decisive.unwrap_or_else(|| transient("no provider serves it"));
+        Err(Fault::Final(unanswered(&decisive, &causes.join("; "))))
     }
 
-    async fn ask(&mut self, provider: &Provider, model: &str) -> Result<String, Fault> {
+    /// Asks a provider, and asks again without each field that Palyra has added and that the provider refuses.
+    async fn ask_adapting(&mut self, provider: &Provider, model: &str) -> Result<String, Fault> {
+        let (mut dialect, earlier) = (settings::dialect(provider), self.account.tokens);
+        let mut outcome = self.ask(provider, model, &dialect).await;
+        for _ in 0..ADAPTATIONS_MAX {
+            let field = match &outcome {
+                Err(Fault::Provider(refusal)) if self.account.tokens == earlier => {
+                    dialect.adapt(&self.order.request, refusal)
+                }
+                _ => None,
+            };
+            let Some(field) = field else { break };
+            tracing::info!(
+                provider = provider.name,
+                field,
+                "a provider refuses a field; retrying without it"
+            );
+            match self.ask(provider, model, &dialect).await {
+                // The field was not the cause, and the first error is about the request as the client knows it.
+                Err(Fault::Provider(again)) if again.kind == ErrorKind::Request && again.mentions(&field) => {
+                    break;
+                }
+                retried => outcome = retried,
+            }
+        }
+        outcome
+    }
+
+    async fn ask(&mut self, provider: &Provider, model: &str, dialect: &Dialect) -> Result<String, Fault> {
         // An earlier provider may have broken off after some tokens.
         let (request, earlier) = (&self.order.request, self.account.tokens);
+        let with_prompt = earlier.saturating_add(request.prompt_tokens);
+        if let Some(cause) = self.shortage(with_prompt).await? {
+            return Err(transient(cause).into());
+        }
+        // An answer that does not stream cannot be stopped, so the provider gets what the budget has left as a limit.
+        let whole = match request.answer_tokens {
+            _ if !dialect.no_stream => 0,
+            u32::MAX => WHOLE_ANSWER.max(provider.step),
+            limit => limit,
+        };
+        let limited = self.shortage(with_prompt.saturating_add(whole)).await?;
+        let limit = limited
+            .as_ref()
+            .map(|_| self.reserved.saturating_sub(with_prompt));
+        self.account.provider.clone_from(&provider.name);
+        (self.account.tokens, self.account.is_estimate) = (with_prompt, true);
+        let body = dialect.request(request, model, limit);
+        let opened = self
+            .control
+            .open_upstream(provider, body, &self.order.headers)
+            .await;
+        let mut source = opened.inspect_err(|_| self.account.tokens = earlier)?;
         let mut answer = Answer::new(
             request,
             &self.account.call_id.to_string(),
             self.control.civil_estimate() / 1_000,
         );
-        let with_prompt = earlier.saturating_add(request.prompt_tokens);
-        if let Some(cause) = self.shortage(with_prompt).await? {
-            return Err(Fault::Provider(cause));
-        }
-        self.account.provider.clone_from(&provider.name);
-        (self.account.tokens, self.account.is_estimate) = (with_prompt, true);
-        let opened = self
-            .control
-            .open_upstream(provider, request.for_provider(model))
-            .await;
-        let mut source = opened.inspect_err(|_| self.account.tokens = earlier)?;
-        loop {
+        let cut = loop {
             let chunk = match source.next().await {
                 Ok(Some(chunk)) => chunk,
-                _ if answer.is_whole(source.is_done()) => break,
-                ended => {
-                    return Err(Fault::Provider(
-                        ended.err().unwrap_or_else(|| "it broke off".to_owned()),
-                    ));
+                _ if answer.is_whole(source.is_done()) => {
+                    break limited.filter(|_| answer.has_reached_limit());
+                }
+                Ok(None) => return Err(transient("it broke off").into()),
+                Err(error) => {
+                    // A refusal in a stream costs as little as one by the status.
+                    if error.kind != ErrorKind::Transient && !answer.has_begun() {
+                        self.account.tokens = earlier;
+                    }
+                    return Err(error.into());
                 }
             };
-            let cut = if answer.overruns_with(&chunk) {
-                Some("it has reached the request's limit".to_owned())
-            } else if !self
-                .memory
-                .grow_to(request.footprint + 2 * (source.received() + self.sent))
+            if let Some(cause) = self
+                .admit(&answer, &chunk, source.received(), source.is_whole())
+                .await?
             {
-                return Err(Fault::Provider(
-                    "this replica has no room for its answer".to_owned(),
-                ));
-            } else {
-                match tokens_of_chunk(&chunk) {
-                    0 => None,
-                    more => self.shortage(self.account.tokens.saturating_add(more)).await?,
-                }
-            };
-            if cut.is_some() {
-                "cut".clone_into(&mut self.account.outcome);
-                return Ok(answer.end(cut.as_deref()));
+                break Some(cause);
             }
             self.send(answer.push(chunk));
             self.account.tokens = earlier.saturating_add(answer.estimated_tokens());
-        }
-        let rest = answer.end(None);
+        };
+        let rest = answer.end(cut.as_deref());
         if let Some(reported) = answer.reported_tokens() {
             (self.account.tokens, self.account.is_estimate) = (earlier.saturating_add(reported), earlier > 0);
         }
-        "answered".clone_into(&mut self.account.outcome);
+        self.account.outcome = if cut.is_some() { "cut" } else { "answered" }.to_owned();
         Ok(rest)
+    }
+
+    /// Reserves memory and tokens for a chunk, or returns why the answer is cut before it. `received` has the bytes
+    /// of the body so far, and `is_whole` says that the chunk is all of it.
+    async fn admit(
+        &mut self,
+        answer: &Answer<'_>,
+        chunk: &Value,
+        received: usize,
+        is_whole: bool,
+    ) -> Result<Option<String>, Fault> {
+        let request = &self.order.request;
+        if answer.overruns_with(chunk) {
+            return Ok(Some("it has reached the request's limit".to_owned()));
+        }
+        if !self
+            .memory
+            .grow_to(request.footprint + 2 * (received + self.sent))
+        {
+            return Err(transient("this replica has no room for its answer").into());
+        }
+        // A whole answer is paid for already. Withholding it would save nothing, and hide its cost from the budget.
+        let more = if is_whole { 0 } else { tokens_of_chunk(chunk) };
+        let cut = match more {
+            0 => None,
+            _ => self.shortage(self.account.tokens.saturating_add(more)).await?,
+        };
+        if cut.is_some() {
+            // The provider bills the chunk that is withheld, so it uses up the rest of the reservation.
+            self.account.tokens = self.account.tokens.max(self.reserved);
+        }
+        Ok(cut)
     }
 
     /// Why the reservation cannot hold so many tokens, even with a further step.
@@ -340,50 +430,7 @@ impl Relay<'_> {
     }
 
     fn send(&mut self, text: String) {
-        let mut rest = Bytes::from(text);
-        while !rest.is_empty() {
-            let mut piece = CallModelResponse {
-                body: rest.split_to(rest.len().min(PIECE_MAX)),
-                ..Default::default()
-            };
-            if self.sent == 0 {
-                let kind = if self.order.request.streams {
-                    EVENT_STREAM
-                } else {
-                    JSON
-                };
-                let headers = [
-                    ("content-type", kind),
-                    ("palyra-provider", &self.account.provider),
-                ];
-                piece.headers = headers
-                    .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                    .into();
-                piece.status = 200;
-            }
-            self.publish(piece);
-        }
-    }
-
-    fn refuse(&mut self, error: ApiError) {
-        if self.sent == 0 {
-            self.publish(error.into());
-        } else {
-            self.send(error.to_event());
-        }
-    }
-
-    fn publish(&mut self, mut piece: CallModelResponse) {
-        if self.sent == 0 {
-            piece
-                .headers
-                .insert("x-request-id".to_owned(), self.account.call_id.to_string());
-            piece.headers.insert(
-                "palyra-served-by".to_owned(),
-                self.control.replica_id().to_string(),
-            );
-        }
-        self.sent += piece.body.len();
-        self.progress.send_modify(|progress| progress.pieces.push(piece));
+        self.sent += text.len();
+        self.output.send(text, Some(&self.account.provider));
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! Invariants: a key goes only to a host and a provider that its secret names; no error repeats it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
-use palyra_openai::{ApiError, Decoder, EVENT_STREAM, test_provider, text};
+use palyra_openai::{ApiError, Decoder, EVENT_STREAM, ErrorKind, ProviderError, redact, test_provider};
 use palyra_platform as platform;
 use palyra_state::allowlist::Target;
 use palyra_state::models::Provider;
@@ -15,27 +15,40 @@ use palyra_state::{Read, cluster, egress};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
+use super::settings::is_header_value;
 use crate::base::error::Error;
 use crate::components::model_calls::{ProviderRequest, Upstream};
 use crate::control::Control;
 
 /// Bytes of a provider's answer, which stays in memory for those who join the call.
 const ANSWER_MAX: usize = 64 << 20;
-/// Characters of a provider's error that are passed on.
-const ERROR_MAX: usize = 1_000;
-/// A word of an error with so many characters of the key is not passed on.
-const KEY_PART: usize = 8;
+/// Bytes of an error's body that are read.
+const ERROR_MAX: usize = 64 << 10;
+/// How long an error's body is waited for. The status alone is enough to go on to the next provider.
+const ERROR_WAIT: Duration = Duration::from_secs(5);
+
+/// The values of the secrets in a request.
+type Keys = Vec<Zeroizing<String>>;
 
 /// Why a call has no answer.
 pub(super) enum Fault {
-    /// The provider has failed, and another may not.
-    Provider(String),
-    /// The provider asks for a pause of so many seconds.
-    Throttled(String, u64),
-    /// The provider refuses the request itself.
-    Request(ApiError),
-    /// The cluster refuses it, or cannot count it.
+    /// A provider has failed or refuses the request.
+    Provider(ProviderError),
+    /// The final error for the client.
+    Final(ApiError),
+    /// The cluster refuses the call, or cannot count it.
     Cluster(Error),
+}
+
+/// A failure of a provider that a retry may get past.
+pub(super) fn transient(cause: impl Into<String>) -> ProviderError {
+    ProviderError::new(ErrorKind::Transient, cause)
+}
+
+impl From<ProviderError> for Fault {
+    fn from(error: ProviderError) -> Fault {
+        Fault::Provider(error)
+    }
 }
 
 impl From<Error> for Fault {
@@ -52,11 +65,11 @@ pub(super) struct Source {
     received: usize,
     has_ended: bool,
     patience: Duration,
-    key: Zeroizing<String>,
+    keys: Keys,
 }
 
-/// The target and the secret of a provider with a URL, or what forbids calling it.
-pub(super) fn clearance(view: &dyn Read, provider: &Provider) -> Result<(Target, Option<Secret>), String> {
+/// The target and the secrets of a provider with a URL, or what forbids calling it.
+pub(super) fn clearance(view: &dyn Read, provider: &Provider) -> Result<(Target, Vec<Secret>), String> {
     let target = Target::from_url(&provider.url).map_err(|denial| denial.message)?;
     if !provider.loopback
         && let Err(denial) = egress::policy(view).allowlist.judge_target(&target)
@@ -66,11 +79,7 @@ pub(super) fn clearance(view: &dyn Read, provider: &Provider) -> Result<(Target,
             denial.code, denial.message
         ));
     }
-    if provider.secret.is_empty() {
-        return Ok((target, None));
-    }
-    let (name, host, tool) = (
-        &provider.secret,
+    let (host, tool) = (
         target.host.as_str().to_owned(),
         format!("provider.{}", provider.name),
     );
@@ -81,12 +90,15 @@ pub(super) fn clearance(view: &dyn Read, provider: &Provider) -> Result<(Target,
             binding.hosts.contains(&host) && binding.tools.contains(&tool) && (binding.plain || !is_plain)
         })
     };
-    let secret = vault::secret(view, name).filter(is_bound).ok_or_else(|| {
-        let set = format!("palyra secret set {name} --host {host} --tool {tool}");
-        let plain = if is_plain { " --plain" } else { "" };
-        format!("the vault has no key for it: {set}{plain} --header 'Authorization: Bearer {{}}'")
-    })?;
-    Ok((target, Some(secret)))
+    let secrets = provider.secrets().map(|name| {
+        vault::secret(view, name).filter(is_bound).ok_or_else(|| {
+            let set = format!("palyra secret set {name} --host {host} --tool {tool}");
+            let plain = if is_plain { " --plain" } else { "" };
+            format!("the vault has no key for it: {set}{plain} --header 'Authorization: Bearer {{}}'")
+        })
+    });
+    let secrets = secrets.collect::<Result<_, _>>()?;
+    Ok((target, secrets))
 }
 
 fn test_upstream(path: &str, body: &Value) -> Upstream {
@@ -110,95 +122,83 @@ fn silent(patience: Duration) -> String {
 }
 
 impl Control {
-    /// The request, and the key in it.
+    /// The request, and the keys in it. `passed` has the client's headers.
     fn outbound(
         &self,
         provider: &Provider,
-        path: &str,
-        body: &Value,
-    ) -> Result<(ProviderRequest, Zeroizing<String>), Fault> {
+        (path, body): (&str, &Value),
+        passed: &BTreeMap<String, String>,
+    ) -> Result<(ProviderRequest, Keys), Fault> {
         let view = self.replica().view();
-        let (target, secret) = clearance(&view, provider).map_err(Fault::Provider)?;
-        let opened = secret
-            .map(|secret| self.open_secret(&view, &secret))
-            .transpose()?;
-        let key = opened
-            .as_ref()
-            .map(|opened| String::from_utf8_lossy(&opened.value).into_owned());
+        let (target, secrets) =
+            clearance(&view, provider).map_err(|cause| ProviderError::new(ErrorKind::Permanent, cause))?;
+        let settings = provider.settings.clone().unwrap_or_default();
+        // Of equal names the last one counts: a secret before a fixed header before the client's.
+        let passed = passed
+            .iter()
+            .filter(|(name, value)| settings.pass_headers.contains(name) && is_header_value(value));
+        let mut headers: BTreeMap<_, _> = passed
+            .map(|(name, value)| (name.as_str(), value.as_str()))
+            .chain(settings.headers.iter().filter_map(|line| line.split_once(": ")))
+            .map(|(name, value)| (name.to_owned(), Zeroizing::new(value.as_bytes().to_vec())))
+            .collect();
+        let mut keys = Keys::new();
+        for secret in &secrets {
+            let opened = self.open_secret(&view, secret)?;
+            let value = [opened.prefix.as_bytes(), &opened.value, opened.suffix.as_bytes()].concat();
+            headers.insert(opened.header.to_lowercase(), value.into());
+            keys.push(String::from_utf8_lossy(&opened.value).into_owned().into());
+        }
         let members = cluster::replicas(&view)
             .into_iter()
             .filter(cluster::Replica::is_member)
             .map(|member| member.addresses);
         let outbound = ProviderRequest {
             target,
-            url: format!("{}/{path}", provider.url),
+            url: format!("{}/{path}{}", provider.url, settings.query),
             allowlist: (!provider.loopback).then(|| egress::policy(&view).allowlist),
             listeners: members
                 .flat_map(|at| [at.http, at.node, at.enrol, at.peer, at.metrics])
                 .collect(),
-            credential: opened.map(|it| {
-                (
-                    it.header,
-                    [it.prefix.as_bytes(), &it.value, it.suffix.as_bytes()]
-                        .concat()
-                        .into(),
-                )
-            }),
+            headers: headers.into_iter().collect(),
             body: body.to_string(),
         };
-        Ok((outbound, key.unwrap_or_default().into()))
+        Ok((outbound, keys))
     }
 
     pub(super) async fn open_upstream(
         &self,
         provider: &Provider,
         (path, body): (&str, Value),
+        client_headers: &BTreeMap<String, String>,
     ) -> Result<Source, Fault> {
         let patience = Duration::from_millis(provider.timeout_ms);
-        let (upstream, key) = if provider.url.is_empty() {
-            (test_upstream(path, &body), Zeroizing::default())
+        let (upstream, keys) = if provider.url.is_empty() {
+            (test_upstream(path, &body), Keys::new())
         } else {
             let client = self
                 .model_calls()
                 .client
                 .get()
                 .ok_or(Error::Unavailable { leader_hint: None })?;
-            let (outbound, key) = self.outbound(provider, path, &body)?;
+            let (outbound, keys) = self.outbound(provider, (path, &body), client_headers)?;
             let sent = platform::timeout(patience, client(outbound))
                 .await
                 .unwrap_or_else(|_| Err(silent(patience)));
-            (sent.map_err(Fault::Provider)?, key)
+            (sent.map_err(transient)?, keys)
         };
-        let (status, decoder) = (upstream.status, Decoder::new(&upstream.content_type));
-        let mut source = Source {
+        let source = Source {
+            decoder: Decoder::new(&upstream.content_type),
             upstream,
-            decoder,
             ready: VecDeque::new(),
             received: 0,
             has_ended: false,
             patience,
-            key,
+            keys,
         };
-        match status {
+        match source.upstream.status {
             200 => Ok(source),
-            // The text of these may quote a part of the key.
-            401 | 403 => Err(Fault::Provider(format!(
-                "it refuses the key, with status {status}"
-            ))),
-            _ => {
-                let told = source.next_object().await.ok().flatten().unwrap_or_default();
-                let message = format!("status {status}: {}", source.message_of(&told));
-                let code = source.without_key(told["error"]["code"].as_str().unwrap_or("invalid_request"));
-                Err(match status {
-                    400 | 413 | 422 => Fault::Request(ApiError::new(
-                        status,
-                        &code,
-                        format!("{}: {message}", provider.name),
-                    )),
-                    429 => Fault::Throttled(message, source.upstream.retry_after.unwrap_or(1)),
-                    _ => Fault::Provider(message),
-                })
-            }
+            _ => Err(source.into_error().await.into()),
         }
     }
 }
@@ -212,14 +212,28 @@ impl Source {
         self.decoder.is_done() && self.has_ended
     }
 
+    /// Whether the answer comes as one object, which the provider has finished and billed when it arrives.
+    pub(super) fn is_whole(&self) -> bool {
+        !self.decoder.streams()
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.keys.iter().map(|key| key.as_str()).collect()
+    }
+
     /// The next chunk; none at the end.
-    pub(super) async fn next(&mut self) -> Result<Option<Value>, String> {
-        match self.next_object().await? {
-            Some(told) if !told["error"].is_null() || told["choices"][0]["finish_reason"] == "error" => {
+    pub(super) async fn next(&mut self) -> Result<Option<Value>, ProviderError> {
+        let chunk = self.next_object().await;
+        let chunk = chunk.map_err(|cause| transient(redact(&cause, &self.keys())))?;
+        match chunk
+            .as_ref()
+            .and_then(|chunk| ProviderError::of_chunk(chunk, self.is_whole(), &self.keys()))
+        {
+            Some(error) => {
                 self.has_ended = false;
-                Err(self.message_of(&told))
+                Err(error)
             }
-            chunk => Ok(chunk),
+            None => Ok(chunk),
         }
     }
 
@@ -237,43 +251,19 @@ impl Source {
         Ok(self.ready.pop_front())
     }
 
-    fn message_of(&self, told: &Value) -> String {
-        let places = [
-            &told["error"]["message"],
-            &told["error"],
-            &told["message"],
-            &told["detail"],
-        ];
-        self.without_key(
-            places
-                .into_iter()
-                .map(text)
-                .find(|message| !message.is_empty())
-                .unwrap_or("it names no cause"),
-        )
-    }
-
-    fn without_key(&self, told: &str) -> String {
-        let shown: String = told.chars().take(ERROR_MAX).collect();
-        let parts = || {
-            self.key
-                .as_bytes()
-                .windows(self.key.len().clamp(1, KEY_PART))
-                .filter_map(|part| str::from_utf8(part).ok())
-        };
-        let words = shown.split(' ').map(|word| {
-            if parts().any(|part| word.contains(part)) {
-                "[redacted]"
-            } else {
-                word
+    /// Reads a response whose status is not 200.
+    async fn into_error(mut self) -> ProviderError {
+        let mut body = Vec::new();
+        let read = async {
+            while body.len() < ERROR_MAX
+                && let Some(Ok(piece)) = self.upstream.body.next().await
+            {
+                body.extend_from_slice(&piece);
             }
-        });
-        let washed = words.collect::<Vec<_>>().join(" ");
-        // A key with spaces lies across words.
-        if parts().any(|part| washed.contains(part)) {
-            "[redacted]".to_owned()
-        } else {
-            washed
-        }
+        };
+        let _ = platform::timeout(self.patience.min(ERROR_WAIT), read).await;
+        let mut error = ProviderError::of_response(self.upstream.status, &body, &self.keys());
+        error.retry_after = self.upstream.retry_after.or(error.retry_after);
+        error
     }
 }

@@ -113,6 +113,7 @@ impl Control {
             actor: self.as_replica(),
             project: spec.project.clone(),
             task_id: Some(it.id),
+            headers: Default::default(),
         };
         let pieces: Vec<_> = self
             .join_call(Digest::of(&it.head.to_bytes()), false, order)?

@@ -24,7 +24,8 @@ pub(super) fn routes() -> Router<Arc<Api>> {
 }
 
 async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
-    front::respond(call(api, request).await)
+    let path = request.uri().path().to_owned();
+    front::respond(&path, call(api, request).await)
         .await
         .map(Body::from_stream)
 }

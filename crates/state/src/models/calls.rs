@@ -232,7 +232,7 @@ pub(super) fn settle(txn: &mut Txn<'_>, command: &Settle) {
     txn.delete(&MODEL_CALLS, call.id);
     txn.delete(&MODEL_CALLS_DUE, (call.deadline_at, call.id));
     if let Some(provider) = PROVIDERS.get(txn, command.provider.as_str()) {
-        vault::note_use(txn, &provider.secret);
+        provider.secrets().for_each(|name| vault::note_use(txn, name));
     }
     let detail = [
         ("principal", call.principal),

@@ -1,8 +1,8 @@
 //! What admins do with providers, projects and budgets.
 
 use super::{
-    Action, Budget, EACH, Kind, Project, Provider, Remove, SetBudget, Usage, budgets, calls, providers,
-    usages,
+    Action, Budget, EACH, Kind, Project, Provider, Remove, SetBudget, Settings, Usage, budgets, calls,
+    providers, usages,
 };
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
@@ -54,6 +54,26 @@ fn store<V: prost::Message + Default>(
     )
 }
 
+fn check_settings(settings: &Settings) -> Result<(), Reject> {
+    for (what, list) in [
+        ("the list of omitted fields", &settings.omit),
+        ("the list of headers", &settings.headers),
+        ("the list of forwarded headers", &settings.pass_headers),
+        ("the list of secrets", &settings.extra_secrets),
+    ] {
+        check::count(what, list.len(), limits::PROVIDER_SETTINGS)?;
+        for entry in list {
+            check::filled(&format!("an entry in {what}"), entry, limits::REASON_MAX)?;
+        }
+    }
+    check::text("the URL's query", &settings.query, limits::REASON_MAX)?;
+    check::text(
+        "the limit's field",
+        &settings.max_tokens_field,
+        limits::SHORT_NAME_MAX,
+    )
+}
+
 fn set_provider(txn: &mut Txn<'_>, provider: &Provider) -> Result<(), Reject> {
     check::text("the URL", &provider.url, limits::REASON_MAX)?;
     check::text("the secret", &provider.secret, limits::SHORT_NAME_MAX)?;
@@ -72,12 +92,14 @@ fn set_provider(txn: &mut Txn<'_>, provider: &Provider) -> Result<(), Reject> {
     {
         check::filled("a model's name", name, limits::MODEL_NAME)?;
     }
+    provider.settings.iter().try_for_each(check_settings)?;
     store(txn, &PROVIDERS, &provider.name, provider, limits::PROVIDERS)?;
     let names: Vec<_> = provider.models.iter().map(|offer| offer.name.as_str()).collect();
+    let secrets: Vec<_> = provider.secrets().map(String::as_str).collect();
     let detail = [
         ("url", provider.url.clone()),
         ("models", names.join(",")),
-        ("secret", provider.secret.clone()),
+        ("secret", secrets.join(",")),
     ];
     txn.emit("provider.set", &provider.name, detail);
     Ok(())

@@ -6,7 +6,7 @@ use palyra_state::{Actor, Envelope, models, tables};
 
 use super::records::{add, id};
 use crate::kit::World;
-use crate::kit::models::{VERBS, call, command, step};
+use crate::kit::models::{VERBS, call, command, provider_with_settings, step};
 
 pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
     let mut world = World::born();
@@ -24,6 +24,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         "model_call",
         &tables::MODEL_CALLS.get(state, call(0)).unwrap(),
     );
+    add(all, "provider.settings", &provider_with_settings().provider);
     for verb in VERBS {
         all.insert(
             format!("command.models.{verb}"),

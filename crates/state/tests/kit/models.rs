@@ -81,6 +81,7 @@ pub fn command(verb: &str, number: u64) -> Command {
                 loopback: true,
                 timeout_ms: 1_000,
                 step: 512,
+                settings: None,
             };
             SetProvider { provider }.into()
         }
@@ -102,6 +103,31 @@ pub fn command(verb: &str, number: u64) -> Command {
         "expire" => Expire { civil_at: 1 }.into(),
         _ => panic!("no such command: {verb}"),
     }
+}
+
+/// A provider with every setting.
+pub fn provider_with_settings() -> SetProvider {
+    let one = |entry: &str| vec![entry.to_owned()];
+    let settings = models::Settings {
+        no_stream: true,
+        omit: one("stream_options"),
+        max_tokens_field: "max_tokens".to_owned(),
+        headers: one("X-Title: shop"),
+        pass_headers: one("anthropic-beta"),
+        extra_secrets: one("gateway"),
+        query: "?api-version=1".to_owned(),
+    };
+    let provider = Provider {
+        name: "one".to_owned(),
+        models: vec![Offer {
+            name: "m".to_owned(),
+            upstream: "m".to_owned(),
+        }],
+        secret: "key".to_owned(),
+        settings: Some(settings),
+        ..Provider::default()
+    };
+    SetProvider { provider }
 }
 
 /// A step of a random history.

@@ -1,0 +1,68 @@
+//! The fields of a message that a response has no place for, such as reasoning and its signatures.
+//!
+//! Providers need them back in the next turn, and nothing is stored here. So they travel to the client and back in the
+//! `encrypted_content` of a reasoning item. They are only encoded: a client of chats sees the same fields.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::{Map, Value, json};
+
+use crate::join::LABELS;
+use crate::{is_blank, items, text};
+
+/// Distinguishes this encoding from the encrypted reasoning of another server.
+const PREFIX: &str = "palyra1:";
+/// Fields of a message or tool call that become items of their own.
+const TRANSLATED: [&str; 6] = [
+    "content",
+    "refusal",
+    "annotations",
+    "images",
+    "tool_calls",
+    "function",
+];
+
+fn others(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten().filter(|(name, value)| {
+        let is_known = LABELS.contains(&name.as_str()) || TRANSLATED.contains(&name.as_str());
+        !(is_known || is_blank(value) || value.is_number() || value.is_boolean())
+    })
+}
+
+/// Whether a message or delta has fields to carry.
+pub(super) fn is_needed(message: &Value) -> bool {
+    items(&message["tool_calls"])
+        .iter()
+        .chain([message])
+        .flat_map(others)
+        .next()
+        .is_some()
+}
+
+pub(super) fn encode(message: &Value) -> String {
+    let fields = |object| {
+        others(object)
+            .map(|(name, value)| (name, value.clone()))
+            .collect::<Value>()
+    };
+    let calls = items(&message["tool_calls"])
+        .iter()
+        .map(|call| (text(&call["id"]), fields(call)));
+    let carried = json!({"message": fields(message), "calls": calls.collect::<Value>()});
+    format!("{PREFIX}{}", BASE64_STANDARD.encode(carried.to_string()))
+}
+
+/// The fields of the message, and those of its tool calls by id. `None` for content that was not encoded here.
+pub(super) fn decode(content: &str) -> Option<(Value, Map<String, Value>)> {
+    let bytes = BASE64_STANDARD.decode(content.strip_prefix(PREFIX)?).ok()?;
+    // Parsed JSON takes many times its bytes, and the request's footprint counted this as one string.
+    let is_modest = crate::request::values_in(&bytes) <= 16 + bytes.len() / 8;
+    let carried: Value = serde_json::from_slice(Some(&bytes).filter(|_| is_modest)?).ok()?;
+    Some((carried["message"].clone(), carried["calls"].as_object()?.clone()))
+}
+
+/// Puts carried fields on a message or tool call.
+pub(super) fn restore(object: &mut Value, carried: &Value) {
+    for (name, value) in others(carried) {
+        object[name] = value.clone();
+    }
+}
