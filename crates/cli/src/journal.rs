@@ -1,6 +1,7 @@
 //! `palyra journal`: reading and checking the record of every accepted action.
 
 mod filter;
+pub(crate) mod retention;
 pub(crate) mod search;
 mod view;
 
@@ -67,6 +68,14 @@ pub(crate) enum Verb {
         /// A replica's data folder that no palyrad uses now, or a copy of one
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
+    },
+    /// Shows or changes how long, and how many, rows are kept
+    #[command(
+        after_help = "Example:\n  palyra journal retention\n  palyra journal retention set --max-age 800d"
+    )]
+    Retention {
+        #[command(subcommand)]
+        verb: Option<retention::Verb>,
     },
 }
 
@@ -139,6 +148,11 @@ pub(crate) async fn run(global: &Global, journal: Journal) -> Result {
                 return Err(Failure::Silent(PROBLEMS));
             }
         }
+        Verb::Retention { verb } => {
+            let session = global.open()?;
+            retention::run(global, &session.client, verb).await?;
+            session.close().await;
+        }
         Verb::Describe { cursor } => {
             let session = global.open()?;
             describe(&session.client, global.out(), cursor).await?;
@@ -159,9 +173,14 @@ async fn describe(client: &Client, out: Out, cursor: Cursor) -> Result {
         ..TailRequest::default()
     };
     let mut feed = client.follow(request, Some(client.timeout()));
-    let rows = next_rows(&mut feed, &Filter::default())
-        .await?
-        .unwrap_or_default();
+    let rows: Vec<RowView> = loop {
+        match feed.next().await? {
+            Step::Rows(rows) => break rows.into_iter().map(RowView::from).collect(),
+            Step::End => break Vec::new(),
+            // Trimmed rows around an audit row do not matter here.
+            Step::Gap(_) | Step::Moved { .. } | Step::Lost { .. } => {}
+        }
+    };
     match rows.first().filter(|row| row.is_at(cursor)) {
         Some(row) => out.one(row, feed.read().into(), &row.facts()),
         None => {
@@ -191,18 +210,26 @@ async fn print_rows(client: &Client, global: &Global, tail: Tail) -> Result {
     let filter = tail.ask.resolve(client).await?;
     if tail.count {
         let answer = client.list_rows(filter.request(String::new(), 1, true)).await?;
+        if filter.is_partly_applied(&answer) {
+            note(
+                "this replica's release counts only rows whose own subject matches, and knows only one --action",
+            );
+        }
+        if let Some(first) = answer.gap_first {
+            note(&missed(first));
+        }
         return print_counts(out, answer.page.unwrap_or_default(), answer.read.into());
     }
     let mut request = TailRequest {
         after: tail.from.map(before),
-        action_prefix: filter.action.clone(),
-        subject: filter.subject.clone(),
+        action_prefix: filter.prefix_for_feeds(client).await,
         ..TailRequest::default()
     };
     let mut printer = Printer::new(out);
     if tail.from.is_none() {
         let newest = match search(client, &filter, keep).await {
-            Ok(newest) => newest,
+            Ok(Some(newest)) => newest,
+            Ok(None) => newest(client, &request, &filter, keep, patience).await?,
             // The feed serves a replica of the first release, and waits for a cluster that is away.
             Err(error) if error.class == Class::Unsupported || tail.follow => {
                 newest(client, &request, &filter, keep, patience).await?
@@ -249,7 +276,6 @@ async fn follow(
         from_first: from.after.is_none(),
         after: from.after,
         action_prefix: from.action_prefix,
-        subject: from.subject,
         ..StreamEventsRequest::default()
     };
     let mut feed = client.events(request, patience);
@@ -267,7 +293,7 @@ async fn follow(
 
 fn missed(first: Cursor) -> String {
     format!(
-        "rows before {}.{} are not kept any more",
+        "some rows before {}.{} were trimmed; see palyra journal retention",
         first.index, first.ordinal
     )
 }
@@ -280,19 +306,24 @@ struct Newest {
     read: Option<ReadInfo>,
 }
 
-/// The last `keep` rows that are meant, as a replica finds them.
+/// The last `keep` rows that are meant, as a replica finds them; `None` if its release does not know the filter.
 async fn search(
     client: &Client,
     filter: &Filter,
     keep: u32,
-) -> std::result::Result<Newest, palyra_client::Error> {
+) -> std::result::Result<Option<Newest>, palyra_client::Error> {
+    let mut has_gap = false;
     let (mut rows, mut read, mut after) = (VecDeque::new(), None, String::new());
     loop {
         let left = keep as usize - rows.len();
         let limit = u32::try_from(left).unwrap_or(keep).clamp(1, LAST_ASKED);
         let answer = client.list_rows(filter.request(after, limit, false)).await?;
         read = read.or(answer.read);
-        if let Some(first) = answer.gap_first {
+        if filter.is_partly_applied(&answer) {
+            return Ok(None);
+        }
+        if let Some(first) = answer.gap_first.filter(|_| !has_gap) {
+            has_gap = true;
             note(&missed(first));
         }
         for row in answer.rows.into_iter().take(left) {
@@ -304,13 +335,13 @@ async fn search(
                 index: read.index,
                 ordinal: u32::MAX,
             });
-            return Ok(Newest { rows, end, read });
+            return Ok(Some(Newest { rows, end, read }));
         }
     }
 }
 
-/// The same from the feed. A replica counts its last rows before it filters them, so with a filter the
-/// journal is read from its beginning.
+/// The same from the feed. A replica of an older release counts its last rows before it filters them, so with a
+/// filter the journal is read from its beginning.
 async fn newest(
     client: &Client,
     request: &TailRequest,

@@ -28,6 +28,7 @@ pub mod plane;
 mod policy;
 pub mod pool;
 pub mod quic;
+mod retention;
 mod revocation;
 mod road;
 mod runs;

@@ -282,6 +282,10 @@ impl Control {
                 Ok(guard)
             }
             Err(error) => {
+                // An operator's connection stays open, and each of its calls is counted.
+                if peer.id.role() != CertificateRole::Operator {
+                    self.note_denial(Some(peer.id.id()), source, "connect", &error);
+                }
                 self.connections().refuse(&mut guard, end_of(&error));
                 Err(Box::new(Unwelcome {
                     error,

@@ -43,15 +43,18 @@ macro_rules! route {
     ($router:ident, $path:expr, $role:ident, unary, $method:ident) => {
         $router.unary($path, |control, origin, request| {
             Box::pin(async move {
-                let caller = control.admit_operator(&origin.peer, Role::$role)?;
-                control.$method(&caller, request).await
+                let answer = async {
+                    let caller = control.admit_operator(&origin.peer, Role::$role)?;
+                    control.$method(&caller, request).await
+                };
+                control.noted(&origin, $path, answer.await)
             })
         })
     };
     ($router:ident, $path:expr, Viewer, local, $method:ident) => {
         $router.unary($path, |control, origin, request| {
             Box::pin(async move {
-                control.admit_operator_local(&origin.peer)?;
+                control.noted(&origin, $path, control.admit_operator_local(&origin.peer))?;
                 control.$method(&origin.peer, request).await
             })
         })
@@ -59,15 +62,15 @@ macro_rules! route {
     ($router:ident, $path:expr, $role:ident, stream, $method:ident) => {
         $router.stream($path, |control, origin, request| {
             Box::pin(async move {
-                control.admit_operator(&origin.peer, Role::$role)?;
-                control.$method(origin, request).await
+                control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
+                control.noted(&origin, $path, control.$method(origin.clone(), request).await)
             })
         })
     };
     ($router:ident, $path:expr, $role:ident, duplex, $method:ident) => {
         $router.duplex($path, |control, origin, requests| {
             Box::pin(async move {
-                control.admit_operator(&origin.peer, Role::$role)?;
+                control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
                 Ok(control.$method(origin, requests))
             })
         })
@@ -196,6 +199,8 @@ calls! {
         ListRows              Viewer   unary  list_rows;
         Search                Viewer   unary  search_record;
         Verify                Viewer   unary  verify_journal;
+        GetRetention          Viewer   unary  get_retention;
+        SetRetention          Admin    unary  set_retention;
     }
     "palyra.model.v1.ModelService" {
         CallModel             Viewer   stream call_model;

@@ -60,6 +60,7 @@ impl Control {
                 .restored_as()
                 .map_or_else(String::new, |_| self.cluster_id().to_string()),
             backups: Some(self.backup_status(&view)),
+            journal: Some(crate::journal::retention::status(&view)),
             trust_domain: self.trust_domain().to_string(),
             leader_id: status.leader.unwrap_or(0),
             term: status.term,
@@ -77,6 +78,7 @@ impl Control {
                 .chain(self.schedule_warnings())
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
+                .chain(crate::journal::retention::warnings(&view, self.now_ms(&view)))
                 .collect(),
             read: Some(self.read_info(view.index())),
             replicas,

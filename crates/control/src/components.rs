@@ -4,6 +4,7 @@ pub(crate) mod acks;
 pub(crate) mod admission;
 pub(crate) mod backups;
 pub(crate) mod connections;
+pub(crate) mod denials;
 pub(crate) mod disk;
 pub(crate) mod endpoints;
 pub(crate) mod ends;

@@ -24,6 +24,7 @@ use crate::base::limits::{COMMITS, Limits, Timings};
 use crate::components::admission::Admission;
 use crate::components::backups::BackupWriter;
 use crate::components::connections::Connections;
+use crate::components::denials::Denials;
 use crate::components::disk::DiskReport;
 use crate::components::endpoints::Told;
 use crate::components::ends::Ends;
@@ -97,6 +98,7 @@ struct Inner {
     connections: Arc<Connections>,
     waiters: Waiters,
     lists: Lists,
+    denials: Denials,
     readers: Arc<Readers>,
     marks: Marks,
     model_calls: ModelCalls,
@@ -169,6 +171,7 @@ impl Control {
                 connections: Connections::new(limits.connections),
                 waiters: Waiters::new(limits.waiters),
                 lists: Lists::default(),
+                denials: Denials::default(),
                 marks: Marks::new(),
                 model_calls: ModelCalls::default(),
                 token_uses: TokenUses::default(),
@@ -283,6 +286,10 @@ impl Control {
 
     pub(crate) fn connections(&self) -> &Arc<Connections> {
         &self.inner.connections
+    }
+
+    pub(crate) fn denials(&self) -> &Denials {
+        &self.inner.denials
     }
 
     pub(crate) fn lists(&self) -> &Lists {

@@ -13,10 +13,11 @@ use std::time::Duration;
 use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
 use palyra_proto::common::v1::ReadInfo;
+use palyra_proto::journal::v1::stream_events_response::Body;
 use palyra_proto::journal::v1::{StreamEventsRequest, StreamEventsResponse};
 use palyra_state::access::Role;
 use palyra_state::journal::{self, Cursor, Row, Rows, audience};
-use palyra_state::{Id, meta};
+use palyra_state::{Id, Read, meta};
 use prost::Message as _;
 
 use crate::base::caller::{Answers, Caller, Origin};
@@ -24,6 +25,7 @@ use crate::base::error::feed::FeedRefusal;
 use crate::base::error::{Error, Refusal};
 use crate::base::limits::{EVENT_BYTES, TAIL_ROWS};
 use crate::base::selector;
+use crate::components::lists;
 use crate::components::readers::{Filter, Seated};
 use crate::control::Control;
 
@@ -43,7 +45,7 @@ pub struct EventsRequest {
     pub from_first: bool,
     /// The cluster that `after` is of; empty: not compared.
     pub cluster_id: String,
-    /// Only actions that begin so.
+    /// Only actions that begin with one of these comma-separated prefixes.
     pub action_prefix: String,
     /// Only rows of this subject; empty: of any.
     pub subject: String,
@@ -79,7 +81,7 @@ pub enum Event {
     },
     /// Rows after the reader's cursor were trimmed.
     Gap {
-        /// The first row held, with which the stream goes on.
+        /// The row from which on none is missing. Older audit rows that are still held come first.
         first: Cursor,
         /// Index at which to list things anew.
         rescan: u64,
@@ -101,6 +103,8 @@ pub struct Events {
     filter: Filter,
     seated: Seated,
     at: Cursor,
+    /// The reader knows that rows up to here are missing.
+    warned: Cursor,
     heartbeat: Duration,
     /// There may be rows behind `at`.
     behind: bool,
@@ -162,9 +166,13 @@ impl Control {
     ) -> Result<Answers<StreamEventsResponse>, Error> {
         let request = wire::request(request, Some(origin.connection));
         let events = self.operator_events(&origin.peer, request).await?;
-        let cluster_id = self.present_id().to_string();
+        let (cluster_id, control) = (self.present_id().to_string(), self.clone());
         Ok(wire::stream(events, move |event| {
-            wire::event(event, cluster_id.clone())
+            let mut message = wire::event(event, cluster_id.clone());
+            if let Some(Body::Rows(part)) = &mut message.body {
+                wire::add_names(&control.replica().view(), &mut part.rows);
+            }
+            message
         }))
     }
 
@@ -178,6 +186,7 @@ impl Control {
     }
 
     async fn open_events(&self, who: Who, request: EventsRequest) -> Result<Events, Error> {
+        lists::journal::check_prefixes(&request.action_prefix)?;
         let own = self.present_id().to_string();
         if !request.cluster_id.is_empty() && request.cluster_id != own {
             let found = request.cluster_id.chars().take(64).collect();
@@ -213,7 +222,7 @@ impl Control {
                 ..after
             },
             Some(after) => after,
-            None if request.from_first => journal::before_first(&view),
+            None if request.from_first => beginning(&view),
             None => end_of(&view),
         };
         let heartbeat = match request.heartbeat_ms {
@@ -226,6 +235,7 @@ impl Control {
             filter,
             seated,
             at,
+            warned: Cursor::default(),
             heartbeat,
             behind: true,
             caught_up: false,
@@ -255,9 +265,43 @@ impl Control {
     }
 }
 
+/// Where a reader without a cursor begins. It is told of a gap only if rows are missing between those that are held.
+pub(crate) fn beginning(view: &dyn Read) -> Cursor {
+    let meta = meta(view);
+    if meta.journal_trimmed < meta.journal_first {
+        meta.journal_trimmed
+    } else {
+        Cursor::default()
+    }
+}
+
+/// The next rows after `at`, or the gap if rows with these prefixes were trimmed there unknown to the reader.
+///
+/// `warned` is the end of the last gap that was reported. Up to there the reader gets the audit rows that are left.
+pub(crate) fn read_on(view: &dyn Read, at: &mut Cursor, warned: &mut Cursor, prefixes: &str) -> Rows {
+    if at < warned {
+        let mut rows = journal::held_after(view, *at, TAIL_ROWS);
+        rows.retain(|row| row.cursor() <= *warned);
+        if !rows.is_empty() {
+            return Rows::Rows(rows);
+        }
+        *at = *warned;
+    }
+    if *at < journal::complete_after(view) {
+        let trimmed = journal::complete_after_for(view, prefixes);
+        if *at < trimmed {
+            *warned = trimmed;
+            return Rows::Gap {
+                first: journal::first_after(view, trimmed),
+            };
+        }
+    }
+    Rows::Rows(journal::held_after(view, *at, TAIL_ROWS))
+}
+
 /// The cursor behind everything that a view holds.
-fn end_of(view: &dyn palyra_state::Read) -> Cursor {
-    meta(view).journal_last.max(journal::before_first(view))
+fn end_of(view: &dyn Read) -> Cursor {
+    meta(view).journal_last.max(journal::complete_after(view))
 }
 
 impl Events {
@@ -320,9 +364,8 @@ impl Events {
     /// One step through the journal.
     fn look(&mut self) -> Option<Event> {
         let view = self.control.replica().view();
-        let rows = match journal::rows_after(&view, self.at, TAIL_ROWS) {
+        let rows = match read_on(&view, &mut self.at, &mut self.warned, &self.filter.action_prefix) {
             Rows::Gap { first } => {
-                self.at = journal::before_first(&view);
                 self.caught_up = false;
                 let rescan = meta(&view).index;
                 return Some(Event::Gap { first, rescan });

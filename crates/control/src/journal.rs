@@ -3,14 +3,18 @@
 //! Invariant: a follower that is too slow for the trimming is told what it missed, never silently skipped
 //! ahead.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod denied;
+pub(crate) mod retention;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow;
 
 use palyra_proto::common::v1::ReadInfo;
 use palyra_proto::journal::v1 as wire;
 use palyra_replica::FeedItem;
 use palyra_state::access::Role;
 use palyra_state::journal::{self, Cursor, Row, audience};
-use palyra_state::{Id, Read, identity};
+use palyra_state::{Digest, Read, meta, tables};
 
 use crate::base::caller::{Answers, Caller, Origin};
 use crate::base::convert;
@@ -36,8 +40,13 @@ struct Tail {
     control: Control,
     origin: Origin,
     request: wire::TailRequest,
+    subjects: BTreeSet<String>,
     at: Cursor,
+    /// The reader knows that rows up to here are missing.
+    warned: Cursor,
     newest: VecDeque<Row>,
+    /// The gap among `newest`, until it is reported.
+    gap_first: Option<Cursor>,
     feed: Option<palyra_replica::Feed>,
 }
 
@@ -52,27 +61,23 @@ impl Control {
         request: wire::TailRequest,
     ) -> Result<Answers<wire::TailResponse>, Error> {
         let (view, _) = self.read(request.read).await?;
-        let mut newest = VecDeque::new();
-        let at = match request.after {
-            Some(after) => convert::cursor_of(after),
-            None if request.last > 0 => {
-                let rows = journal::last_rows(&view, (request.last as usize).min(NEWEST_ROWS));
-                let end = rows
-                    .last()
-                    .map_or_else(|| journal::before_first(&view), Row::cursor);
-                newest.extend(rows);
-                end
-            }
-            None => journal::before_first(&view),
-        };
-        let tail = Tail {
+        lists::journal::check_prefixes(&request.action_prefix)?;
+        let mut tail = Tail {
             control: self.clone(),
             origin,
+            at: request
+                .after
+                .map_or_else(|| events::beginning(&view), convert::cursor_of),
             request,
-            at,
-            newest,
+            subjects: BTreeSet::new(),
+            warned: Cursor::default(),
+            newest: VecDeque::new(),
+            gap_first: None,
             feed: None,
         };
+        if tail.request.last > 0 || !tail.request.subject.is_empty() {
+            tail = self.lists().in_turn(move || tail.prepare(&view)).await?;
+        }
         Ok(Box::pin(futures::stream::try_unfold(
             tail,
             |mut tail| async move {
@@ -97,9 +102,11 @@ impl Control {
         let (view, info) = self.read(request.read).await?;
         let search = move || lists::journal::search(&view, &request, !sees_all);
         let found = self.lists().in_turn(search).await?;
+        let mut rows: Vec<wire::Row> = found.rows.into_iter().map(events::wire::row).collect();
         Ok(wire::ListRowsResponse {
-            names: device_names(&self.replica().view(), &found.rows),
-            rows: found.rows.into_iter().map(events::wire::row).collect(),
+            names: events::wire::add_names(&self.replica().view(), &mut rows),
+            rows,
+            filters_applied: true,
             page: Some(found.page),
             read: Some(info),
             gap_first: found.gap_first.map(convert::cursor),
@@ -117,7 +124,7 @@ impl Control {
     ) -> Result<wire::VerifyResponse, Error> {
         let (view, info) = self.read(request.read).await?;
         // Hashing 200,000 rows takes a good part of a second.
-        let outcome = palyra_platform::blocking(move || journal::verify_all(&view)).await;
+        let outcome = self.lists().in_turn(move || journal::verify_all(&view)).await;
         let read = Some(info);
         Ok(match outcome {
             Ok(summary) => wire::VerifyResponse {
@@ -126,6 +133,10 @@ impl Control {
                 first: Some(convert::cursor(summary.first)),
                 last: Some(convert::cursor(summary.last)),
                 head: summary.head.to_bytes().to_vec().into(),
+                audit_head: match summary.audit_head {
+                    Digest::ZERO => bytes::Bytes::new(),
+                    head => head.to_bytes().to_vec().into(),
+                },
                 broken_at: None,
                 problem: String::new(),
                 read,
@@ -142,25 +153,65 @@ impl Control {
 }
 
 impl Tail {
+    /// Resolves the subject, and finds the last rows that match if those are asked for. May read the whole journal.
+    fn prepare(mut self, view: &dyn Read) -> Result<Tail, Error> {
+        self.subjects = lists::journal::names(view, "subject", std::slice::from_ref(&self.request.subject))?;
+        let count = (self.request.last as usize).min(NEWEST_ROWS);
+        if count == 0 || self.request.after.is_some() {
+            return Ok(self);
+        }
+        let (from, to) = (tables::JOURNAL.key(0u64), tables::JOURNAL.key(u64::MAX));
+        view.scan_rev(&from, &to, &mut |_, value| {
+            let row = tables::JOURNAL.decode(value);
+            if self.wants(&row) {
+                self.newest.push_front(row);
+            }
+            if self.newest.len() < count {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        let reach = self
+            .newest
+            .front()
+            .filter(|_| self.newest.len() == count)
+            .map(Row::cursor);
+        self.gap_first = lists::journal::gap(view, &self.request.action_prefix, reach, 0);
+        self.at = meta(view).journal_last;
+        Ok(self)
+    }
+
+    fn wants(&self, row: &Row) -> bool {
+        journal::has_prefix(&row.action, &self.request.action_prefix)
+            && lists::journal::is_about(row, &self.subjects)
+    }
+
     /// The next part; `None` at the end, which a following reader never reaches before this replica stops.
     async fn next(&mut self) -> Option<TailPart> {
-        if !self.newest.is_empty() {
+        if !self.newest.is_empty() || self.gap_first.is_some() {
+            let gap_first = self.gap_first.take();
             let rows = self.newest.drain(..self.newest.len().min(TAIL_ROWS)).collect();
-            return Some(self.part(rows, None));
+            return Some(self.part(rows, gap_first));
         }
         loop {
-            let view = self.control.replica().view();
-            match journal::rows_after(&view, self.at, TAIL_ROWS) {
-                journal::Rows::Gap { first } => {
-                    self.at = journal::before_first(&view);
-                    return Some(self.part(Vec::new(), Some(first)));
-                }
+            let prefixes = &self.request.action_prefix;
+            let next = events::read_on(
+                &self.control.replica().view(),
+                &mut self.at,
+                &mut self.warned,
+                prefixes,
+            );
+            match next {
+                journal::Rows::Gap { first } => return Some(self.part(Vec::new(), Some(first))),
                 journal::Rows::Rows(rows) if !rows.is_empty() => {
                     self.at = rows.last().map_or(self.at, Row::cursor);
                     let part = self.part(rows, None);
                     if !part.rows.is_empty() {
                         return Some(part);
                     }
+                    // A long way through rows that do not match must not keep this thread.
+                    tokio::task::yield_now().await;
                 }
                 journal::Rows::Rows(_) if !self.request.follow => return None,
                 journal::Rows::Rows(_) => self.wait_for_more().await?,
@@ -173,8 +224,10 @@ impl Tail {
         let caller = self.control.admit_operator_local(&self.origin.peer)?;
         let sees_all = matches!(caller, Caller::Operator { role, .. } if role > Role::Viewer);
         let seen = |row: Row| if sees_all { row } else { audience::for_viewer(&row) };
+        let mut rows: Vec<wire::Row> = part.rows.into_iter().map(seen).map(events::wire::row).collect();
+        events::wire::add_names(&self.control.replica().view(), &mut rows);
         Ok(wire::TailResponse {
-            rows: part.rows.into_iter().map(seen).map(events::wire::row).collect(),
+            rows,
             gap_first: part.gap_first.map(convert::cursor),
             read: Some(part.read),
         })
@@ -199,35 +252,11 @@ impl Tail {
     }
 
     fn part(&self, mut rows: Vec<Row>, gap_first: Option<Cursor>) -> TailPart {
-        let options = &self.request;
-        rows.retain(|row| {
-            row.action.starts_with(&options.action_prefix)
-                && (options.subject.is_empty() || row.subject == options.subject)
-        });
+        rows.retain(|row| self.wants(row));
         TailPart {
             rows,
             gap_first,
             read: self.control.read_info(self.at.index),
         }
     }
-}
-
-/// The names of the devices that rows mention, by id.
-fn device_names(view: &dyn Read, rows: &[Row]) -> BTreeMap<String, String> {
-    let texts = rows
-        .iter()
-        .flat_map(|row| row.detail.values().chain([&row.subject, &row.actor]));
-    names_in(view, texts)
-}
-
-pub(crate) fn names_in<'a>(
-    view: &dyn Read,
-    texts: impl Iterator<Item = &'a String>,
-) -> BTreeMap<String, String> {
-    let ids: BTreeSet<Id> = texts
-        .filter_map(|text| Id::parse(text.trim_start_matches("node/")))
-        .collect();
-    ids.into_iter()
-        .filter_map(|id| Some((id.to_string(), identity::device(view, id)?.name)))
-        .collect()
 }

@@ -2,6 +2,7 @@
 
 mod ends;
 mod feed;
+mod journal;
 mod keks;
 mod models;
 mod reconcile;
@@ -50,6 +51,7 @@ impl Control {
         run_vital("the care for workers", control.clone().care_for_workers());
         run_vital("the sweeper of leases", control.clone().sweep_leases());
         run_vital("the sweeper of deadlines", control.clone().sweep());
+        run_vital("the upkeep of the journal", control.clone().keep_journal());
         run_vital("the reconciler of members", control.clone().reconcile());
         run_vital("the care for authorities", control.clone().keep_authorities());
         run_vital("the care for key encryption keys", control.clone().keep_keks());

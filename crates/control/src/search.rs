@@ -10,7 +10,7 @@ use crate::base::pages::{next_page, page_size};
 use crate::components::lists::journal::cursor;
 use crate::components::searcher::{Search, Searcher};
 use crate::control::Control;
-use crate::journal::names_in;
+use crate::events::wire::add_names;
 
 /// Hits of one page. Each may take reading a result for its excerpt.
 const HITS_MAX: usize = 100;
@@ -44,11 +44,8 @@ impl Control {
             let at = hit.row.as_ref().and_then(|row| row.cursor).unwrap_or_default();
             format!("{}.{}", at.index, at.ordinal)
         });
-        let rows = found.hits.iter().filter_map(|hit| hit.row.as_ref());
-        let names = names_in(
-            &self.replica().view(),
-            rows.flat_map(|row| row.detail.values().chain([&row.subject, &row.actor])),
-        );
+        let rows = found.hits.iter_mut().filter_map(|hit| hit.row.as_mut());
+        let names = add_names(&self.replica().view(), rows);
         Ok(wire::SearchResponse {
             page: Some(PageInfo {
                 next,

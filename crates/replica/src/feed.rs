@@ -24,7 +24,7 @@ const PAGE: usize = 256;
 pub enum FeedItem {
     /// The next rows, in order; at least one.
     Rows(Vec<Arc<Row>>),
-    /// Rows after the follower's cursor were trimmed. The feed goes on with the first row that is held.
+    /// Rows after the follower's cursor were trimmed. The feed goes on with the row from which on none is missing.
     Gap {
         /// That row.
         first: Cursor,
@@ -114,7 +114,7 @@ impl Feed {
                 Some(FeedItem::Rows(rows.into_iter().map(Arc::new).collect()))
             }
             Rows::Gap { first } => {
-                self.cursor = journal::before_first(&view);
+                self.cursor = journal::complete_after(&view);
                 Some(FeedItem::Gap { first })
             }
         }

@@ -1,40 +1,65 @@
 //! The text that a row of the journal is found by.
+//!
+//! Invariant: a [`Document`] depends only on the present state. It changes in two ways, both of which the index
+//! follows: the state forgets the output, or the device gets another name.
 
 use palyra_state::journal::audience;
-use palyra_state::{Id, Read, Row, dispatch, identity, leases, tasks};
+use palyra_state::{Id, Read, Row, dispatch, identity, leases, tables, tasks};
 use serde_json::Value;
 
-/// What every operator may read, and what is hidden from viewers.
-pub(crate) fn of(state: &dyn Read, row: &Row) -> (String, String) {
+use crate::text::plain;
+
+/// Bytes of a result, or of a tape's entry, that are indexed. A result may have 512 KiB.
+const BEGINNING: usize = 16 * 1024;
+
+/// The words of one row.
+pub(crate) struct Document {
+    /// What every operator may read.
+    pub(crate) shown: String,
+    /// What is hidden from viewers.
+    pub(crate) hidden: String,
+    /// The device whose name is among the words, and that name; the name is empty when the state has none.
+    pub(crate) device: Option<(Id, String)>,
+}
+
+pub(crate) fn of(state: &dyn Read, row: &Row) -> Document {
     let seen = audience::for_viewer(row);
     let device = [seen.detail("device"), &seen.subject]
         .into_iter()
         .find_map(Id::parse);
-    let name = device
-        .and_then(|id| identity::device(state, id))
-        .map(|device| device.name)
-        .unwrap_or_default();
-    let (output, taped) = (output(state, row), taped(state, row));
-    let shown = [&seen.actor, &seen.action, &seen.subject, &name, &output]
+    let device = device.map(|id| (id, identity::device_name(state, id).unwrap_or_default()));
+    let shown = [&seen.actor, &seen.action, &seen.subject]
         .into_iter()
+        .chain(device.iter().map(|(_, name)| name))
         .chain(seen.detail.values());
     let hidden = row
         .detail
         .iter()
         .filter(|(name, _)| !seen.detail.contains_key(*name))
         .map(|(_, value)| value)
-        .chain([&taped]);
-    (
-        lines(shown),
-        lines(hidden.chain((row.actor != seen.actor).then_some(&row.actor))),
-    )
+        .chain((row.actor != seen.actor).then_some(&row.actor));
+    Document {
+        shown: lines(shown) + &output(state, row),
+        hidden: lines(hidden) + &taped(state, row),
+        device,
+    }
 }
 
 fn lines<'a>(texts: impl Iterator<Item = &'a String>) -> String {
-    texts.map(String::as_str).collect::<Vec<_>>().join("\n")
+    texts.map(|text| plain(text) + "\n").collect()
 }
 
-/// The result, error and last lines of the job or run that a row ends, as long as the state has them.
+/// Whether the state still has the job, run or task whose output belongs to this row.
+pub(crate) fn has_output(state: &dyn Read, row: &Row) -> bool {
+    Id::parse(&row.subject).is_some_and(|id| match row.action.as_str() {
+        "dispatch.finished" => tables::DISPATCHES.has(state, id),
+        "run.finished" => tables::RUNS.has(state, id),
+        action => action.starts_with("task.") && tables::TASKS.has(state, id),
+    })
+}
+
+/// The beginning of the result, the last lines and the error of the job or run that a row ends, as long as the state
+/// has them.
 pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
     let (result, tail, error) = match (row.action.as_str(), Id::parse(&row.subject)) {
         ("dispatch.finished", Some(id)) => (
@@ -49,31 +74,31 @@ pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
         ),
         _ => return String::new(),
     };
-    let (mut text, result) = (String::new(), result.unwrap_or_default());
-    // The escapes of JSON would stick to words, as in `\nerror`.
-    flatten(
-        &serde_json::from_slice(&result).unwrap_or_else(|_| String::from_utf8_lossy(&result).into()),
-        &mut text,
-    );
+    let mut text = beginning(&result.unwrap_or_default()) + "\n";
     text += &String::from_utf8_lossy(&tail.unwrap_or_default());
     text.extend(error.map(|error| format!("\n{}", error.message)));
-    without_colours(&text)
+    plain(&text)
 }
 
-/// The text of the tape's entry that a row announces, which viewers may not read.
+/// The beginning of the tape's entry that a row announces, which viewers may not read.
 pub(crate) fn taped(state: &dyn Read, row: &Row) -> String {
-    let mut text = String::new();
     if row.action.starts_with("task.")
         && let (Some(id), Ok(number @ 1..)) = (Id::parse(&row.subject), row.detail("entry").parse::<u32>())
+        && let Some(entry) = tasks::tape(state, id, number - 1, 1).pop()
     {
-        for entry in tasks::tape(state, id, number - 1, 1) {
-            flatten(
-                &serde_json::from_str(&entry.text).unwrap_or_else(|_| entry.text.into()),
-                &mut text,
-            );
-        }
+        return plain(&beginning(entry.text.as_bytes()));
     }
-    without_colours(&text)
+    String::new()
+}
+
+/// The first [`BEGINNING`] bytes. If they are a whole JSON value, each of its strings is on a line of its own.
+fn beginning(bytes: &[u8]) -> String {
+    let (bytes, mut text) = (&bytes[..bytes.len().min(BEGINNING)], String::new());
+    flatten(
+        &serde_json::from_slice(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into()),
+        &mut text,
+    );
+    text
 }
 
 fn flatten(value: &Value, text: &mut String) {
@@ -86,15 +111,4 @@ fn flatten(value: &Value, text: &mut String) {
         Value::String(words) => text.extend([words, "\n"]),
         other => *text += &format!("{other}\n"),
     }
-}
-
-/// A terminal's colour code would stick to its word, as in `31mERROR`.
-fn without_colours(text: &str) -> String {
-    let mut parts = text.split("\x1b[");
-    let first = parts.next().unwrap_or_default();
-    let rest = parts.map(|part| {
-        part.split_once(|one: char| one.is_ascii_alphabetic())
-            .map_or(part, |(_, rest)| rest)
-    });
-    [first].into_iter().chain(rest).collect()
 }

@@ -9,6 +9,7 @@ mod index;
 mod query;
 #[cfg(test)]
 mod tests;
+mod text;
 
 pub use index::{Hit, Index};
 pub use query::Query;

@@ -14,10 +14,14 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
+        Fixture::with_limit(1 << 30)
+    }
+
+    fn with_limit(max_bytes: u64) -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         Fixture {
             state: MemRead::new(),
-            index: Index::open(dir.path()).unwrap(),
+            index: Index::open(dir.path(), max_bytes).unwrap(),
             dir,
         }
     }
@@ -25,6 +29,26 @@ impl Fixture {
     fn put(&mut self, key: Vec<u8>, value: &impl prost::Message) {
         self.state
             .absorb(&Writes::from([(key, Some(value.encode_to_vec().into()))]));
+    }
+
+    fn delete(&mut self, key: Vec<u8>) {
+        self.state.absorb(&Writes::from([(key, None)]));
+    }
+
+    /// Appends the row of a job that has this result.
+    fn finish(&mut self, result: String) -> Id {
+        let id = self.say("dispatch.finished", "state", "succeeded");
+        self.put(
+            tables::DISPATCHES.key(id),
+            &palyra_state::dispatch::Dispatch::default(),
+        );
+        self.put(tables::RESULTS.key(id), &tables::Blob { bytes: result.into() });
+        id
+    }
+
+    fn bytes_on_disk(&self) -> u64 {
+        let files = self.dir.path().read_dir().unwrap();
+        files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
     }
 
     /// Appends a row, and returns its subject.
@@ -130,9 +154,7 @@ fn trimmed_rows_and_those_of_another_journal_are_forgotten() {
         it.say("node.cordoned", "reason", "early");
     }
     assert_eq!(it.find("early"), [2, 1]);
-    let mut trimmed = meta(&it.state);
-    (trimmed.journal_trimmed.index, trimmed.journal_first.index) = (1, 2);
-    it.put(tables::META.key(()), &trimmed);
+    it.delete(tables::JOURNAL.key((1u64, 0u32)));
     it.say("node.cordoned", "reason", "early");
     assert_eq!(it.find("early"), [3, 2]);
     it.state = MemRead::new();
@@ -140,6 +162,72 @@ fn trimmed_rows_and_those_of_another_journal_are_forgotten() {
         it.say("node.cordoned", "reason", "other");
     }
     assert_eq!((it.find("early"), it.find("other")), (vec![], vec![3, 2, 1]));
+}
+
+#[test]
+fn only_the_beginning_of_a_result_is_found_and_only_while_the_state_has_it() {
+    let mut it = Fixture::new();
+    // More rows than one step of the sweep checks.
+    for _ in 0..4_000 {
+        it.say("node.cordoned", "reason", "filler");
+    }
+    let id = it.finish(format!("\"first\\nsecond {} last\"", "filler ".repeat(3_000)));
+    assert_eq!((it.find("second"), it.find("last")), (vec![4_001], vec![]));
+    it.delete(tables::DISPATCHES.key(id));
+    it.delete(tables::RESULTS.key(id));
+    assert_eq!((it.find("second"), it.find("succeeded")), (vec![], vec![4_001]));
+}
+
+#[test]
+fn an_old_index_and_a_new_one_find_the_same_rows_by_a_devices_name() {
+    use palyra_state::identity::{Ban, Device};
+    let (mut it, id) = (Fixture::new(), Id::from_bytes([7; 16]));
+    let device = |name: &str| Device {
+        name: name.to_owned(),
+        ..Device::default()
+    };
+    it.put(tables::DEVICES.key(id), &device("shop"));
+    it.say("dispatch.submitted", "device", &id.to_string());
+    assert_eq!(it.find("shop"), [1]);
+    it.put(tables::DEVICES.key(id), &device("store"));
+    it.say("identity.device_renamed", "device", &id.to_string());
+    assert_eq!((it.find("shop"), it.find("store")), (vec![], vec![2, 1]));
+    it.delete(tables::DEVICES.key(id));
+    it.put(
+        tables::BANS.key(id),
+        &Ban {
+            name: "store".to_owned(),
+            ..Ban::default()
+        },
+    );
+    it.say("identity.device_removed", "device", &id.to_string());
+    let mut later = Fixture {
+        state: it.state.clone(),
+        ..Fixture::new()
+    };
+    assert_eq!(
+        (it.find("store"), later.find("store")),
+        (vec![3, 2, 1], vec![3, 2, 1])
+    );
+}
+
+#[test]
+fn the_files_stay_below_the_limit_and_the_index_says_what_it_left_out() {
+    const LIMIT: u64 = 8 << 20;
+    let mut it = Fixture::with_limit(LIMIT);
+    let word = |job: u32, number: u32| Digest::of(&(job * 1_000 + number).to_be_bytes()).to_string();
+    for job in 0..600 {
+        it.finish((0..250).map(|number| word(job, number) + " ").collect());
+    }
+    assert_eq!(it.index.truncated_before(&it.state).unwrap(), None);
+    while !it.index.follow(&it.state).unwrap() {
+        assert!(it.bytes_on_disk() <= LIMIT, "{}", it.bytes_on_disk());
+    }
+    assert_eq!(
+        (it.find(&word(0, 7)), it.find(&word(599, 7))),
+        (vec![], vec![600])
+    );
+    assert!(it.index.truncated_before(&it.state).unwrap().is_some());
 }
 
 /// Prints the figures of docs/search.md. PALYRA_SEARCH_ROWS sets the size.
@@ -162,13 +250,7 @@ fn every_row_of_many_is_found() {
         .collect();
     let begun = Instant::now();
     assert_eq!(it.find("disk").len(), 50);
-    let bytes: u64 = it
-        .dir
-        .path()
-        .read_dir()
-        .unwrap()
-        .map(|file| file.unwrap().metadata().unwrap().len())
-        .sum();
+    let bytes = it.bytes_on_disk();
     println!(
         "{rows} rows: built in {:.1?}, {} MiB",
         begun.elapsed(),

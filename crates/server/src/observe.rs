@@ -4,6 +4,7 @@
 
 mod calls;
 mod histogram;
+mod journal;
 mod otlp;
 mod process;
 mod settings;
@@ -201,6 +202,12 @@ impl Process for Observer {
         let name = "palyra_disk_fsync_duration_seconds";
         page.family(name, "histogram", "Syncs of the data folder's log.");
         histogram::syncs().0.write(&mut page, name, "");
+        journal::write(
+            &mut page,
+            &self.control,
+            self.replica.log_ms(),
+            &self.config.replica.data_dir,
+        );
         calls::write(&mut page);
         traces::write(&mut page);
         page.0

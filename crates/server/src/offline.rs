@@ -8,7 +8,7 @@ use std::path::Path;
 
 use palyra_pki::layout;
 use palyra_replica::View;
-use palyra_state::{Cursor, journal};
+use palyra_state::{Cursor, Digest, journal};
 use palyra_storage::{Engine, EngineError, Family, Options, RocksEngine, Snapshot};
 use serde_json::json;
 
@@ -61,7 +61,10 @@ fn examine(db: &Path) -> Result<Verdict, EngineError> {
 
 fn report(verdict: Verdict, as_json: bool) -> Result<(), Failure> {
     let place = |cursor: Cursor| json!({ "index": cursor.index, "ordinal": cursor.ordinal });
-    let (mut value, sentence, intact) = match verdict {
+    let audit_head = verdict
+        .as_ref()
+        .map_or(Digest::ZERO, |summary| summary.audit_head);
+    let (mut value, mut sentence, intact) = match verdict {
         Ok(summary) => (
             json!({
                 "intact": true,
@@ -82,6 +85,10 @@ fn report(verdict: Verdict, as_json: bool) -> Result<(), Failure> {
             false,
         ),
     };
+    if audit_head != Digest::ZERO {
+        value["audit_head"] = audit_head.to_string().into();
+        sentence += &format!(", audit head {audit_head}");
+    }
     value.sort_all_objects();
     println!("{}", if as_json { value.to_string() } else { sentence });
     if intact {

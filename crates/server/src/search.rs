@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use palyra_control::{Control, Error, Search, convert, events_wire};
+use palyra_control::{Control, Error, FeedRefusal, Search, convert, events_wire};
 use palyra_proto::journal::v1::{SearchHit, SearchResponse};
 use palyra_replica::Replica;
 use palyra_search::{Index, Query};
 use tokio::sync::Mutex;
 
+use crate::config::SearchSection;
 use crate::files;
 
 const FOLDER: &str = "search";
@@ -22,6 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 struct Folder {
     path: PathBuf,
+    max_bytes: u64,
     index: Option<Index>,
 }
 
@@ -30,7 +32,7 @@ impl Folder {
         let mut attempt = || {
             let open = || {
                 files::make_private_dir(&self.path)?;
-                anyhow::Ok(Index::open(&self.path)?)
+                anyhow::Ok(Index::open(&self.path, self.max_bytes)?)
             };
             let done = self.index.take().map_or_else(open, Ok).and_then(|mut index| {
                 let done = work(&mut index)?;
@@ -46,19 +48,42 @@ impl Folder {
     }
 }
 
+/// The bytes that the index in this data directory takes on disk.
+pub(crate) fn size(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir.join(FOLDER))
+        .into_iter()
+        .flatten()
+        .flatten();
+    files
+        .filter_map(|file| file.metadata().ok())
+        .map(|file| file.len())
+        .sum()
+}
+
 /// Serves searches from now on, and returns the follower.
 pub(crate) fn serve(
     dir: &Path,
+    config: &SearchSection,
     control: &Control,
     replica: Replica,
 ) -> impl Future<Output = ()> + Send + use<> {
+    let (path, max_bytes, is_enabled) = (dir.join(FOLDER), config.max_size.get() as u64, config.enabled);
+    // An index of another release, or with another limit, would only take up the disk.
+    if !is_enabled || !Index::exists(&path, max_bytes) {
+        let _ = std::fs::remove_dir_all(&path);
+    }
     let folder = Arc::new(Mutex::new(Folder {
-        path: dir.join(FOLDER),
+        path,
+        max_bytes,
         index: None,
     }));
     let shared = Arc::clone(&folder);
     control.search_with(Box::new(move |replica, search| {
-        Box::pin(answer(Arc::clone(&shared), replica, search))
+        if is_enabled {
+            Box::pin(answer(Arc::clone(&shared), replica, search))
+        } else {
+            Box::pin(std::future::ready(Err(FeedRefusal::SearchOff.into())))
+        }
     }));
     async move {
         loop {
@@ -98,6 +123,9 @@ async fn answer(
             }
             let head = index.head(&view)?.unwrap_or_default();
             let hits = index.find(&view, &query, search.is_viewer, search.before, search.limit)?;
+            // A full page of the newest hits lacks nothing.
+            let lacks_older = complete && hits.len() < search.limit as usize;
+            let truncated = index.truncated_before(&view)?.filter(|_| lacks_older);
             Ok(SearchResponse {
                 hits: hits
                     .into_iter()
@@ -106,7 +134,8 @@ async fn answer(
                         excerpt: hit.excerpt,
                     })
                     .collect(),
-                complete,
+                complete: complete && truncated.is_none(),
+                truncated_before_ms: truncated.unwrap_or(0),
                 indexed: Some(convert::cursor(head.cursor())),
                 indexed_at_ms: head.at_ms,
                 ..SearchResponse::default()

@@ -210,7 +210,7 @@ fn chores(
     control.call_providers_with(crate::providers::client());
     let accounting = Box::pin(control.clone().keep_model_calls());
     let driving = Box::pin(control.clone().run_tasks());
-    let indexing = crate::search::serve(dir, &control, replica.clone());
+    let indexing = crate::search::serve(dir, &config.search, &control, replica.clone());
     let telling = own::tell_changes(replica);
     let announcing = own::announce_certificate(control, Arc::clone(&tls));
     let all = async move {

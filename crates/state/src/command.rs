@@ -149,6 +149,7 @@ impl Command {
             Command::Models(command) => command.action.as_ref().is_some_and(models_is_known),
             Command::Tasks(command) => command.action.as_ref().is_some_and(tasks_is_known),
             Command::Schedules(command) => command.action.is_some(),
+            Command::Journal(command) => command.action.is_some(),
             Command::Egress(command) => command.action.is_some(),
             Command::Vault(command) => command.action.as_ref().is_some_and(vault_is_known),
         }

@@ -305,4 +305,9 @@ commands! {
         3 Claim(_) "tasks.claim" 4 Never, Need::Replica;
         4 Append(_) "tasks.append" 4 Never, Need::Replica;
     }
+    27 Journal journal {
+        1 SetRetention(_) "journal.set_retention" 5 Always, Need::Role(Role::Admin);
+        2 Trim(_) "journal.trim" 5 Never, Need::Replica;
+        3 RecordDenials(_) "journal.record_denials" 5 Never, Need::Replica;
+    }
 }

@@ -254,6 +254,14 @@ impl NewCertificate {
     }
 }
 
+/// The name of a device, also after it was removed.
+#[must_use]
+pub fn device_name(r: &dyn Read, id: Id) -> Option<String> {
+    device(r, id)
+        .map(|device| device.name)
+        .or_else(|| ban(r, id).map(|ban| ban.name))
+}
+
 /// The device that a public key belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct KeyOwner {

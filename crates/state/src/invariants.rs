@@ -138,7 +138,10 @@ fn journal_is_intact(r: &dyn Read, findings: &mut Findings) {
     }
     findings.expect(
         "the journal is bounded",
-        meta.journal_rows <= limits::JOURNAL_ROWS,
+        match journal::ledger(r, journal::Class::Routine) {
+            Some(routine) => routine.unfinished || routine.rows <= journal::retention(r).routine_rows,
+            None => meta.journal_rows <= limits::JOURNAL_ROWS,
+        },
         || meta.journal_rows.to_string(),
     );
     findings.expect(

@@ -1,15 +1,26 @@
 //! The journal: one row for each thing that happened, hash-chained, in the same entry as the thing itself.
 //!
-//! What never lives here: secrets, payloads, and refusals (they change nothing).
+//! What never lives here: secrets and payloads. A refused command writes no row; replicas report denied calls
+//! afterwards, with [`RecordDenials`].
 //! Invariants: cursors strictly increase; each row's hash covers the row before it and every field; trimming
-//! takes the oldest rows only. Actions are stable strings, because followers and auditors match on them.
+//! takes the oldest rows of a [`Class`], so old audit rows have holes between them, and no row is missing after
+//! [`complete_after`]. Actions are stable strings, because followers and auditors match on them.
 
 pub mod audience;
 mod chain;
+mod class;
 mod pauses;
+mod retention;
+mod rules;
 
 pub use chain::{Broken, Summary, row_hash, verify, verify_all};
+pub use class::Class;
 pub(crate) use pauses::off_between;
+pub use retention::{Ledger, Retention, complete_after_for, is_trim_due, ledger, retention};
+pub(crate) use rules::apply;
+pub use rules::{Denial, RecordDenials, SetRetention, Trim};
+
+pub use crate::commands::journal::{Action, Command};
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -85,35 +96,72 @@ impl Row {
     }
 }
 
+/// The details that name what a row is about, beside its subject: a job's node, a lease's run, and so on.
+pub const RELATED: [&str; 9] = [
+    "approval", "device", "grant", "job", "lease", "operator", "run", "schedule", "work",
+];
+
+/// Whether an action begins with one of these comma-separated prefixes. Every action matches an empty list.
+#[must_use]
+pub fn has_prefix(action: &str, prefixes: &str) -> bool {
+    let mut prefixes = prefixes
+        .split(',')
+        .map(str::trim)
+        .filter(|prefix| !prefix.is_empty())
+        .peekable();
+    prefixes.peek().is_none() || prefixes.any(|prefix| action.starts_with(prefix))
+}
+
+/// The `message` detail of the row that ends a job or run. Below level 5 it is empty, and so is left out.
+pub(crate) fn failure_message(r: &dyn Read, message: Option<&String>) -> String {
+    message
+        .filter(|_| crate::cluster::has_level_5(r))
+        .cloned()
+        .unwrap_or_default()
+}
+
 /// What a reader of the journal finds after its cursor.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Rows {
     /// Rows in order; none when the reader has seen all.
     Rows(Vec<Row>),
-    /// Rows after the reader's cursor were trimmed; what is held begins here.
+    /// Rows after the reader's cursor were trimmed.
     Gap {
-        /// The first row held.
+        /// The row from which on none is missing.
         first: Cursor,
     },
 }
 
 /// Rows after `after`, at most `limit`, or the gap when some of them were trimmed.
 ///
-/// A reader that starts anew and wants what is held begins at [`before_first`].
+/// After a gap, a reader goes on at [`complete_after`], or reads the older audit rows with [`held_after`].
 #[must_use]
 pub fn rows_after(r: &dyn Read, after: Cursor, limit: usize) -> Rows {
-    let meta = meta(r);
-    if after < meta.journal_trimmed {
+    let trimmed = complete_after(r);
+    if after < trimmed {
         return Rows::Gap {
-            first: meta.journal_first,
+            first: first_after(r, trimmed),
         };
     }
     Rows::Rows(read_after(r, after, limit))
 }
 
-/// The cursor right before the first row held, from which [`rows_after`] finds no gap.
+/// The rows after `after` that are still held, at most `limit`. The caller reports gaps.
 #[must_use]
-pub fn before_first(r: &dyn Read) -> Cursor {
+pub fn held_after(r: &dyn Read, after: Cursor, limit: usize) -> Vec<Row> {
+    read_after(r, after, limit)
+}
+
+/// The cursor of the first row held after `after`; zero when there is none.
+#[must_use]
+pub fn first_after(r: &dyn Read, after: Cursor) -> Cursor {
+    let first: Option<Link> = read_after(r, after, 1).pop();
+    first.as_ref().map(Link::cursor).unwrap_or_default()
+}
+
+/// The newest row that was trimmed, from which [`rows_after`] finds no gap; zero when none was.
+#[must_use]
+pub fn complete_after(r: &dyn Read) -> Cursor {
     meta(r).journal_trimmed
 }
 
@@ -171,7 +219,9 @@ pub(crate) fn append(txn: &mut Txn<'_>, meta: &mut Meta) -> Vec<Row> {
         meta.journal_head = row.hash;
         rows.push(row);
     }
-    trim(txn, meta, rows.len() as u64);
+    if !rows.is_empty() && !retention::account(txn, meta, &rows) {
+        trim(txn, meta, rows.len() as u64);
+    }
     rows
 }
 
@@ -204,8 +254,8 @@ impl Link {
     }
 }
 
-/// Takes the oldest rows out when there are too many: as many as came, for one entry can bring a thousand, and some
-/// more, so that the next entries need not look for the oldest.
+/// Trimming below level 5, where all rows share one limit. It takes out as many as came, for one entry can bring a
+/// thousand, and some more, so that the next entries need not look for the oldest.
 fn trim(txn: &mut Txn<'_>, meta: &mut Meta, added: u64) {
     let surplus = meta.journal_rows.saturating_sub(rows_held()).min(added);
     if surplus == 0 {
@@ -278,7 +328,7 @@ mod tests {
             }
         );
         assert_eq!(
-            rows_after(&state, before_first(&state), 100),
+            rows_after(&state, complete_after(&state), 100),
             Rows::Rows(held.clone())
         );
         // A reader that has seen exactly what was trimmed has missed nothing.

@@ -33,8 +33,21 @@ pub const DEDUP_EVICT: usize = 4;
 /// How far the time in a request id may be ahead of the state's clock.
 pub const REQUEST_AHEAD_MAX: u64 = DAY;
 
-/// How many journal rows are kept.
+/// How many routine journal rows are kept by default. Below level 5, how many rows of all classes.
 pub const JOURNAL_ROWS: u64 = 200_000;
+/// How long journal rows are kept by default: a year, and time for the audit of that year.
+pub const JOURNAL_AGE: u64 = 400 * DAY;
+/// What that age may be set to. The minimum keeps an admin from erasing what they have just done.
+pub const JOURNAL_AGE_RANGE: std::ops::RangeInclusive<u64> = DAY..=3_660 * DAY;
+/// How many rows are kept by default of each class of audit rows that machines write: the certificate renewals of 300
+/// nodes in [`JOURNAL_AGE`].
+pub const JOURNAL_AUTOMATIC_ROWS: u64 = 500_000;
+/// What a number of journal rows may be set to. One entry can write about a thousand.
+pub const JOURNAL_ROWS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=50_000_000;
+/// How many rows, beside as many as it adds, one entry reads to trim one class: a few milliseconds of apply.
+pub const JOURNAL_SCAN: usize = 4_096;
+/// How many rows about denied calls one replica writes in a minute.
+pub const DENIAL_ROWS: usize = 20;
 /// How many rows more than it adds an entry trims that finds too many.
 pub const JOURNAL_TRIM: u64 = 64;
 /// How many details a row may have.

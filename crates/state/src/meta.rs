@@ -35,7 +35,7 @@ pub struct Meta {
     /// The newest row that was trimmed; zero when none was.
     #[prost(message, required, tag = "10")]
     pub journal_trimmed: Cursor,
-    /// Hash of that row: what the first row held chains to.
+    /// Hash of that row: what the row after it chains to.
     #[prost(message, required, tag = "11")]
     pub journal_trimmed_hash: Digest,
     /// Remembered requests.

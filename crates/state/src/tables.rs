@@ -265,6 +265,10 @@ tables! {
     0xAC TASKS_ENDED "tasks_ended": Present;
     /// Number and size of the tasks.
     0xAD TASK_TOTALS "task_totals": tasks::Totals;
+    /// How long, and how many, journal rows are kept.
+    0xBC JOURNAL_RETENTION "journal_retention": journal::Retention;
+    /// The ledger of each class of journal rows, by the number of the class.
+    0xBD JOURNAL_LEDGERS "journal_ledgers": journal::Ledger;
 }
 
 /// Tags of tables that have few keys by their limits, such as [`crate::limits::DEDUP_MAX`], and that entries look into

@@ -4,7 +4,6 @@
 //! entry is refused.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
@@ -184,27 +183,35 @@ impl Read for Txn<'_> {
     }
 
     fn scan_rev(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
-        // Rare inside an entry, and bounded by the caller's range: merge in full, then walk back.
-        let mut merged: BTreeMap<Vec<u8>, Bytes> = BTreeMap::new();
-        self.base.scan(from, to, &mut |key, value| {
-            merged.insert(key.to_vec(), Bytes::copy_from_slice(value));
-            ControlFlow::Continue(())
-        });
-        if from < to {
-            for (key, written) in self
-                .writes
-                .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)))
-            {
-                match (written, merged.entry(key.clone())) {
-                    (Some(bytes), Entry::Occupied(mut slot)) => drop(slot.insert(bytes.clone())),
-                    (Some(bytes), Entry::Vacant(slot)) => drop(slot.insert(bytes.clone())),
-                    (None, Entry::Occupied(slot)) => drop(slot.remove()),
-                    (None, Entry::Vacant(_)) => {}
+        if from >= to {
+            return;
+        }
+        let mut over = self
+            .writes
+            .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)))
+            .rev()
+            .peekable();
+        let mut stopped = false;
+        self.base.scan_rev(from, to, &mut |key, value| {
+            while let Some((own, written)) = over.next_if(|(own, _)| own.as_slice() > key) {
+                if written.as_ref().is_some_and(|bytes| visit(own, bytes).is_break()) {
+                    stopped = true;
+                    return ControlFlow::Break(());
                 }
             }
+            let flow = match over.next_if(|(own, _)| own.as_slice() == key) {
+                Some((_, Some(written))) => visit(key, written),
+                Some((_, None)) => ControlFlow::Continue(()),
+                None => visit(key, value),
+            };
+            stopped = flow.is_break();
+            flow
+        });
+        if stopped {
+            return;
         }
-        for (key, value) in merged.iter().rev() {
-            if visit(key, value).is_break() {
+        for (own, written) in over {
+            if written.as_ref().is_some_and(|bytes| visit(own, bytes).is_break()) {
                 return;
             }
         }

@@ -30,6 +30,8 @@ mod policy;
 mod records;
 #[path = "golden/replies.rs"]
 mod replies;
+#[path = "golden/retention.rs"]
+mod retention;
 #[path = "golden/schedules.rs"]
 mod schedules;
 #[path = "golden/tasks.rs"]
@@ -93,6 +95,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::shapes(&mut all);
     backup::samples(&mut all);
     schedules::samples(&mut all);
+    retention::samples(&mut all);
     models::samples(&mut all);
     tasks::samples(&mut all);
     egress::samples(&mut all);

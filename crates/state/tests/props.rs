@@ -47,6 +47,9 @@ fn play(steps: &[Step]) -> World {
         history::proxies::begin_leases(&mut world);
     }
     world.effective.clear(); // what the fleet took says nothing about histories
+    if steps.len().is_multiple_of(16) {
+        crate::kit::journal::run_all(&mut world);
+    }
     let mut sent: Vec<Sent> = Vec::new();
     for step in steps {
         world.advance(step.wait);

@@ -92,7 +92,7 @@ fn cursor(page: &Value) -> Option<Cursor> {
 }
 
 fn page(view: &dyn Read, after: Option<Cursor>) -> Value {
-    let from = after.unwrap_or_else(|| journal::before_first(view));
+    let from = after.unwrap_or_else(|| journal::complete_after(view));
     let after = after.map(place);
     match journal::rows_after(view, from, PAGE) {
         Rows::Gap { first } => json!({"after": after, "gap": place(first)}),

@@ -11,6 +11,7 @@ use serde::Serialize;
 use super::quorum::advice;
 use crate::backup::schedule;
 use crate::failure::Result;
+use crate::journal::retention::RetentionView;
 use crate::output::table::{Column, Style, column, draw, facts, text, wide};
 use crate::output::time::{Moment, span};
 use crate::output::{Format, Out, Record, Source, clock, note};
@@ -40,6 +41,7 @@ struct StatusView {
     replicas: Vec<ReplicaView>,
     warnings: Vec<String>,
     backups: Option<serde_json::Value>,
+    journal: Option<RetentionView>,
     #[serde(skip)]
     backup_ages: String,
 }
@@ -156,6 +158,7 @@ impl From<StatusResponse> for StatusView {
             backup_ages: answer
                 .backups
                 .map_or_else(String::new, |known| schedule::summary(&known, wall_ms())),
+            journal: answer.journal.map(RetentionView::from),
             cluster_id: answer.cluster_id,
             trust_domain: answer.trust_domain,
             leader_id: answer.leader_id,
@@ -292,6 +295,10 @@ impl StatusView {
             ("state", self.state()),
             ("disks", self.disks()),
             ("clocks", self.clocks()),
+            (
+                "journal",
+                self.journal.iter().map(RetentionView::summary).collect(),
+            ),
             ("backup", self.backup_ages.clone()),
             (
                 "fleet",

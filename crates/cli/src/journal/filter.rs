@@ -1,6 +1,6 @@
 //! Which rows of the journal a person means: what was done, to what, by whom, and when.
 //!
-//! Replicas search by all of it. Feeds, and replicas of the first release, filter by action and one subject only, so
+//! Replicas search by all of it. Feeds, and replicas of older releases, know only a part of the filter, so
 //! the same filter is applied to their rows here.
 
 use std::collections::BTreeSet;
@@ -9,12 +9,15 @@ use clap::Args;
 use palyra_client::ids::is_ulid;
 use palyra_client::{Class, Client};
 use palyra_proto::common::v1::{Page, Query};
-use palyra_proto::journal::v1::{ListRowsRequest, Row};
+use palyra_proto::journal::v1::{ListRowsRequest, ListRowsResponse, Row};
 use palyra_proto::pairing::v1::ListCodesRequest;
+use palyra_state::journal::audience::AUDIENCES;
+use palyra_state::journal::{self, RELATED, has_prefix};
 
 use crate::failure::{Failure, Result};
 use crate::known::{self, Kind, Known};
 use crate::output::clock::parse_moment;
+use crate::output::note;
 use crate::output::table::ID_MIN;
 use crate::output::time::Moment;
 
@@ -33,10 +36,13 @@ pub(super) struct Ask {
         hide_default_value = true
     )]
     search: String,
-    /// Only actions that begin so, for example "identity."
-    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
-    action: String,
-    /// Only rows about this device, code, job or operator: its name, its id, or a part of that
+    /// Only actions with one of these prefixes, for example "node.,approval."; may be repeated
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    action: Vec<String>,
+    /// Only audit rows: access, policy, secrets, certificates and membership
+    #[arg(long, conflicts_with = "action")]
+    audit: bool,
+    /// Only rows about this device and its jobs, or this code, job or operator: its name, its id, or a part of that
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     subject: String,
     /// Only what this operator or node did, by name; `operator` means all operators
@@ -53,10 +59,8 @@ pub(super) struct Ask {
 /// The same with names replaced by what rows hold.
 #[derive(Debug, Default)]
 pub(super) struct Filter {
-    /// What actions begin with.
-    pub(super) action: String,
-    /// The subject, when it is a single one.
-    pub(super) subject: String,
+    /// Prefixes of actions, separated by commas.
+    action: String,
     subjects: BTreeSet<String>,
     actors: BTreeSet<String>,
     /// In lower case.
@@ -77,16 +81,11 @@ impl Ask {
     pub(super) async fn resolve(self, client: &Client) -> Result<Filter> {
         let subjects = subjects(client, &self.subject).await?;
         Ok(Filter {
-            subject: subjects
-                .first()
-                .filter(|_| subjects.len() == 1)
-                .cloned()
-                .unwrap_or_default(),
             subjects,
             actors: actors(client, &self.actor).await,
             since: moment("--since", self.since.as_deref())?,
             until: moment("--until", self.until.as_deref())?,
-            action: self.action,
+            action: prefixes(&self.action, self.audit),
             text: self.search.to_lowercase(),
         })
     }
@@ -103,11 +102,31 @@ impl Filter {
             && self.until.is_none()
     }
 
+    /// Whether the replica that gave this answer has ignored a part of the filter.
+    pub(super) fn is_partly_applied(&self, answer: &ListRowsResponse) -> bool {
+        !answer.filters_applied && (self.action.contains(',') || !self.subjects.is_empty())
+    }
+
+    /// The prefixes that a feed is asked for. Several match nothing at an older release, which may serve below level 5.
+    pub(super) async fn prefix_for_feeds(&self, client: &Client) -> String {
+        let is_known =
+            !self.action.contains(',') || client.status().await.is_ok_and(|it| it.feature_level >= 5);
+        if is_known {
+            self.action.clone()
+        } else {
+            String::new()
+        }
+    }
+
     /// Whether this row is meant.
     pub(super) fn means(&self, row: &Row) -> bool {
         let (kind, name) = row.actor.split_once('/').unwrap_or((&row.actor, ""));
-        row.action.starts_with(&self.action)
-            && (self.subjects.is_empty() || self.subjects.contains(&row.subject))
+        let mut about = RELATED
+            .iter()
+            .filter_map(|name| row.detail.get(*name))
+            .chain([&row.subject]);
+        has_prefix(&row.action, &self.action)
+            && (self.subjects.is_empty() || about.any(|one| self.subjects.contains(one)))
             && (self.actors.is_empty()
                 || [&row.actor, kind, name]
                     .iter()
@@ -140,6 +159,27 @@ impl Filter {
             }),
         }
     }
+}
+
+/// The prefixes as replicas take them. One that matches no action gets a warning only, since the cluster may be newer.
+fn prefixes(given: &[String], audit: bool) -> String {
+    let actions = || AUDIENCES.iter().map(|known| known.action);
+    if audit {
+        let audited = actions().filter(|action| journal::Class::of(action) != journal::Class::Routine);
+        return audited.collect::<Vec<_>>().join(",");
+    }
+    for prefix in given
+        .iter()
+        .filter(|prefix| !actions().any(|action| has_prefix(action, prefix)))
+    {
+        let mut domains: Vec<&str> = actions().filter_map(|action| action.split('.').next()).collect();
+        domains.dedup();
+        note(&format!(
+            "no known action begins with {prefix:?}; they begin with {}",
+            domains.join(", ")
+        ));
+    }
+    given.join(",")
 }
 
 fn moment(option: &str, text: Option<&str>) -> Result<Option<Moment>> {

@@ -104,7 +104,13 @@ pub(crate) async fn run(global: &Global, search: Search) -> Result {
             text: search.words.join(" "),
         };
         let mut found = session.client.search(request).await?;
-        if !found.complete {
+        if found.truncated_before_ms != 0 {
+            note(&format!(
+                "the index is full, and lacks the rows before {}; raise search.max_size in palyrad.toml",
+                clock::told(Moment(found.truncated_before_ms))
+            ));
+            is_complete = false;
+        } else if !found.complete {
             note(&format!(
                 "the index is behind: it has reached {}",
                 clock::told(Moment(found.indexed_at_ms))

@@ -44,11 +44,22 @@ pub(crate) struct RowView {
     detail: BTreeMap<String, String>,
     prev_hash: String,
     hash: String,
+    /// The device that the row is about.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    device_name: Option<String>,
+    /// All devices that it mentions, by id.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    names: BTreeMap<String, String>,
 }
 
 impl From<Row> for RowView {
     fn from(row: Row) -> RowView {
         RowView {
+            device_name: row
+                .names
+                .get(row.detail.get("device").unwrap_or(&row.subject))
+                .cloned(),
+            names: row.names,
             cursor: row.cursor.unwrap_or_default().into(),
             at: Moment(row.at_ms),
             actor: row.actor,
@@ -68,12 +79,19 @@ impl RowView {
         self.cursor == Place::from(cursor)
     }
 
+    /// The name in place of a device's id, also in `node/ID`.
+    fn named(&self, text: &str) -> String {
+        let id = text.trim_start_matches("node/");
+        let name = self.names.get(id).filter(|name| !name.is_empty());
+        name.map_or_else(|| text.to_owned(), |name| text.replace(id, name))
+    }
+
     fn details(&self) -> impl Iterator<Item = String> + '_ {
         self.detail.iter().map(|(key, value)| match value.parse() {
             Ok(at) if key.ends_with("_at") => {
                 format!("{key}={}", clock::rfc3339(Moment(at)).unwrap_or_default())
             }
-            _ => format!("{key}={value}"),
+            _ => format!("{key}={}", self.named(value)),
         })
     }
 
@@ -85,6 +103,14 @@ impl RowView {
             ("actor", self.actor.clone()),
             ("action", self.action.clone()),
             ("subject", self.subject.clone()),
+            (
+                "devices",
+                self.names
+                    .iter()
+                    .map(|(id, name)| format!("{name} is {id}"))
+                    .collect::<Vec<_>>()
+                    .join("\n"),
+            ),
             ("request", self.request_id.clone()),
             ("detail", self.details().collect::<Vec<_>>().join("\n")),
             ("hash", self.hash.clone()),
@@ -112,9 +138,9 @@ impl Record for RowView {
     fn cells(&self, _now_ms: u64) -> Vec<String> {
         vec![
             clock::told(self.at),
-            self.actor.clone(),
+            self.named(&self.actor),
             self.action.clone(),
-            self.subject.clone(),
+            self.named(&self.subject),
             self.cursor.to_string(),
             self.hash.chars().take(16).collect(),
             self.request_id.clone(),
@@ -173,6 +199,8 @@ pub(crate) struct VerifyView {
     first: Option<Place>,
     last: Option<Place>,
     head: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    audit_head: String,
     broken_at: Option<Place>,
     problem: String,
 }
@@ -185,6 +213,7 @@ impl From<VerifyResponse> for VerifyView {
             first: answer.first.map(Place::from),
             last: answer.last.map(Place::from),
             head: hex::encode(&answer.head),
+            audit_head: hex::encode(&answer.audit_head),
             broken_at: answer.broken_at.map(Place::from),
             problem: answer.problem,
         }
@@ -207,6 +236,7 @@ impl VerifyView {
             told(self.broken_at),
             &self.problem,
         );
+        facts.push(("audit head", self.audit_head.clone()));
         facts.push(("checked at", format!("replica {replica}")));
         facts
     }
@@ -224,6 +254,8 @@ pub(crate) struct OfflineView {
     last: Option<serde_json::Value>,
     #[serde(default)]
     head: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    audit_head: String,
     #[serde(default)]
     broken_at: Option<serde_json::Value>,
     #[serde(default)]
@@ -239,7 +271,7 @@ impl OfflineView {
             None => String::new(),
         };
         let (first, last, broken) = (place(&self.first), place(&self.last), place(&self.broken_at));
-        verdict(
+        let mut facts = verdict(
             self.intact,
             self.rows,
             first,
@@ -247,7 +279,9 @@ impl OfflineView {
             &self.head,
             broken,
             &self.problem,
-        )
+        );
+        facts.push(("audit head", self.audit_head.clone()));
+        facts
     }
 }
 

@@ -16,9 +16,9 @@ use palyra_proto::access::v1::{
 use palyra_proto::common::v1::{ErrorDetail, WriteInfo};
 use palyra_proto::journal::v1::journal_service_server::{JournalService, JournalServiceServer};
 use palyra_proto::journal::v1::{
-    Cursor, EventRows, ListRowsRequest, ListRowsResponse, Row, SearchRequest, SearchResponse,
-    StreamEventsRequest, StreamEventsResponse, TailRequest, TailResponse, VerifyRequest, VerifyResponse,
-    stream_events_response,
+    Cursor, EventRows, GetRetentionRequest, GetRetentionResponse, ListRowsRequest, ListRowsResponse, Row,
+    SearchRequest, SearchResponse, SetRetentionRequest, SetRetentionResponse, StreamEventsRequest,
+    StreamEventsResponse, TailRequest, TailResponse, VerifyRequest, VerifyResponse, stream_events_response,
 };
 use prost::Message as _;
 use tokio::net::TcpListener;
@@ -311,6 +311,20 @@ impl AccessService for Service {
 #[tonic::async_trait]
 impl JournalService for Service {
     type TailStream = Pin<Box<dyn Stream<Item = Result<TailResponse, Status>> + Send>>;
+
+    async fn get_retention(
+        &self,
+        _: Request<GetRetentionRequest>,
+    ) -> Result<Response<GetRetentionResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
+    async fn set_retention(
+        &self,
+        _: Request<SetRetentionRequest>,
+    ) -> Result<Response<SetRetentionResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
 
     async fn search(&self, _: Request<SearchRequest>) -> Result<Response<SearchResponse>, Status> {
         Err(Status::unimplemented("no test searches"))

@@ -40,6 +40,7 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let found = visit
         .ask::<ListRowsResponse>(JOURNAL.call, JOURNAL.request(view))
         .await;
+    let gap = found.as_ref().ok().and_then(|found| found.gap_first);
     let page = JOURNAL.page(
         visit,
         view,
@@ -56,7 +57,10 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         ..Button::default()
     };
     Ok(Page {
-        head: vec![Span::Button(verify)],
+        head: vec![
+            quiet(format!("Before row {} some rows were trimmed", place(gap))).when(gap.is_some()),
+            Span::Button(verify),
+        ],
         ..page
     })
 }
@@ -72,7 +76,7 @@ pub(super) async fn latest(visit: &Visit<'_>, title: &'static str, about: &str) 
         let by_person = entry.actor.starts_with("operator/");
         let line = vec![
             link(format!("journal/{}", place(entry.cursor)), &words),
-            subject(&found, entry).when(about.is_empty()),
+            subject(&found, entry).when(entry.subject != about),
             quiet("by").when(by_person),
             who(&found, entry).when(by_person),
             because(detail("reason")),
@@ -151,6 +155,10 @@ pub(super) async fn verify(visit: &Visit<'_>) -> Result<Page> {
             ],
         ),
         ("Head", vec![mono(hex::encode(&chain.head))]),
+        (
+            "Audit head",
+            vec![mono(hex::encode(&chain.audit_head)).when(!chain.audit_head.is_empty())],
+        ),
         ("Recomputed by", vec![text(&visit.replica), time(visit.now_ms)]),
     ];
     let verdict = state(if chain.intact { "intact" } else { "broken" });
@@ -201,14 +209,18 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
         vec![text("The hash is the SHA-256 of this row's fields")],
     )];
     let neighbour = |other: &Entry| link(format!("journal/{}", place(other.cursor)), &place(other.cursor));
-    checks.extend(before.map(|before| {
+    // A row before the gap may have lost its neighbours, and is proved by the chain of its class.
+    let order = |cursor: Option<Cursor>| cursor.map(|cursor| (cursor.index, cursor.ordinal));
+    let complete_from = order(earlier.gap_first).max(order(found.gap_first));
+    let has_next = |row: &Entry| order(row.cursor) >= complete_from;
+    checks.extend(before.filter(|before| has_next(before)).map(|before| {
         check(
             &before.hash,
             &entry.prev_hash,
             vec![text("It holds the hash of row"), neighbour(before)],
         )
     }));
-    checks.extend(found.rows.get(1).map(|after| {
+    checks.extend(found.rows.get(1).filter(|_| has_next(entry)).map(|after| {
         check(
             &entry.hash,
             &after.prev_hash,

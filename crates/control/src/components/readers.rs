@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
 use palyra_state::journal::audience::{Concerns, concerns};
+use palyra_state::journal::has_prefix;
 use palyra_state::{Cursor, Id, Row};
 use tokio::sync::Notify;
 
@@ -22,7 +23,7 @@ use crate::base::error::Error;
 /// What a reader wants to see.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Filter {
-    /// Actions that begin so.
+    /// Actions that begin with one of these comma-separated prefixes.
     pub(crate) action_prefix: String,
     /// Rows of this subject; empty: of any.
     pub(crate) subject: String,
@@ -36,7 +37,7 @@ impl Filter {
             let id = id.to_string();
             row.subject == id || row.detail("device") == id
         };
-        row.action.starts_with(&self.action_prefix)
+        has_prefix(&row.action, &self.action_prefix)
             && (self.subject.is_empty() || row.subject == self.subject)
             && self.device.is_none_or(about)
     }

@@ -2,10 +2,12 @@
 //!
 //! What never lives here: what a reader may see, and where it goes on (`events`), and the streams of a transport.
 
+use std::collections::BTreeMap;
+
 use futures::stream;
 use palyra_proto::journal::v1 as wire;
 use palyra_proto::journal::v1::stream_events_response::Body;
-use palyra_state::{Digest, Row};
+use palyra_state::{Digest, Id, Read, Row, identity};
 
 use super::{Event, Events, EventsRequest};
 use crate::base::caller::Answers;
@@ -88,5 +90,26 @@ pub fn row(row: Row) -> wire::Row {
         action: row.action,
         subject: row.subject,
         detail: row.detail.into_iter().collect(),
+        names: BTreeMap::new(),
     }
+}
+
+/// Gives each row the names of the devices that it mentions, and returns all of them by id. For operators only.
+pub(crate) fn add_names<'a>(
+    view: &dyn Read,
+    rows: impl IntoIterator<Item = &'a mut wire::Row>,
+) -> BTreeMap<String, String> {
+    let mut known: BTreeMap<Id, Option<String>> = BTreeMap::new();
+    for row in rows {
+        let texts = row.detail.values().chain([&row.subject, &row.actor]);
+        for id in texts.filter_map(|text| Id::parse(text.trim_start_matches("node/"))) {
+            if let Some(name) = known.entry(id).or_insert_with(|| identity::device_name(view, id)) {
+                row.names.insert(id.to_string(), name.clone());
+            }
+        }
+    }
+    known
+        .into_iter()
+        .filter_map(|(id, name)| Some((id.to_string(), name?)))
+        .collect()
 }

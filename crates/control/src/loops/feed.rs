@@ -59,7 +59,7 @@ impl Control {
                 ("fleet", _) => self.on_fleet_policy(),
                 // What a node says of itself leaves its session alone.
                 ("node", Some(id)) if row.action != "node.registered" => self.on_node(&view, id),
-                ("identity" | "access", id) => {
+                ("identity" | "access", id) if row.action != "access.denied" => {
                     self.on_identity(id, &row.subject);
                     if row.action == "identity.rotation_requested" {
                         self.on_rotation(&view, id);

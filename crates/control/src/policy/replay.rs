@@ -29,18 +29,24 @@ const DENIALS: usize = 100;
 pub(super) fn replay(view: &dyn Read, evaluator: &Evaluator, now: u64) -> wire::PolicyReplay {
     let (began, window_start) = (platform::now(), now.saturating_sub(WINDOW));
     let mut tally = Tally::default();
-    let mut complete = journal::before_first(view) == Cursor::default();
+    // Older audit rows are still held, but the jobs and runs between them are not.
+    let trimmed = journal::complete_after_for(view, "dispatch.submitted,run.submitted");
+    let mut complete = trimmed == Cursor::default();
     let mut reached = now;
-    view.scan_rev(&JOURNAL.key(0u64), &JOURNAL.key(u64::MAX), &mut |_, bytes| {
-        let row = JOURNAL.decode(bytes);
-        if row.at_ms < window_start || began.elapsed() > PATIENCE {
-            complete = row.at_ms < window_start;
-            return ControlFlow::Break(());
-        }
-        reached = row.at_ms;
-        tally.add(view, evaluator, &row);
-        ControlFlow::Continue(())
-    });
+    view.scan_rev(
+        &JOURNAL.key((trimmed.index, trimmed.ordinal)),
+        &JOURNAL.key(u64::MAX),
+        &mut |_, bytes| {
+            let row = JOURNAL.decode(bytes);
+            if row.at_ms < window_start || began.elapsed() > PATIENCE {
+                complete = row.at_ms < window_start;
+                return ControlFlow::Break(());
+            }
+            reached = row.at_ms;
+            tally.add(view, evaluator, &row);
+            ControlFlow::Continue(())
+        },
+    );
     let mut denials: Vec<_> = tally.denials.into_values().collect();
     let denied = denials.iter().map(|denial| denial.count).sum();
     denials.sort_by_key(|denial| Reverse(denial.count));

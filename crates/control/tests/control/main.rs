@@ -13,6 +13,7 @@ mod dispatching;
 mod events;
 mod hands;
 mod hostile;
+mod journal;
 mod levels;
 mod liveness;
 mod members;

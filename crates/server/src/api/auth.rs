@@ -61,7 +61,9 @@ impl Api {
         let source = connection.source.ip();
         let identity = match self.control.identify(secret) {
             Ok(identity) => identity,
-            Err(_) if self.guesses.is_over(source) => {
+            Err(error) if self.guesses.is_over(source) => {
+                self.control
+                    .note_denial(None, &source.to_string(), "authenticate", &error);
                 return Err(Error::Busy {
                     what: "wrong tokens from this address",
                 });
@@ -73,6 +75,8 @@ impl Api {
                 .inspect_err(|error| {
                     if matches!(error, Error::Rejected(_)) {
                         self.guesses.note(source);
+                        self.control
+                            .note_denial(None, &source.to_string(), "authenticate", error);
                         tracing::info!(%source, "a token was refused: {error}");
                     }
                 })?,

@@ -13,6 +13,7 @@ mod oidc;
 mod quantity;
 mod quic;
 mod reload;
+mod search;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,7 @@ use http::HttpSection;
 pub(crate) use oidc::{OidcSection, https_url};
 use quantity::{Count, Size, Span};
 use quic::QuicSection;
+pub(crate) use search::SearchSection;
 
 /// A configuration file is at most this many bytes.
 const MAX_FILE: u64 = 256 * 1024;
@@ -69,6 +71,9 @@ pub(crate) struct Config {
     /// The source of the key encryption key.
     #[serde(default)]
     pub(crate) kek: KekSection,
+    /// The full-text index.
+    #[serde(default)]
+    pub(crate) search: SearchSection,
     /// What is logged.
     #[serde(default)]
     pub(crate) log: LogSection,

@@ -31,6 +31,10 @@ impl JoinService for Gateway {
             .control
             .join(&source, join)
             .await
+            .inspect_err(|error| {
+                self.control
+                    .note_denial(None, &source.address, "JoinService/Join", error)
+            })
             .map_err(|error| self.fail(error))?;
         Ok(Response::new(wire::JoinResponse {
             cluster_id: self.control.cluster_id().to_string(),

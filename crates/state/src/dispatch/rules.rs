@@ -540,6 +540,7 @@ pub(super) fn finish(txn: &mut Txn<'_>, found: Dispatch, state: State, reason: &
 /// Ends a dispatch. The one place where that happens.
 pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Ended) -> Dispatch {
     let code = how.error.as_ref().map(|error| error.code.clone());
+    let message = crate::journal::failure_message(txn, how.error.as_ref().map(|error| &error.message));
     let mut ended = Dispatch {
         ended_at: txn.now,
         not_before: 0,
@@ -566,6 +567,7 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Ended) -> Dispatch {
             ("replica", ended.replica_id.to_string()),
             ("reason", how.reason),
             ("error", code.unwrap_or_default()),
+            ("message", message),
         ],
     );
     if !ended.schedule.is_empty() {

@@ -58,6 +58,7 @@ const fn operators(action: &'static str, hidden: &'static [&'static str]) -> Aud
 /// Every action that is ever written, by name.
 pub const AUDIENCES: &[Audience] = &[
     operators("access.admin_recovered", &[]),
+    operators("access.denied", &["source", "message"]),
     operators("access.operator_added", &[]),
     operators("access.operator_removed", &[]),
     operators("access.operator_restored", &[]),
@@ -187,6 +188,8 @@ pub const AUDIENCES: &[Audience] = &[
         Nodes::Subject,
         &["reason", "deadline_at"],
     ),
+    operators("journal.retention_set", &[]),
+    operators("journal.trimmed", &[]),
     of(
         "lease.accepted",
         Nodes::Device,

@@ -1,12 +1,16 @@
 //! The hash chain over the journal, and its check: the same code online, offline, and on a copied data
 //! folder.
+//!
+//! The chain of `prev_hash` is followed over the rows after the newest trimmed one. The older rows have holes between
+//! them, and are proved by the chain of their class (see `retention`).
 
 use std::fmt;
 use std::ops::ControlFlow;
 
 use prost::Message as _;
 
-use super::{Cursor, Row};
+use super::retention::{extend, is_by_class};
+use super::{Class, Cursor, Row, ledger};
 use crate::ids::Digest;
 use crate::meta::meta;
 use crate::read::Read;
@@ -51,6 +55,8 @@ pub struct Summary {
     pub last: Cursor,
     /// Hash of the last row; what the chain began from when there is none.
     pub head: Digest,
+    /// SHA-256 over the chains of all classes of audit rows; zero below feature level 5.
+    pub audit_head: Digest,
 }
 
 /// Where a chain breaks.
@@ -157,17 +163,41 @@ pub fn verify_all(r: &dyn Read) -> Result<Summary, Broken> {
         head: meta.journal_trimmed_hash,
         ..Summary::default()
     };
+    let ledgers: Option<Vec<_>> = Class::ALL.into_iter().map(|class| ledger(r, class)).collect();
+    // Number of rows, chain and newest row of each class.
+    let mut chains: Vec<_> = ledgers
+        .iter()
+        .flatten()
+        .map(|it| (0, it.start, it.trimmed))
+        .collect();
+    let mut check = |row: Row| {
+        let Some(chain) = chains.get_mut(Class::of(&row.action) as usize) else {
+            return check_row(&mut summary, &row);
+        };
+        *chain = (chain.0 + 1, extend(chain.1, row.hash), row.cursor());
+        if row.cursor() > meta.journal_trimmed {
+            return check_row(&mut summary, &row);
+        }
+        // The row before this one may be trimmed, so `prev_hash` has nothing to be compared with.
+        summary.head = row.prev_hash;
+        check_row(&mut summary, &row)?;
+        summary.head = meta.journal_trimmed_hash;
+        Ok(())
+    };
     let mut broken = None;
     // Not from the trimmed cursor: rows hidden before it must be found too.
-    tables::JOURNAL.visit(r, (), None, &mut |key, value| match read_row(key, value)
-        .and_then(|row| check_row(&mut summary, &row))
-    {
-        Ok(()) => ControlFlow::Continue(()),
-        Err(found) => {
-            broken = Some(found);
-            ControlFlow::Break(())
-        }
-    });
+    tables::JOURNAL.visit(
+        r,
+        (),
+        None,
+        &mut |key, value| match read_row(key, value).and_then(&mut check) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(found) => {
+                broken = Some(found);
+                ControlFlow::Break(())
+            }
+        },
+    );
     if let Some(broken) = broken {
         return Err(broken);
     }
@@ -180,8 +210,33 @@ pub fn verify_all(r: &dyn Read) -> Result<Summary, Broken> {
     if summary.head != meta.journal_head {
         return Err(end("the newest rows are missing"));
     }
+    if ledgers.is_none() && is_by_class(r) {
+        return Err(end("the chains of its classes of rows are missing"));
+    }
+    let mut heads = Vec::new();
+    for ((class, it), (rows, head, last)) in Class::ALL.into_iter().zip(ledgers.iter().flatten()).zip(chains)
+    {
+        if (rows, head) != (it.rows, it.head) {
+            let problem = match class {
+                Class::Routine => "a routine row was removed, added or replaced",
+                _ => "an audit row was removed, added or replaced",
+            };
+            return Err(Broken {
+                cursor: last,
+                problem,
+                expected: it.head,
+                found: head,
+            });
+        }
+        if class != Class::Routine {
+            heads.extend(head.to_bytes());
+        }
+    }
     if summary.rows != meta.journal_rows {
         return Err(end("the number of rows is not what the state says"));
+    }
+    if !heads.is_empty() {
+        summary.audit_head = Digest::of(&heads);
     }
     Ok(summary)
 }

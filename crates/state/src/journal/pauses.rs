@@ -1,12 +1,12 @@
 //! How long the cluster was off, as its journal tells.
 //!
-//! A cluster that can write signs a list of revoked certificates every twelve hours, and the journal has a row for
-//! each. So a day without any row is a day on which it was off. Invariant: the answer follows from the rows alone, and
-//! is the same on every replica.
+//! A cluster that can write signs a list of revoked certificates every twelve hours, and the journal has an audit
+//! row for each, which only age removes. So a day without any row is a day on which it was off. Invariant: the answer
+//! follows from the rows alone, and is the same on every replica.
 
 use std::ops::ControlFlow;
 
-use super::{Cursor, before_first, read_after};
+use super::{Cursor, read_after};
 use crate::read::Read;
 use crate::{limits, tables};
 
@@ -25,7 +25,7 @@ struct Mark {
 /// For how much of the time from `since` to `now` the cluster was off, in milliseconds. What was trimmed counts as time
 /// in which it ran.
 pub(crate) fn off_between(r: &dyn Read, since: u64, now: u64) -> u64 {
-    let held: Option<Mark> = read_after(r, before_first(r), 1).pop();
+    let held = after(r, crate::meta(r).journal_first.index.saturating_sub(1));
     let Some(first) = held else { return 0 };
     let end = Mark {
         index: u64::MAX,

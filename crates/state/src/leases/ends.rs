@@ -41,6 +41,7 @@ pub(super) fn end_run(txn: &mut Txn<'_>, before: &Run, mut run: Run, ended: Ende
     artifacts::keep_outputs(txn, &mut run, outputs.as_ref());
     put_run(txn, Some(before), &run);
     let error = run.error.as_ref().map_or("", |error| error.code.as_str());
+    let message = crate::journal::failure_message(txn, run.error.as_ref().map(|error| &error.message));
     txn.emit(
         "run.finished",
         run.id,
@@ -62,6 +63,7 @@ pub(super) fn end_run(txn: &mut Txn<'_>, before: &Run, mut run: Run, ended: Ende
                 run.exit_code.map_or_else(String::new, |code| code.to_string()),
             ),
             ("error", error.to_owned()),
+            ("message", message),
             ("why", ended.why),
         ],
     );

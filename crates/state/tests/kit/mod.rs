@@ -17,6 +17,7 @@ pub mod backup;
 pub mod commands;
 pub mod egress;
 pub mod fleet;
+pub mod journal;
 pub mod large;
 pub mod models;
 pub mod policy;

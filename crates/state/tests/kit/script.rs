@@ -159,6 +159,7 @@ fn command_of(args: &mut Args<'_>, name: &str) -> Command {
         "schedules" => kit::schedules::command(args.world, name, "node-0002"),
         "models" => kit::models::command(name, 0),
         "tasks" => kit::tasks::command(args.world, name),
+        "journal" => kit::journal::command(name),
         "egress" => egress_script::command(args, name),
         "fleet" => fleet_script::command(args, name),
         _ => panic!("no such domain: {name}"),

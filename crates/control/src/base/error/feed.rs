@@ -30,6 +30,8 @@ pub enum FeedRefusal {
     },
     /// The reader did not read for too long.
     Stalled,
+    /// The configuration of this replica turns the full-text search off.
+    SearchOff,
 }
 
 impl FeedRefusal {
@@ -39,13 +41,14 @@ impl FeedRefusal {
             FeedRefusal::Beyond { .. } => "E1071",
             FeedRefusal::Elsewhere { .. } => "E1072",
             FeedRefusal::Stalled => "E1073",
+            FeedRefusal::SearchOff => "E1075",
         }
     }
 
     pub(crate) fn class(&self) -> Class {
         match self {
             FeedRefusal::NotYet { .. } => Class::Unavailable,
-            FeedRefusal::Beyond { .. } => Class::Precondition,
+            FeedRefusal::Beyond { .. } | FeedRefusal::SearchOff => Class::Precondition,
             FeedRefusal::Elsewhere { .. } => Class::Invalid,
             FeedRefusal::Stalled => Class::Exhausted,
         }
@@ -63,6 +66,9 @@ impl FeedRefusal {
             }
             FeedRefusal::Elsewhere { .. } => {
                 "use the context of the cursor's cluster: palyra context ls".to_owned()
+            }
+            FeedRefusal::SearchOff => {
+                "search the rows without an index: palyra journal --search WORD".to_owned()
             }
             FeedRefusal::Stalled => {
                 "read faster, or with a filter, and go on from the last cursor".to_owned()
@@ -89,6 +95,7 @@ impl fmt::Display for FeedRefusal {
             FeedRefusal::Elsewhere { found, expected } => {
                 write!(f, "the cursor is of cluster {found}, this is {expected}")
             }
+            FeedRefusal::SearchOff => f.write_str("search is turned off at this replica (search.enabled)"),
             FeedRefusal::Stalled => f.write_str("the reader of the feed did not read for too long"),
         }
     }

@@ -68,6 +68,7 @@ fn all() -> Vec<Error> {
             expected: text(),
         }),
         Refusal::Feed(FeedRefusal::Stalled),
+        Refusal::Feed(FeedRefusal::SearchOff),
     ];
     let mut errors: Vec<Error> = refusals.into_iter().map(Error::Refused).collect();
     errors.extend(of_sessions());

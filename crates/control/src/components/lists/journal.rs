@@ -7,7 +7,7 @@ use std::ops::{ControlFlow, Range};
 
 use palyra_proto::common::v1::PageInfo;
 use palyra_proto::journal::v1::ListRowsRequest;
-use palyra_state::journal::audience;
+use palyra_state::journal::{self, audience};
 use palyra_state::{Cursor, Id, Read, Row, identity, limits, tables};
 
 use super::directory::go_on;
@@ -21,8 +21,22 @@ use crate::base::pages::page_size;
 pub(crate) struct Rows {
     pub(crate) rows: Vec<Row>,
     pub(crate) page: PageInfo,
-    /// The first row held, when the request reaches before it.
+    /// The row from which on none is missing, when the request reaches before it.
     pub(crate) gap_first: Option<Cursor>,
+}
+
+/// Bytes of a list of action prefixes: enough to name every action.
+const PREFIXES_MAX: usize = 8 * 1024;
+
+/// Refuses a list of prefixes that would make matching each row expensive.
+pub(crate) fn check_prefixes(prefixes: &str) -> Result<(), Error> {
+    at_most("action_prefix", prefixes.len(), PREFIXES_MAX, "bytes")
+}
+
+/// Whether a row is about one of these subjects. Every row matches an empty set.
+pub(crate) fn is_about(row: &Row, subjects: &BTreeSet<String>) -> bool {
+    let mut related = journal::RELATED.iter().filter_map(|name| row.detail.get(*name));
+    subjects.is_empty() || subjects.contains(&row.subject) || related.any(|one| subjects.contains(one))
 }
 
 /// The page that a request asks for; `redacted` for a viewer.
@@ -42,6 +56,7 @@ pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool)
         ));
     }
     let (words, actions) = (Words::parse(&query.text)?, Actions::parse(&query.states)?);
+    check_prefixes(&request.action_prefix)?;
     let subjects = names(view, "subject", &request.subject)?;
     let actors = names(view, "actor", &request.actor)?;
     let after = cursor(request.page.as_ref().map_or("", |page| &page.after))?;
@@ -58,8 +73,8 @@ pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool)
             row = audience::for_viewer(&row);
         }
         let (kind, name) = row.actor.split_once('/').unwrap_or((&row.actor, ""));
-        let matches = row.action.starts_with(&request.action_prefix)
-            && (subjects.is_empty() || subjects.contains(&row.subject))
+        let matches = journal::has_prefix(&row.action, &request.action_prefix)
+            && is_about(&row, &subjects)
             && (actors.is_empty() || [&row.actor, kind, name].iter().any(|one| actors.contains(*one)))
             && words.occur(None, texts(&row), &mut buffer);
         let wanted = matches && actions.wants(&row.action);
@@ -83,10 +98,16 @@ pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool)
         }
         go_on(query.counts || page.next.is_empty())
     });
+    // A full page of the newest rows has looked no further back than its last row.
+    let is_short = query.descending && !query.counts && !page.next.is_empty();
+    let reach = match rows.last() {
+        Some(last) if is_short => Some(last.cursor()),
+        _ => after.filter(|_| !query.descending && !query.counts),
+    };
     Ok(Rows {
+        gap_first: gap(view, &request.action_prefix, reach, query.since_ms),
         rows,
         page,
-        gap_first: gap(view, after, query.since_ms),
     })
 }
 
@@ -132,8 +153,12 @@ impl Actions<'_> {
     }
 }
 
-/// The given names, and the ids of the devices that are called so.
-fn names(view: &dyn Read, field: &'static str, given: &[String]) -> Result<BTreeSet<String>, Error> {
+/// The given names, and the ids of the devices that are called so, removed ones included.
+pub(crate) fn names(
+    view: &dyn Read,
+    field: &'static str,
+    given: &[String],
+) -> Result<BTreeSet<String>, Error> {
     at_most(field, given.len(), limits::PAGE_MAX, "values")?;
     let mut all = BTreeSet::new();
     for name in given
@@ -151,6 +176,15 @@ fn names(view: &dyn Read, field: &'static str, given: &[String]) -> Result<BTree
         );
         all.insert(name.clone());
     }
+    if all.iter().any(|name| Id::parse(name).is_none()) {
+        tables::BANS.visit(view, (), None, &mut |_, value| {
+            let ban = tables::BANS.decode(value);
+            if all.contains(&ban.name) {
+                all.insert(ban.id.to_string());
+            }
+            ControlFlow::Continue(())
+        });
+    }
     Ok(all)
 }
 
@@ -167,11 +201,16 @@ pub(crate) fn cursor(text: &str) -> Result<Option<Cursor>, Error> {
     }
 }
 
-fn gap(view: &dyn Read, after: Option<Cursor>, since_ms: u64) -> Option<Cursor> {
-    let meta = palyra_state::meta(view);
-    let early = since_ms != 0 && time_from(view, meta.journal_first.index) >= since_ms;
-    let missed = after.map_or(early, |after| after < meta.journal_trimmed);
-    (missed && meta.journal_trimmed != Cursor::default()).then_some(meta.journal_first)
+/// The row from which on none with these prefixes is missing, if a read that reaches back to a cursor, or else to a
+/// time, has missed any. A read without either has missed rows only if some of those held are older than trimmed ones.
+pub(crate) fn gap(view: &dyn Read, prefixes: &str, reach: Option<Cursor>, since_ms: u64) -> Option<Cursor> {
+    let trimmed = journal::complete_after_for(view, prefixes);
+    let missed = match reach {
+        Some(reach) => reach < trimmed,
+        None if since_ms == 0 => palyra_state::meta(view).journal_first < trimmed,
+        None => time_from(view, trimmed.index) >= since_ms,
+    };
+    (missed && trimmed != Cursor::default()).then(|| journal::first_after(view, trimmed))
 }
 
 /// Visits the encoded rows of a span of time, from the one after `after` on.

@@ -128,7 +128,11 @@ impl Api {
         let opened = self
             .control
             .company_sign_in(identity, role, life, peer.source.ip().to_canonical())
-            .await;
+            .await
+            .inspect_err(|error| {
+                self.control
+                    .note_denial(None, &peer.source.to_string(), "sign-in", error)
+            });
         let secret = opened.map_err(SignInError::Cluster)?.ok_or(no_role)?;
         Ok((
             browser::session_cookie(&secret, life.as_secs()),

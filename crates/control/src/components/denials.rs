@@ -1,0 +1,121 @@
+//! The calls that this replica denied: totals for the metric, and groups that wait for their row in the journal.
+//!
+//! Invariant: however many calls are denied, at most [`DENIAL_ROWS`] groups wait, and at most as many are handed out
+//! in one [`WINDOW`]. Every denied call is counted in exactly one group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use palyra_state::journal::Denial;
+use palyra_state::limits::DENIAL_ROWS;
+
+/// A caller gets one row for each error code in this time.
+pub(crate) const WINDOW: Duration = Duration::from_secs(60);
+/// Names of calls in one row; more would not fit into a detail.
+const CALLS: usize = 12;
+/// The caller of the group that takes the calls of everybody who found no room. No operator can have this name.
+const OTHERS: &str = "(others)";
+/// Why calls are denied, as the metric labels it.
+const REASONS: [&str; 4] = ["credential", "other", "policy", "role"];
+
+/// A caller and an error code.
+type Key = (String, String);
+
+/// The denied calls of one replica.
+#[derive(Debug, Default)]
+pub(crate) struct Denials(Mutex<Inside>);
+
+#[derive(Debug, Default)]
+struct Inside {
+    totals: BTreeMap<&'static str, u64>,
+    waiting: BTreeMap<Key, Denial>,
+    /// The groups that were handed out in this window.
+    recorded: BTreeSet<Key>,
+}
+
+impl Denials {
+    fn lock(&self) -> MutexGuard<'_, Inside> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a denied call; `reason` is one of [`REASONS`].
+    pub(crate) fn note(&self, reason: &'static str, denial: Denial) {
+        *self.lock().totals.entry(reason).or_default() += 1;
+        self.queue(denial);
+    }
+
+    /// Adds calls to their group.
+    pub(crate) fn queue(&self, mut denial: Denial) {
+        let mut inside = self.lock();
+        let mut key = (denial.caller.clone(), denial.code.clone());
+        if inside.waiting.len() >= DENIAL_ROWS - 1 && !inside.waiting.contains_key(&key) {
+            key = (OTHERS.to_owned(), String::new());
+            denial = Denial {
+                caller: OTHERS.to_owned(),
+                calls: denial.calls,
+                count: denial.count,
+                ..Denial::default()
+            };
+        }
+        let Some(group) = inside.waiting.get_mut(&key) else {
+            inside.waiting.insert(key, denial);
+            return;
+        };
+        group.count += denial.count;
+        for call in denial.calls {
+            if group.calls.len() < CALLS && !group.calls.contains(&call) {
+                group.calls.push(call);
+            }
+        }
+    }
+
+    /// Takes the groups that may get a row now.
+    pub(crate) fn take(&self, is_new_window: bool) -> Vec<Denial> {
+        let Inside {
+            waiting, recorded, ..
+        } = &mut *self.lock();
+        if is_new_window {
+            recorded.clear();
+        }
+        let due = waiting.extract_if(.., |key, _| {
+            recorded.len() < DENIAL_ROWS && recorded.insert(key.clone())
+        });
+        due.map(|(_, denial)| denial).collect()
+    }
+
+    /// The number of denied calls since the start, by reason.
+    pub(crate) fn totals(&self) -> [(&'static str, u64); 4] {
+        let inside = self.lock();
+        REASONS.map(|reason| (reason, inside.totals.get(reason).copied().unwrap_or(0)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_gets_a_bounded_number_of_rows_that_count_every_call() {
+        let (denials, mut rows) = (Denials::default(), Vec::new());
+        for number in 0..5_000 {
+            let caller = format!("caller-{}", number % 100);
+            denials.note(
+                "role",
+                Denial {
+                    caller,
+                    calls: vec![number.to_string()],
+                    count: 1,
+                    ..Denial::default()
+                },
+            );
+            rows.extend(denials.take(false));
+        }
+        assert_eq!(rows.len(), DENIAL_ROWS);
+        rows.extend(denials.take(true));
+        assert_eq!(rows.len(), 2 * DENIAL_ROWS);
+        assert_eq!(rows.iter().map(|row| row.count).sum::<u64>(), 5_000);
+        assert!(rows.iter().all(|row| row.calls.len() <= CALLS));
+        assert!(denials.totals().contains(&("role", 5_000)));
+    }
+}

@@ -1,0 +1,59 @@
+//! The upkeep of the journal: each replica records the calls that it denied, and the leader trims old rows.
+
+use std::time::Duration;
+
+use palyra_platform as platform;
+use palyra_state::cluster;
+use palyra_state::journal::{self, RecordDenials, Trim};
+
+use super::reconcile::tried;
+use crate::base::error::Error;
+use crate::components::denials::WINDOW;
+use crate::control::Control;
+
+/// Pause between two passes. Each trims one batch, so a backlog does not crowd out other entries.
+const PASS: Duration = Duration::from_secs(1);
+
+impl Control {
+    /// Looks after the journal until this replica stops.
+    pub(crate) async fn keep_journal(self) {
+        let (mut stopping, mut window) = (self.stopping(), platform::now());
+        loop {
+            tokio::select! {
+                biased;
+                _ = stopping.wait_for(|stop| *stop) => return,
+                () = platform::sleep(PASS) => {}
+            }
+            let is_new_window = window.elapsed() >= WINDOW;
+            if is_new_window {
+                window = platform::now();
+            }
+            self.record_denials(is_new_window).await;
+            let is_due = || {
+                self.replica()
+                    .look(|state| journal::is_trim_due(state, self.now_ms(state)))
+            };
+            if self.acts_as_leader() && is_due() {
+                tried("the journal", self.as_system(Trim {}).await);
+            }
+        }
+    }
+
+    async fn record_denials(&self, is_new_window: bool) {
+        let denials = self.denials().take(is_new_window);
+        // Below level 5 denied calls are only counted.
+        if denials.is_empty() || !self.replica().look(cluster::has_level_5) {
+            return;
+        }
+        let command = RecordDenials {
+            denials: denials.clone(),
+        };
+        let outcome = self.propose(self.fresh_id(), self.as_replica(), command).await;
+        // After an unknown outcome the rows may exist, and a second try would count the calls twice.
+        if let Err(Error::Unavailable { .. }) = outcome {
+            denials
+                .into_iter()
+                .for_each(|denial| self.denials().queue(denial));
+        }
+    }
+}
