@@ -10,6 +10,7 @@ use std::fmt;
 use std::io::Write;
 
 use palyra_client::{Class, Error, Trail};
+use palyra_host::text::shorten;
 use serde::Serialize;
 
 use crate::output::{Format, table};
@@ -111,8 +112,10 @@ impl Failure {
     }
 
     /// Tells it on standard error, in the form that was asked for.
-    pub(crate) fn tell(&self, format: Format) {
-        let Failure::Told(told) = self else { return };
+    pub(crate) fn tell(self, format: Format) {
+        let Failure::Told(mut told) = self else { return };
+        // A parser's error quotes the whole line of its input.
+        (told.message, told.next) = (shorten(&told.message), shorten(&told.next));
         // Messages quote what nodes and servers say.
         let text = if format.is_table() {
             table::harmless(&told.to_text())

@@ -64,7 +64,9 @@ use crate::failure::{Failure, Result};
 fn main() -> ExitCode {
     complete::answer();
     let words: Vec<OsString> = std::env::args_os().collect();
-    let matches = args::tree().get_matches_from(&words);
+    let matches = args::tree()
+        .try_get_matches_from(&words)
+        .unwrap_or_else(|error| exit_with(&error));
     let mut cli = read(&matches);
     if let Command::Worker(worker::Verb::Warden(warden)) = cli.command {
         return palyra_node::worker::warden::main(warden.init);
@@ -93,10 +95,22 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let failure = failure.in_folder(hint::agent_folder(&matches));
+            let code = failure.exit_code();
             failure.tell(format);
-            ExitCode::from(failure.exit_code())
+            ExitCode::from(code)
         }
     }
+}
+
+/// Prints a usage error or the help, and exits. A usage error quotes the argument, which may be long or hostile.
+fn exit_with(error: &clap::Error) -> ! {
+    let text = error.to_string();
+    let safe = output::table::harmless(&palyra_host::text::shorten(&text));
+    if text.starts_with("error:") && safe != text {
+        output::note(safe.trim_end());
+        std::process::exit(error.exit_code());
+    }
+    error.exit()
 }
 
 /// What was typed; ends the process when it makes no sense.

@@ -8,6 +8,7 @@ mod ask;
 #[cfg(test)]
 pub(crate) mod check;
 pub(crate) mod clock;
+pub(crate) mod escape;
 pub(crate) mod table;
 pub(crate) mod time;
 
@@ -21,7 +22,8 @@ use serde::Serialize;
 use crate::failure::Result;
 use crate::settings::Color;
 pub(crate) use ask::{agreed, ask, ask_hidden, confirm, interactive};
-use table::{Column, Style};
+use escape::yaml;
+use table::{Column, Style, printable};
 
 /// The age from which a table's reader is told that the answer may be old, in milliseconds.
 const OLD_MS: u64 = 2_000;
@@ -198,7 +200,7 @@ impl Out {
     fn render_list<T: Record>(self, items: &[T], source: Source, now_ms: u64) -> Result<String> {
         match self.format {
             Format::Jsonl => return items.iter().map(json_line).collect(),
-            Format::Name => return Ok(items.iter().map(|item| item.key() + "\n").collect()),
+            Format::Name => return Ok(items.iter().map(|item| name_line(&item.key())).collect()),
             _ => {}
         }
         if !self.format.is_table() {
@@ -224,7 +226,7 @@ impl Out {
     /// Prints something that has no source in the cluster; `text` is for people.
     pub(crate) fn plain<T: Serialize>(self, item: &T, text: &str) -> Result {
         if self.format.is_table() {
-            return self.write(text);
+            return self.write(&table::harmless_with_tabs(text));
         }
         if self.format == Format::Name {
             return self.write(&name(item, &[])?);
@@ -259,7 +261,7 @@ impl Out {
             };
             match self.format {
                 Format::Yaml => self.write(&format!("---\n{}", yaml(&changed)?))?,
-                Format::Name => self.write(&(item.key() + "\n"))?,
+                Format::Name => self.write(&name_line(&item.key()))?,
                 _ => self.write(&json_line(&changed)?)?,
             }
         }
@@ -276,7 +278,7 @@ impl Out {
                 false,
             )),
             Format::Yaml => self.write(&format!("---\n{}", yaml(item)?)),
-            Format::Name => self.write(&(item.key() + "\n")),
+            Format::Name => self.write(&name_line(&item.key())),
             Format::Json | Format::Jsonl | Format::Toml => self.write(&json_line(item)?),
         }
     }
@@ -336,16 +338,11 @@ pub(crate) fn pretty<T: Serialize>(item: &T) -> Result<String> {
         .map_err(|error| encoding(&error))
 }
 
-fn yaml<T: Serialize>(item: &T) -> Result<String> {
-    serde_yaml_ng::to_string(item).map_err(|error| encoding(&error))
-}
-
 /// TOML has no null: what has no value is left out.
 fn toml_text<T: Serialize>(item: &T) -> Result<String> {
     let mut value = serde_json::to_value(item).map_err(|error| encoding(&error))?;
-    without_nulls(&mut value);
     value.sort_all_objects();
-    toml::to_string(&value).map_err(|error| encoding(&error))
+    escape::toml(value)
 }
 
 fn without_nulls(value: &mut serde_json::Value) {
@@ -367,7 +364,16 @@ fn name<T: Serialize>(item: &T, facts: &[(&str, String)]) -> Result<String> {
     let value = serde_json::to_value(item).map_err(|error| encoding(&error))?;
     let field = ["id", "name"].iter().find_map(|field| value.get(field)?.as_str());
     let first = facts.first().map(|(_, value)| value.as_str());
-    Ok(format!("{}\n", field.or(first).unwrap_or_default()))
+    Ok(name_line(field.or(first).unwrap_or_default()))
+}
+
+/// One line of `-o name`.
+fn name_line(name: &str) -> String {
+    if name.is_empty() {
+        "\n".to_owned()
+    } else {
+        printable(name) + "\n"
+    }
 }
 
 fn encoding(error: &dyn std::fmt::Display) -> crate::failure::Failure {
@@ -476,6 +482,10 @@ mod tests {
         let names = out(Format::Name).render_list(&things(), source(), 0).unwrap();
         assert_eq!(names, "a\nb\n");
         assert_eq!(name(&things()[0], &[]).unwrap(), "a\n");
+        assert_eq!(
+            name(&1, &[("job", "a\u{202e}\nb".to_owned())]).unwrap(),
+            "a\u{fffd}\u{fffd}b\n"
+        );
         assert_eq!(name(&1, &[("job", "x".to_owned())]).unwrap(), "x\n");
         let toml = out(Format::Toml).render(&things()[1]).unwrap();
         assert_eq!(toml, "id = \"b\"\n", "a moment that is none is left out");

@@ -466,3 +466,25 @@ fn egress_test_answers_with_its_exit_code() {
         );
     }
 }
+
+#[test]
+fn errors_quote_only_a_bounded_and_harmless_part_of_their_input() {
+    let home = Home::new();
+    let long = format!("\u{202e}{}", "x".repeat(100_000));
+    std::fs::write(home.0.join("bad.toml"), format!("hosts = {long}\n")).unwrap();
+    let from_file = ["egress", "test", "https://example.com", "--policy", "bad.toml"];
+    let as_json = [&from_file[..], &["-o", "json"]].concat();
+    for arguments in [
+        &from_file[..],
+        &as_json,
+        &["run", "start", "--tool", "t", "--ttl", &long],
+    ] {
+        let ran = home.palyra(arguments);
+        assert_eq!(ran.code, 2);
+        assert!(
+            ran.err.len() < 3_000 && !ran.err.contains('\u{202e}'),
+            "{} bytes",
+            ran.err.len()
+        );
+    }
+}

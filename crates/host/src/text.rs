@@ -11,6 +11,40 @@ use zeroize::Zeroizing;
 /// The usual size limit in bytes, which is larger than any file that people edit by hand.
 pub const MAX: u64 = 1024 * 1024;
 
+/// Shortens an error message that may quote its input, such as a parser's. The middle of long lines and of many lines
+/// is left out, because the place stands at the beginning and the cause at the end.
+#[must_use]
+pub fn shorten(message: &str) -> String {
+    /// The longest error that a replica sends is kept whole.
+    const LINE_MAX: usize = 2048;
+    /// Bytes kept at each end of a longer line: enough to recognise it.
+    const LINE_END: usize = 200;
+    /// Lines kept at each end of the message.
+    const LINES_END: usize = 20;
+    let line = |line: &str| {
+        if line.len() <= LINE_MAX {
+            return line.to_owned();
+        }
+        let (head, tail) = (
+            line.floor_char_boundary(LINE_END),
+            line.ceil_char_boundary(line.len() - LINE_END),
+        );
+        format!(
+            "{}[{} bytes left out]{}",
+            &line[..head],
+            tail - head,
+            &line[tail..]
+        )
+    };
+    let mut lines: Vec<String> = message.split('\n').map(line).collect();
+    if lines.len() > 2 * LINES_END + 1 {
+        let gap = LINES_END..lines.len() - LINES_END;
+        let marker = format!("[{} lines left out]", gap.len());
+        lines.splice(gap, [marker]);
+    }
+    lines.join("\n")
+}
+
 /// Reads a text file of at most [`MAX`] bytes.
 ///
 /// # Errors
@@ -102,6 +136,24 @@ fn refuse(cause: &str) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shorten_keeps_both_ends_of_a_long_message() {
+        assert_eq!(shorten("line 1\n  cause\n"), "line 1\n  cause\n");
+        let short = shorten(&format!(
+            "line 1\nkey = x{} is too long",
+            "\u{e9}".repeat(200_000)
+        ));
+        assert!(
+            short.len() < 500 && short.starts_with("line 1\nkey") && short.ends_with("is too long"),
+            "{short}"
+        );
+        let short = shorten(&format!("first\n{}last", "x\n".repeat(100_000)));
+        assert!(
+            short.len() < 200 && short.starts_with("first") && short.ends_with("last"),
+            "{short}"
+        );
+    }
 
     #[test]
     fn marked_encodings_give_the_same_text() {

@@ -179,7 +179,7 @@ pub fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            eprintln!("palyrad: {failure}");
+            eprintln!("palyrad: {}", palyra_host::text::shorten(&failure.to_string()));
             failure.exit_code()
         }
     }

@@ -56,7 +56,7 @@ pub(crate) fn agreed(question: &str) -> Result<bool> {
 pub(crate) fn confirm(what: &str, again: &str) -> Result {
     let next = format!("repeat with --yes: {again}");
     if !interactive() {
-        let message = format!("{what}; that has to be confirmed, and this is no terminal");
+        let message = format!("{what}. This has to be confirmed: add --yes");
         return Err(Failure::usage(message, next));
     }
     if agreed(&format!("{what}. Go on?"))? {

@@ -255,7 +255,7 @@ pub(crate) fn facts(pairs: &[(&str, String)]) -> String {
 }
 
 /// The text on one line and without anything that steers a terminal, and "-" when it is empty.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     if text.is_empty() {
         return "-".to_owned();
     }
@@ -268,6 +268,11 @@ fn printable(text: &str) -> String {
 pub(crate) fn harmless(text: &str) -> String {
     let safe = |c: char| c == '\n' || !is_unsafe(c);
     text.chars().map(|c| if safe(c) { c } else { REPLACED }).collect()
+}
+
+/// [`harmless`], but tabs stay too.
+pub(crate) fn harmless_with_tabs(text: &str) -> String {
+    text.split('\t').map(harmless).collect::<Vec<_>>().join("\t")
 }
 
 /// JSON in which everything that steers a terminal is written as an escape: the same value, also where
@@ -293,8 +298,9 @@ pub(crate) fn harmless_json(json: String) -> String {
 const REPLACED: char = '\u{fffd}';
 
 /// Control characters, those that end a line in Unicode, and those that turn the direction of text around.
-fn is_unsafe(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+pub(super) fn is_unsafe(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// The colour of a word of state.

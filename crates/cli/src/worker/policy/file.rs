@@ -12,6 +12,7 @@ use palyra_proto::worker::v1::{FleetPolicy, TrustedCapability, TrustedKey};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Failure, Result};
+use crate::output::escape;
 use crate::output::time::{millis, parse_limit};
 
 /// A file to begin with.
@@ -255,10 +256,14 @@ pub(crate) fn that_admits(measured: &Measured<'_>) -> Result<String> {
 
 /// As text.
 pub(super) fn to_toml(file: &File) -> Result<String> {
-    toml::to_string_pretty(file).map_err(|error| {
+    let text = toml::to_string_pretty(file).map_err(|error| {
         let message = format!("the policy cannot be written as TOML: {error}");
         Failure::local(Class::Internal, message, "try -o json")
-    })
+    })?;
+    if text.contains(escape::needs_escape) {
+        return escape::toml(serde_json::json!(file));
+    }
+    Ok(text)
 }
 
 /// Reads a file; `-` is standard input.
