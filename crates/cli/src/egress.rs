@@ -16,11 +16,9 @@ use crate::session::Global;
 /// The verbs of egress.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Says offline whether a policy file allows URLs, and by which rule; the exit code is 6 if not
-    #[command(
-        after_help = "Example:\n  palyra egress test https://api.example.com --policy egress.toml\n  \
-                            palyra egress test https://git.corp.example --policy egress.toml --answers 10.1.2.3"
-    )]
+    /// Checks URLs against the policy in force or a policy file, and names the rule; the exit code is 6 for a refusal
+    #[command(after_help = "Example:\n  palyra egress test https://api.example.com\n  \
+                            palyra egress test https://git.corp.example --policy egress.toml --answers 10.1.2.3")]
     Test(test::Test),
     /// Runs this machine as an egress proxy; it is paired like any node
     #[command(after_help = "Example:\n  palyra egress run --ticket-file ticket --advertise proxy-1.example")]
@@ -36,10 +34,15 @@ pub(crate) enum ClusterVerb {
     #[command(subcommand)]
     Policy(policy::Verb),
     /// Adds a URL's scheme, host and port to the policy, after showing the change
-    #[command(after_help = "Example:\n  palyra egress allow https://api.example.com")]
+    #[command(after_help = "Example:\n  palyra egress allow https://api.example.com\n  \
+        palyra egress allow https://10.1.2.3:8443 --private\n  \
+        palyra egress allow https://git.corp.example --private=10.1.0.0/16")]
     Allow {
-        /// As `palyra egress log` drafts it
+        /// The URL, such as https://api.example.com
         url: String,
+        /// Also allow a private address: the URL's own, or the range that its name resolves to
+        #[arg(long, value_name = "RANGE", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+        private: Option<String>,
         #[command(flatten)]
         change: policy::Change,
     },
@@ -78,7 +81,7 @@ pub(crate) enum ClusterVerb {
 /// Runs one verb.
 pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let verb = match verb {
-        Verb::Test(args) => return test::run(global, &args),
+        Verb::Test(args) => return test::run(global, &args).await,
         Verb::Run(args) => return proxies::run(global, *args).await,
         Verb::Cluster(verb) => verb,
     };
@@ -86,7 +89,9 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let client = &session.client;
     match verb {
         ClusterVerb::Policy(verb) => policy::run(global, client, verb).await?,
-        ClusterVerb::Allow { url, change } => policy::allow(global, client, &url, change).await?,
+        ClusterVerb::Allow { url, private, change } => {
+            policy::allow(global, client, &url, private, change).await?
+        }
         ClusterVerb::Log(args) => log::run(global, client, args).await?,
         ClusterVerb::Ls => proxies::list(global, client, None).await?,
         ClusterVerb::Get { name } => proxies::list(global, client, Some(name)).await?,

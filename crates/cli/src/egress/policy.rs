@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use palyra_client::{Class, Client};
 use palyra_proto::egress::v1 as wire;
 use palyra_proto::transcode;
-use palyra_state::allowlist::{Allowlist, Denial, Target, split_url};
+use palyra_state::allowlist::Allowlist;
 use serde_json::json;
 
 use super::file;
@@ -59,7 +59,10 @@ pub(super) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
                 client,
                 change,
                 "palyra egress policy set -f FILE --yes",
-                |list| *list = wanted,
+                |list| {
+                    *list = wanted;
+                    Ok(())
+                },
             )
             .await
         }
@@ -89,35 +92,65 @@ async fn show(global: &Global, client: &Client) -> Result {
     )
 }
 
-/// Adds to the policy the least that lets a URL through.
-pub(super) async fn allow(global: &Global, client: &Client, url: &str, change: Change) -> Result {
-    let target = split_url(url.trim())
-        .and_then(|(scheme, host, port)| {
-            Target::new(scheme, &file::to_ascii(host).map_err(Denial::malformed)?, port)
-        })
-        .map_err(|denial| {
-            Failure::local(
-                Class::Invalid,
-                denial.message,
-                "write it as https://api.example.com",
-            )
-        })?;
+/// Adds to the policy the least that lets a URL through. `private` is the value of `--private`, which may be empty.
+pub(super) async fn allow(
+    global: &Global,
+    client: &Client,
+    url: &str,
+    private: Option<String>,
+    change: Change,
+) -> Result {
+    let url = url.trim();
+    let option = match private.as_deref() {
+        None => String::new(),
+        Some("") => " --private".to_owned(),
+        Some(range) => format!(" --private={range}"),
+    };
+    let add = |list: &mut Allowlist| add_url(list, url, private.as_deref());
+    edit(
+        global,
+        client,
+        change,
+        &format!("palyra egress allow URL{option} --yes"),
+        add,
+    )
+    .await
+}
+
+/// Adds a URL to a policy, and fails if the result would still refuse it.
+fn add_url(list: &mut Allowlist, url: &str, private: Option<&str>) -> Result {
+    const FORM: &str = "write it as https://api.example.com";
+    let invalid = |cause: String, next: &str| Failure::local(Class::Invalid, cause, next);
+    let target = super::test::target(url).map_err(|denial| invalid(denial.message, FORM))?;
+    let host = target.host.as_str();
     if !matches!(target.scheme.as_str(), "http" | "https") {
-        let cause = format!("the proxy carries http and https, not {}", target.scheme);
-        return Err(Failure::local(
-            Class::Invalid,
-            cause,
-            "write it as https://api.example.com",
+        return Err(invalid(
+            format!("the proxy carries http and https, not {}", target.scheme),
+            FORM,
         ));
     }
-    let add = |list: &mut Allowlist| {
-        if list.judge_host(&target.host).is_err() {
-            list.hosts.push(target.host.as_str().to_owned());
+    let broken_rule = |list: &Allowlist| list.judge_host(&target.host).err().map(|denial| denial.rule);
+    match private {
+        Some("") if target.host.address().is_none() => {
+            let cause = format!("{host} is a name, so --private needs the range that it resolves to");
+            return Err(invalid(cause, "write it as --private=10.1.0.0/16"));
         }
-        list.schemes.push(target.scheme.to_string());
-        list.ports.push(target.port.into());
-    };
-    edit(global, client, change, "palyra egress allow URL --yes", add).await
+        Some("") if broken_rule(list) == Some("allow_private") => list.allow_private.push(host.to_owned()),
+        None | Some("") => {}
+        Some(range) => list.allow_private.push(range.to_owned()),
+    }
+    if broken_rule(list) == Some("hosts") {
+        list.hosts.push(host.to_owned());
+    }
+    list.schemes.push(target.scheme.clone());
+    list.ports.push(target.port.into());
+    list.judge_target(&target).map(drop).map_err(|denial| {
+        let next = match denial.rule {
+            "allow_private" => "to allow this private address too: palyra egress allow URL --private",
+            _ => "no policy can allow this address; give the server a public or private one",
+        };
+        invalid(denial.message, next)
+    })
 }
 
 async fn edit(
@@ -125,12 +158,12 @@ async fn edit(
     client: &Client,
     change: Change,
     unasked: &str,
-    edit: impl FnOnce(&mut Allowlist),
+    edit: impl FnOnce(&mut Allowlist) -> Result,
 ) -> Result {
     let current = client.get_egress_policy(Default::default()).await?;
     let before: Allowlist = transcode(&current.allowlist.unwrap_or_default());
     let mut after = before.clone();
-    edit(&mut after);
+    edit(&mut after)?;
     let after = after
         .canonical()
         .map_err(|cause| Failure::local(Class::Invalid, cause, "see `palyra egress policy show`"))?;
@@ -141,7 +174,7 @@ async fn edit(
             added.iter().for_each(|entry| note(&format!("+ {entry}")));
             removed.iter().for_each(|entry| note(&format!("- {entry}")));
             confirm(
-                "this holds for all tools, and each scheme and port for every listed host",
+                "every tool will be able to reach the allowed hosts, and each port and scheme opens for all of them",
                 unasked,
             )?;
         }
@@ -171,6 +204,34 @@ async fn edit(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn allow_refuses_a_url_that_the_new_policy_would_refuse() {
+        let allow = |url, private| {
+            let mut list = Allowlist::default();
+            let added = add_url(&mut list, url, private).map_err(|failure| failure.words().to_owned());
+            added.map(|()| list.canonical().unwrap().allow_private.join(" "))
+        };
+        for (url, private, cause) in [
+            ("https://10.99.0.1:8443", None, "is private"),
+            ("https://[fd12::1]", None, "is private"),
+            ("https://10.99.0.1", Some("10.1.0.0/16"), "is private"),
+            ("http://127.0.0.1:8080", None, "never allowed"),
+            ("http://localhost", None, "never allowed"),
+            ("http://[::1]", Some(""), "never allowed"),
+            ("https://git.corp.example", Some(""), "needs the range"),
+        ] {
+            assert!(allow(url, private).unwrap_err().contains(cause), "{url}");
+        }
+        for (url, private, opened) in [
+            ("https://api.example.com", None, ""),
+            ("https://10.99.0.1:8443", Some(""), "10.99.0.1/32"),
+            ("https://[fd12::1]", Some(""), "fd12::1/128"),
+            ("https://git.corp.example", Some("10.1.0.0/16"), "10.1.0.0/16"),
+        ] {
+            assert_eq!(allow(url, private).unwrap(), opened, "{url}");
+        }
+    }
 
     #[test]
     fn each_field_of_the_wire_message_is_the_same_field_of_the_record() {

@@ -1,6 +1,6 @@
-//! `palyra egress test`: the verdict of a policy file on URLs.
+//! `palyra egress test`: the verdict on URLs of the policy in force, or of a policy file.
 //!
-//! Invariant: nothing is looked up and nothing is sent.
+//! No name is resolved and no URL is contacted. With a file, the cluster is not contacted either.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -24,9 +24,9 @@ pub(crate) struct Test {
     /// The URLs to judge
     #[arg(value_name = "URL", required = true)]
     urls: Vec<String>,
-    /// The policy in TOML; FILE#NAME for one of several tables, - for standard input
+    /// The policy in TOML; FILE#NAME for one of several tables, - for standard input. Default: the policy in force
     #[arg(long, value_name = "FILE")]
-    policy: PathBuf,
+    policy: Option<PathBuf>,
     /// The addresses that the names resolve to, - for none; without it a name's addresses are not judged
     #[arg(long, value_name = "IP,IP")]
     answers: Option<Vec<String>>,
@@ -70,9 +70,19 @@ impl Record for Verdict {
     }
 }
 
-pub(super) fn run(global: &Global, args: &Test) -> Result {
+pub(super) async fn run(global: &Global, args: &Test) -> Result {
     let answers = args.answers.as_deref().map(addresses).transpose()?;
-    let list = file::read(&args.policy)?;
+    let (list, source): (Allowlist, Source) = if let Some(path) = &args.policy {
+        (file::read(path)?, Source::default())
+    } else {
+        let session = global.open()?;
+        let answer = session.client.get_egress_policy(Default::default()).await?;
+        session.close().await;
+        (
+            palyra_proto::transcode(&answer.allowlist.unwrap_or_default()),
+            answer.read.into(),
+        )
+    };
     for warning in list.warnings() {
         note(&format!("warning: {warning}"));
     }
@@ -81,7 +91,7 @@ pub(super) fn run(global: &Global, args: &Test) -> Result {
         .iter()
         .map(|url| judge(&list, url, answers.as_deref()))
         .collect();
-    let printed = global.out().list(&verdicts, Source::default());
+    let printed = global.out().list(&verdicts, source);
     if verdicts.iter().any(|verdict| verdict.provisional) {
         note("note: addresses were not judged; give them with --answers IP,IP, or --answers - if none came");
     }
@@ -116,7 +126,7 @@ fn addresses(arguments: &[String]) -> Result<Vec<IpAddr>> {
         .collect()
 }
 
-fn target(url: &str) -> std::result::Result<Target, Denial> {
+pub(super) fn target(url: &str) -> std::result::Result<Target, Denial> {
     let (scheme, host, port) = split_url(url)?;
     Target::new(scheme, &file::to_ascii(host).map_err(Denial::malformed)?, port)
 }
