@@ -6,7 +6,7 @@ pub(crate) mod view;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use palyra_client::{Client, MAX_WAIT_MS};
+use palyra_client::{Class, Client, MAX_WAIT_MS};
 use palyra_proto::approval::v1::{
     ApprovalInfo, DecideRequest, GetApprovalRequest, ListApprovalsRequest, WithdrawRequest,
 };
@@ -102,9 +102,9 @@ pub(crate) struct List {
 enum Scope {
     /// What was asked, and nothing else
     Once,
-    /// What the same operator asks for the same tool in the same session, for a time
+    /// As timeboxed, but only in the same session
     Session,
-    /// What the same operator asks for the same tool, for a time
+    /// For a time, the same operator and tool with any parameters and input files; all else as shown
     Timeboxed,
 }
 
@@ -223,7 +223,14 @@ async fn decide(global: &Global, client: &Client, decision: Decide) -> Result {
             }
         } else if interactive() {
             note(&table::facts(&view.facts()));
-            let what = format!("{}: that is allowed", view.title);
+            let what = match decision.scope {
+                None | Some(Scope::Once) => format!("{}: that is allowed", view.title),
+                Some(_) => format!(
+                    "{}: that is allowed, and so are {}",
+                    view.title,
+                    view.further_runs()
+                ),
+            };
             confirm(
                 &what,
                 &format!("palyra approval decide {} --allow --yes", view.id),
@@ -298,6 +305,31 @@ pub(crate) async fn wait_for_decision(
         found = answer.approval.unwrap_or(found);
     }
     Ok((found, source))
+}
+
+/// Refuses an option that a replica from before feature level 5 would silently ignore. Such a replica returns a policy
+/// without `forbid_unbound`. A newer one refuses the option itself while the level is too low.
+pub(crate) async fn require_binding(client: &Client, option: &str) -> Result {
+    match client
+        .approval_policy()
+        .await?
+        .policy
+        .unwrap_or_default()
+        .forbid_unbound
+    {
+        Some(_) => Ok(()),
+        None => Err(too_old(option)),
+    }
+}
+
+/// The error for an option that the cluster does not know.
+pub(crate) fn too_old(option: &str) -> Failure {
+    let message = format!("{option} needs feature level 5, and this cluster runs an older version");
+    Failure::local(
+        Class::Precondition,
+        message,
+        "upgrade all replicas; see `palyra cluster status`",
+    )
 }
 
 /// What the exit code says of a decision.

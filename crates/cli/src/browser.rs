@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use palyra_client::{Class, Client, wall_ms};
-use palyra_proto::access::v1::{CreateSignInRequest, ListSessionsRequest, RevokeSessionRequest, SessionInfo};
+use palyra_proto::access::v1::{
+    CreateSignInRequest, CreateSignInResponse, ListSessionsRequest, RevokeSessionRequest, SessionInfo,
+};
 use serde::Serialize;
 
 use crate::failure::{Failure, Result};
@@ -52,16 +54,27 @@ pub(crate) struct Create {
     /// Let an admin session also add operators, replicas and roots, which outlive it
     #[arg(long)]
     issue_credentials: bool,
+    /// The session can start work but cannot decide approvals. Tokens made in it inherit this
+    #[arg(long, conflicts_with = "issue_credentials")]
+    no_approve: bool,
 }
 
 impl Create {
-    pub(crate) fn request(self, global: &Global) -> CreateSignInRequest {
-        CreateSignInRequest {
+    /// Creates the sign-in secret.
+    pub(crate) async fn send(self, global: &Global, client: &Client) -> Result<CreateSignInResponse> {
+        let request = CreateSignInRequest {
             request_id: global.request_id(),
             role: self.role.map(Role::name).unwrap_or_default(),
             ttl_ms: millis(self.ttl),
             issue_credentials: self.issue_credentials,
+            no_approve: self.no_approve,
+        };
+        let answer = client.create_sign_in(request).await?;
+        if self.no_approve && !answer.session.as_ref().is_some_and(|session| session.no_approve) {
+            // An older replica ignored the option. Its secret is not shown, and expires within a minute.
+            return Err(crate::approval::too_old("--no-approve"));
         }
+        Ok(answer)
     }
 }
 
@@ -102,7 +115,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
 }
 
 async fn create(global: &Global, client: &Client, options: Create) -> Result {
-    let answer = client.create_sign_in(options.request(global)).await?;
+    let answer = options.send(global, client).await?;
     let made = Created {
         secret: answer.secret,
         about: answer.session.unwrap_or_default().into(),
@@ -166,6 +179,7 @@ struct SessionView {
     expires_at: Moment,
     last_used_at: Moment,
     issue_credentials: bool,
+    no_approve: bool,
 }
 
 impl From<SessionInfo> for SessionView {
@@ -180,6 +194,7 @@ impl From<SessionInfo> for SessionView {
             expires_at: Moment(info.expires_at_ms),
             last_used_at: Moment(info.last_used_at_ms),
             issue_credentials: info.issue_credentials,
+            no_approve: info.no_approve,
         }
     }
 }
@@ -197,10 +212,18 @@ impl SessionView {
             "signed in from",
         ];
         let issues = if self.issue_credentials { "yes" } else { "no" };
+        let approves = if self.no_approve || self.role == "viewer" {
+            "no"
+        } else {
+            "yes"
+        };
         names
             .into_iter()
             .zip(self.cells(wall_ms()))
-            .chain([("issues credentials", issues.to_owned())])
+            .chain([
+                ("issues credentials", issues.to_owned()),
+                ("approves", approves.to_owned()),
+            ])
             .collect()
     }
 }

@@ -40,10 +40,7 @@ pub(crate) async fn run(global: &Global, console: Console) -> Result {
         Some(url) => url,
         None => advertised(&session.client).await?,
     };
-    let made = session
-        .client
-        .create_sign_in(console.session.request(global))
-        .await?;
+    let made = console.session.send(global, &session.client).await?;
     let link = format!("{base}/console/sign-in#secret={}", made.secret);
     if matches!(global.output, Format::Json | Format::Yaml) {
         global

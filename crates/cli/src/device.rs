@@ -197,10 +197,11 @@ fn renewals(info: &DeviceInfo, now: u64) -> String {
         0 => String::new(),
         at_ms => format!(", recovered after its end {}", Moment(at_ms).told(now)),
     };
-    format!(
-        "{}, the last {at} from {}{recovered}",
-        info.counter, info.counter_source
-    )
+    let from = match info.counter_source.as_str() {
+        "" => String::new(),
+        source => format!(" from {source}"),
+    };
+    format!("{}, the last {at}{from}{recovered}", info.counter)
 }
 
 /// A device as it is printed.

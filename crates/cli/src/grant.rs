@@ -11,12 +11,13 @@ use palyra_proto::approval::v1::{
 };
 use tokio::time::Instant;
 
-use crate::approval::{WAIT, of_grant, verdict, wait_for_decision};
+use crate::approval::{WAIT, of_grant, require_binding, verdict, wait_for_decision};
 use crate::complete::one_of;
 use crate::failure::{Failure, Result};
 use crate::output::time::{millis, parse_limit};
 use crate::output::{Out, Source, confirm, note};
 use crate::pages::{ALL, Limit};
+use crate::run::terms::Terms;
 use crate::session::{Global, required_reason};
 use crate::watch::watch;
 use view::GrantView;
@@ -27,15 +28,17 @@ const NEW: &str = "new";
 /// What can be done about grants.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Asks for permission to run a tool once; a decision of earlier may cover it, otherwise a person decides
+    /// Asks for permission to run a tool once; a standing decision may cover it, otherwise a person decides
     #[command(
         visible_alias = "ask",
-        after_help = "Example:\n  palyra grant create --run new --tool resize --summary \"thumbnails of May\"\n  \
-                      palyra grant create --run new --tool resize --session may --risk high --wait\n\n\
+        after_help = "Example:\n  palyra grant create --run new --tool resize --params '{\"width\":200}'\n  \
+                      palyra grant create --run new --tool resize --bind --session may --risk high --wait\n\n\
+                      With --bind or any option of a run, the grant starts only that run: give `palyra run start\n\
+                      --grant` the same options. Otherwise it is for any parameters and any network.\n\
                       With --wait the exit code tells the decision: 0 active, 6 denied, 7 expired or withdrawn,\n\
                       13 still open."
     )]
-    Create(Create),
+    Create(Box<Create>),
     /// Lists grants
     #[command(
         visible_alias = "list",
@@ -107,12 +110,17 @@ pub(crate) struct Create {
     /// How long the run may be started, at most 7d; without it an hour
     #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
     ttl: Option<Duration>,
-    /// What will happen, for the person who decides
-    #[arg(long, default_value = "", hide_default_value = true)]
+    /// A note to the approver, which binds nothing
+    #[arg(long, visible_alias = "note", default_value = "", hide_default_value = true)]
     summary: String,
     /// How much is at stake
     #[arg(long, value_enum, default_value = "medium")]
     risk: Risk,
+    /// Bind the grant to a run with the default options. Any option of a run implies this
+    #[arg(long)]
+    bind: bool,
+    #[command(flatten)]
+    terms: Terms,
     /// Wait until somebody has decided (--timeout, 10m without it)
     #[arg(long)]
     wait: bool,
@@ -153,7 +161,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let (client, out) = (&session.client, global.out());
     match verb {
-        Verb::Create(ask) => create(global, client, ask).await?,
+        Verb::Create(ask) => create(global, client, *ask).await?,
         Verb::Ls(list) => ls(client, out, list).await?,
         Verb::Describe { id } => {
             let (found, source) = get(client, id).await?;
@@ -221,7 +229,14 @@ async fn ls(client: &Client, out: Out, list: List) -> Result {
 }
 
 async fn create(global: &Global, client: &Client, ask: Create) -> Result {
+    let mut run = None;
+    if ask.bind || ask.terms != Terms::default() {
+        run = Some(ask.terms.request(&ask.tool)?.0);
+        require_binding(client, "binding a grant to a run").await?;
+    }
+    let binds = run.is_some();
     let request = CreateGrantRequest {
+        run,
         request_id: global.request_id(),
         grant_id: new_ulid(),
         run_id: ask.run,
@@ -236,6 +251,11 @@ async fn create(global: &Global, client: &Client, ask: Create) -> Result {
     let answer = client.create_grant(request).await;
     let answer = answer.map_err(|error| Failure::from(error).look_again(look))?;
     let (mut found, mut source) = (answer.grant.unwrap_or_default(), answer.write.into());
+    if binds && found.digest.is_empty() {
+        note(
+            "warning: an older replica took the request, so this grant is for any parameters and any network",
+        );
+    }
     if ask.wait && found.state == "pending" {
         note(&format!(
             "{} waits for a person: palyra approval decide {} --allow",

@@ -2,9 +2,10 @@
 //!
 //! Invariant: a file that is written here has the digest that its manifest names.
 
-mod files;
+pub(crate) mod files;
 mod grants;
 pub(crate) mod start;
+pub(crate) mod terms;
 mod view;
 
 use std::path::PathBuf;

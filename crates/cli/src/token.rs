@@ -7,6 +7,7 @@ use palyra_client::{Class, Client, wall_ms};
 use palyra_proto::access::v1::{CreateTokenRequest, ListTokensRequest, RevokeTokenRequest, TokenInfo};
 use serde::Serialize;
 
+use crate::approval::{require_binding, too_old};
 use crate::failure::{Failure, Result};
 use crate::output::table::{Column, column};
 use crate::output::time::{Moment, millis, parse_limit};
@@ -20,6 +21,7 @@ pub(crate) enum Verb {
     #[command(
         visible_alias = "add",
         after_help = "Example:\n  palyra token create --name ci --role viewer --ttl 12h\n  \
+                      palyra token create agent --role operator --no-approve\n  \
                       export PALYRA_TOKEN=$(palyra token create ci --role viewer -o name)"
     )]
     Create(Create),
@@ -78,6 +80,9 @@ pub(crate) struct Create {
     /// Let an admin token also add operators, replicas and roots, which outlive it
     #[arg(long)]
     issue_credentials: bool,
+    /// The token can start work but cannot decide approvals. Tokens and sessions made with it inherit this
+    #[arg(long, conflicts_with = "issue_credentials")]
+    no_approve: bool,
 }
 
 /// What is ended.
@@ -99,18 +104,27 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let (client, out) = (&session.client, global.out());
     match verb {
         Verb::Create(create) => {
+            if create.no_approve {
+                require_binding(client, "--no-approve").await?;
+            }
             let request = CreateTokenRequest {
                 request_id: global.request_id(),
                 name: create.name.or(create.named).unwrap_or_default(),
                 role: create.role.name(),
                 issue_credentials: create.issue_credentials,
+                no_approve: create.no_approve,
                 ttl_ms: millis(create.ttl),
             };
             let answer = client.create_token(request).await?;
             let view = TokenView::from(answer.token.unwrap_or_default());
+            if create.no_approve && !view.no_approve {
+                // The request failed over to an older replica. Nobody gets the secret of the token that it made.
+                return Err(too_old("--no-approve"));
+            }
             let facts = [
                 ("token", answer.secret.clone()),
                 ("role", view.role.clone()),
+                ("approves", view.approves()),
                 ("ends", view.expires_at.told(wall_ms())),
                 (
                     "next",
@@ -205,6 +219,7 @@ pub(crate) struct TokenView {
     expires_at: Moment,
     last_used_at: Moment,
     issue_credentials: bool,
+    no_approve: bool,
 }
 
 impl From<TokenInfo> for TokenView {
@@ -217,11 +232,21 @@ impl From<TokenInfo> for TokenView {
             expires_at: Moment(info.expires_at_ms),
             last_used_at: Moment(info.last_used_at_ms),
             issue_credentials: info.issue_credentials,
+            no_approve: info.no_approve,
         }
     }
 }
 
 impl TokenView {
+    fn approves(&self) -> String {
+        if self.no_approve || self.role == "viewer" {
+            "no"
+        } else {
+            "yes"
+        }
+        .to_owned()
+    }
+
     /// All of it, for people.
     fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
@@ -229,6 +254,7 @@ impl TokenView {
             ("token", self.name.clone()),
             ("operator", self.operator.clone()),
             ("role", self.role.clone()),
+            ("approves", self.approves()),
             ("made", self.created_at.told(now)),
             ("ends", self.expires_at.told(now)),
             ("last used", self.last_used_at.told(now)),
@@ -248,6 +274,7 @@ impl Record for TokenView {
         column("CREATED"),
         column("ENDS"),
         column("LAST USED"),
+        column("APPROVES"),
     ];
 
     fn key(&self) -> String {
@@ -262,6 +289,7 @@ impl Record for TokenView {
             self.created_at.told(now_ms),
             self.expires_at.told(now_ms),
             self.last_used_at.told(now_ms),
+            self.approves(),
         ]
     }
 }

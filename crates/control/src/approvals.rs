@@ -12,20 +12,22 @@ use std::time::Duration;
 use palyra_proto::approval::v1 as wire;
 use palyra_proto::common::v1::{PageInfo, WriteInfo};
 use palyra_proto::pairing::v1::{ApproveRequest, RejectRequest};
+use palyra_proto::run::v1::StartRequest;
 use palyra_state::approvals::{
     self as records, ApprovalState, CreateGrant, Decide, GrantState, Policy, RevokeGrant, Risk, Scope,
     SetPolicy, Subject, Withdraw,
 };
-use palyra_state::{Code, Id, Read, Reject, Reply, tables};
+use palyra_state::{Code, Id, Read, Reject, Reply, cluster, tables};
 
 use crate::approvals::info::{approval_info, grant_info, policy_info};
 use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::limits::DISPATCH_WAIT_MAX;
 use crate::base::pages::{next_page, page_size, page_start};
-use crate::base::selector;
+use crate::base::{selector, viewer};
 use crate::components::lists::{Query, kinds};
 use crate::control::{Control, bounded_wait};
+use crate::workers::runs::start_of;
 
 impl Control {
     /// Asks for a grant. The caller has been admitted as operator.
@@ -39,7 +41,19 @@ impl Control {
     ) -> Result<wire::CreateGrantResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let grant_id = self.id_or_fresh("grant_id", &request.grant_id)?;
-        let run_id = self.id_or_fresh("run_id", &request.run_id)?;
+        let nested = request.run.as_ref();
+        let run_id = either("run_id", &request.run_id, nested.map_or("", |run| &run.run_id))?;
+        let run_id = self.id_or_fresh("run_id", run_id)?;
+        let tool = either("tool", &request.tool, nested.map_or("", |run| &run.tool))?.to_owned();
+        let run = request.run.map(|run| {
+            start_of(
+                StartRequest {
+                    tool: tool.clone(),
+                    ..run
+                },
+                run_id,
+            )
+        });
         let risk = match request.risk.as_str() {
             "" => Risk::Medium,
             text => Risk::parse(text)
@@ -48,14 +62,15 @@ impl Control {
         let command = CreateGrant {
             grant_id,
             run_id,
-            tool: request.tool,
+            tool,
+            run: run.transpose()?.map(Box::new),
             session: request.session,
             ttl_ms: request.ttl_ms,
             summary: request.summary,
             risk: risk as i32,
             approval_id: self.fresh_id(),
         };
-        let written = self.propose(request_id, caller.actor(), command).await?;
+        let written = self.propose_governed(request_id, caller.actor(), command).await?;
         let Reply::GrantCreated(created) = written.reply else {
             return Err(self.odd_reply("approvals.create_grant"));
         };
@@ -250,7 +265,7 @@ impl Control {
     /// [`Error::Invalid`] for a bad query or page, and what a read can say.
     pub async fn list_approvals(
         &self,
-        _caller: &Caller,
+        caller: &Caller,
         request: wire::ListApprovalsRequest,
     ) -> Result<wire::ListApprovalsResponse, Error> {
         let mut query = Query::new(
@@ -260,6 +275,7 @@ impl Control {
             &request.state,
         )?;
         let (view, info) = self.read(request.read).await?;
+        query.is_viewer = viewer::is_viewer(caller);
         query.subject = match request.subject.as_str() {
             "" => None,
             text => Some(
@@ -269,7 +285,9 @@ impl Control {
         };
         let mut found = self.search(&view, query).await;
         let records = found.records(&view, &tables::APPROVALS).into_iter();
-        let approvals = records.map(|record| approval_info(record, found.now)).collect();
+        let approvals = records
+            .map(|record| approval_info(&view, record, found.now))
+            .collect();
         Ok(wire::ListApprovalsResponse {
             approvals,
             page: Some(found.page),
@@ -414,7 +432,10 @@ impl Control {
     ) -> Result<wire::SetApprovalPolicyResponse, Error> {
         let request_id = self.request_id(&request.request_id)?;
         let asked = request.policy.unwrap_or_default();
+        // Below level 5 nothing is forbidden, so "allow" needs no field.
+        let has_level = self.replica().look(cluster::has_level_5);
         let policy = Policy {
+            forbid_unbound: asked.forbid_unbound.filter(|forbids| *forbids || has_level),
             four_eyes: asked.four_eyes,
             timeout: asked.timeout_ms,
             max_timebox: asked.max_timebox_ms,
@@ -432,9 +453,26 @@ impl Control {
     }
 }
 
+/// A value that may stand in the request for a grant, in its `run`, or in both.
+fn either<'a>(field: &'static str, outer: &'a str, nested: &'a str) -> Result<&'a str, Error> {
+    match (outer, nested) {
+        ("", value) | (value, "") => Ok(value),
+        _ if outer == nested => Ok(outer),
+        _ => Err(Error::invalid(field, "`run` has another one", "give it once")),
+    }
+}
+
 fn approval_of(view: &dyn Read, id: Id, now: u64) -> Result<wire::ApprovalInfo, Error> {
     let found = records::approval(view, id).ok_or_else(|| Reject::new(Code::NoSuchApproval, [&id]))?;
-    Ok(approval_info(found, now))
+    let mut info = approval_info(view, found, now);
+    if let Some((prompt, run)) = info.prompt.as_mut().zip(records::run_of_approval(view, id)) {
+        let term = |(name, value): (&str, String)| wire::RunTerm {
+            name: name.to_owned(),
+            value,
+        };
+        prompt.terms = records::terms(&run).into_iter().map(term).collect();
+    }
+    Ok(info)
 }
 
 fn grant_of(view: &dyn Read, id: Id, now: u64) -> Result<wire::GrantInfo, Error> {

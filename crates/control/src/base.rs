@@ -8,3 +8,4 @@ pub mod limits;
 pub(crate) mod pace;
 pub(crate) mod pages;
 pub(crate) mod selector;
+pub(crate) mod viewer;

@@ -10,6 +10,7 @@ use prost::Message;
 
 use crate::base::caller::{Answers, Origin};
 use crate::base::error::Error;
+use crate::base::viewer;
 use crate::control::Control;
 
 /// Admits the caller, and answers the request `Q` with `A`.
@@ -45,7 +46,8 @@ macro_rules! route {
             Box::pin(async move {
                 let answer = async {
                     let caller = control.admit_operator(&origin.peer, Role::$role)?;
-                    control.$method(&caller, request).await
+                    let reply = control.$method(&caller, request).await?;
+                    Ok::<_, Error>(viewer::redact(&caller, reply))
                 };
                 control.noted(&origin, $path, answer.await)
             })
@@ -54,8 +56,9 @@ macro_rules! route {
     ($router:ident, $path:expr, Viewer, local, $method:ident) => {
         $router.unary($path, |control, origin, request| {
             Box::pin(async move {
-                control.noted(&origin, $path, control.admit_operator_local(&origin.peer))?;
-                control.$method(&origin.peer, request).await
+                let caller = control.noted(&origin, $path, control.admit_operator_local(&origin.peer))?;
+                let reply = control.$method(&origin.peer, request).await?;
+                Ok(viewer::redact(&caller, reply))
             })
         })
     };

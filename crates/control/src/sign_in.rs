@@ -140,6 +140,7 @@ impl Control {
             ttl_ms,
             browser: false,
             issue_credentials: false,
+            no_approve: false,
         };
         let request_id = self.request_id(&request.request_id)?;
         let written = self.propose(request_id, caller.actor(), command).await?;

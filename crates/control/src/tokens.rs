@@ -105,6 +105,7 @@ impl Control {
             },
             browser: false,
             issue_credentials: request.issue_credentials,
+            no_approve: request.no_approve,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
         Ok(wire::CreateTokenResponse {
@@ -135,6 +136,7 @@ impl Control {
             },
             browser: true,
             issue_credentials: request.issue_credentials,
+            no_approve: request.no_approve,
         };
         let (record, write) = self.store_token(caller, &request.request_id, command).await?;
         Ok(wire::CreateSignInResponse {
@@ -417,6 +419,7 @@ pub(crate) fn token_info((token, last_used_at_ms): (Token, u64)) -> wire::TokenI
         expires_at_ms: token.expires_at,
         last_used_at_ms,
         issue_credentials: token.issue_credentials,
+        no_approve: token.no_approve,
     }
 }
 
@@ -432,5 +435,6 @@ pub(crate) fn session_info((token, last_used_at_ms): (Token, u64)) -> wire::Sess
         operator: token.operator,
         source: token.source,
         issue_credentials: token.issue_credentials,
+        no_approve: token.no_approve,
     }
 }

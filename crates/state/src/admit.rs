@@ -20,6 +20,8 @@ pub(crate) enum Need {
     Role(Role),
     /// An admin with a certificate, or with a token that may issue credentials: the result outlives a token.
     Issuer,
+    /// An operator with this role, unless its token or session may not decide approvals.
+    Approver(Role),
     /// This node.
     Node(Id),
     /// This node, the system, or a replica.
@@ -57,6 +59,13 @@ fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
         (Need::Issuer, Actor::Operator { name, fingerprint }) => {
             has_role(r, name, *fingerprint, Role::Admin)?;
             access::check_issuer(r, *fingerprint)
+        }
+        (Need::Approver(role), Actor::Operator { name, fingerprint }) => {
+            has_role(r, name, *fingerprint, role)?;
+            match access::token(r, *fingerprint).filter(|token| token.no_approve) {
+                Some(token) => Err(Reject::new(Code::TokenCannotApprove, [&token.name])),
+                None => Ok(()),
+            }
         }
         // A token that could have a certificate signed would outlive its own end, and its role.
         (Need::Certificate(_), Actor::Operator { fingerprint, .. }) if access::is_token_key(*fingerprint) => {

@@ -7,8 +7,9 @@
 //! run, once, before its end; a decision covers nothing of another operator, tool or session, nothing that is
 //! riskier, and nothing once it ends, its asker is removed or who decided may not decide any more; an
 //! approval of a grant that waits or stands is in the due index, no other is; every pending pairing request
-//! has a pending approval under its own id.
+//! has a pending approval under its own id; a grant with a [`Binding`] starts only the run that its approval showed.
 
+mod binding;
 mod decide;
 mod grants;
 mod pairings;
@@ -20,6 +21,8 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use binding::check_not_of_task;
+pub use binding::{Binding, RunSize, run_of_approval, task_of_session};
 pub(crate) use grants::{create as create_grant, end_session, operator_gone, use_grant};
 pub(crate) use pairings::{check_pairing, close_pairing, open_pairing};
 pub use queries::{
@@ -31,9 +34,11 @@ pub use schedules::allows_schedule;
 pub(crate) use schedules::{end_of_schedule, grant_for_schedule, open_for_schedule};
 pub(crate) use store::{approval_due, grant_due, live_key, standing_key};
 pub(crate) use summary::summary_of;
+pub use summary::terms;
 
 pub use crate::commands::approvals::{Action, Command};
 use crate::ids::Id;
+use crate::leases::StartRun;
 
 /// What an approval is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
@@ -275,6 +280,12 @@ pub struct Approval {
     /// The tool's secrets when it was asked.
     #[prost(message, repeated, tag = "23")]
     pub secrets: Vec<crate::vault::Usage>,
+    /// The run that is asked for. Without it the summary of a grant is the requester's own text.
+    #[prost(message, optional, boxed, tag = "30")]
+    pub binding: Option<Box<Binding>>,
+    /// The requester's own text, when the summary is written from the run.
+    #[prost(string, tag = "31")]
+    pub note: String,
 }
 
 /// Where a grant stands.
@@ -374,6 +385,9 @@ pub struct Grant {
     /// The secrets that its run may use.
     #[prost(message, repeated, tag = "19")]
     pub secrets: Vec<crate::vault::Usage>,
+    /// The run that it may start. Without it the grant is unbound: any parameters, any network.
+    #[prost(message, optional, boxed, tag = "30")]
+    pub binding: Option<Box<Binding>>,
 }
 
 /// What approvals are held to; there is one, or the defaults.
@@ -395,6 +409,10 @@ pub struct Policy {
     /// Actor who set it.
     #[prost(string, tag = "5")]
     pub set_by: String,
+    /// Whether unbound grants are refused. In [`SetPolicy`], none keeps the current setting, because older clients
+    /// send the whole policy without this field.
+    #[prost(bool, optional, tag = "6")]
+    pub forbid_unbound: Option<bool>,
 }
 
 /// The grant of a run.
@@ -439,7 +457,7 @@ pub struct CreateGrant {
     /// How long the run may be started, from now; 0: `limits::GRANT_TTL`.
     #[prost(uint64, tag = "5")]
     pub ttl_ms: u64,
-    /// For the person who decides.
+    /// The requester's note to the approver. It binds nothing.
     #[prost(string, tag = "6")]
     pub summary: String,
     /// How much is at stake.
@@ -448,6 +466,9 @@ pub struct CreateGrant {
     /// Id of the approval, should one be needed.
     #[prost(message, required, tag = "8")]
     pub approval_id: Id,
+    /// The run that the grant is bound to, with the id and tool above; none for an unbound grant. Level 5.
+    #[prost(message, optional, boxed, tag = "9")]
+    pub run: Option<Box<StartRun>>,
 }
 
 /// Takes a grant back: one that waits, one that is active, or one that was used, whose run goes on unless it

@@ -122,13 +122,28 @@ impl Command {
     /// brought the command.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        if backup::needs_level_5(self) || models::has_settings(self) {
+        if backup::needs_level_5(self) || models::has_settings(self) || self.binds_or_limits_approvals() {
             return 5;
         }
         if policy::has_verdict(self) {
             return policy::LEVEL;
         }
         self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level)
+    }
+
+    /// Whether the command has a field about approvals that a replica of level 4 would ignore.
+    fn binds_or_limits_approvals(&self) -> bool {
+        match self {
+            Command::Approvals(command) => match &command.action {
+                Some(approvals::Action::CreateGrant(create)) => create.run.is_some(),
+                Some(approvals::Action::SetPolicy(set)) => set.policy.forbid_unbound.is_some(),
+                _ => false,
+            },
+            Command::Access(command) => {
+                matches!(&command.action, Some(access::Action::CreateToken(create)) if create.no_approve)
+            }
+            _ => false,
+        }
     }
 
     /// Whether this binary knows the command and every enum value in it.

@@ -173,8 +173,8 @@ commands! {
         3 BeginAttempt(_) "pairing.begin_attempt" 3 Always, Need::Enrol;
         4 FailAttempt(_) "pairing.fail_attempt" 3 Always, Need::Enrol;
         5 Prove(_) "pairing.prove" 3 Always, Need::Enrol;
-        6 Approve(_) "pairing.approve" 3 Always, Need::Role(Role::Operator);
-        7 Reject(_) "pairing.reject" 3 Always, Need::Role(Role::Operator);
+        6 Approve(_) "pairing.approve" 3 Always, Need::Approver(Role::Operator);
+        7 Reject(_) "pairing.reject" 3 Always, Need::Approver(Role::Operator);
         8 MarkCompleted(_) "pairing.mark_completed" 3 Always, Need::Replica;
         9 Expire(_) "pairing.expire" 3 Never, Need::Replica;
     }
@@ -212,9 +212,9 @@ commands! {
     17 Approvals approvals {
         1 CreateGrant(_) "approvals.create_grant" 3 Always, Need::Role(Role::Operator);
         2 RevokeGrant(_) "approvals.revoke_grant" 3 Always, Need::Role(Role::Operator);
-        3 Decide(_) "approvals.decide" 3 Always, Need::Role(Role::Operator);
+        3 Decide(_) "approvals.decide" 3 Always, Need::Approver(Role::Operator);
         4 Expire(_) "approvals.expire" 3 Never, Need::Replica;
-        5 SetPolicy(_) "approvals.set_policy" 3 Always, Need::Role(Role::Admin);
+        5 SetPolicy(_) "approvals.set_policy" 3 Always, Need::Approver(Role::Admin);
         6 Withdraw(_) "approvals.withdraw" 3 Always, Need::Role(Role::Operator);
     }
     18 Fleet fleet {

@@ -32,6 +32,7 @@ pub(crate) use rules::apply;
 pub use runs::{Artifact, Attempt, Cleanup, Limits, Manifest, ManifestEntry, Run, RunState, Scope};
 pub(crate) use select::{fill, next_for};
 pub use select::{queue_heads, suits};
+pub(crate) use start::{check_start, start as start_run};
 pub(crate) use store::{forget, put_lease, queue_key};
 pub(crate) use worker::vouch;
 

@@ -390,6 +390,12 @@ pub const TIMEBOX: u64 = HOUR;
 pub const TIMEBOX_MAX: u64 = DAY;
 /// Longest summary of a prompt.
 pub const SUMMARY_MAX: usize = 2_048;
+/// A run up to this size is kept as long as its approval: 64 MiB for all approvals that are kept.
+pub const APPROVAL_RUN_SMALL: u64 = 4 * 1024;
+/// Bytes of larger runs that wait for approval. They are dropped at the decision.
+pub const APPROVAL_RUNS_BYTES: u64 = 64 * 1024 * 1024;
+/// One operator's share of them: about 30 runs of the largest size.
+pub const APPROVAL_RUNS_SHARE: u64 = APPROVAL_RUNS_BYTES / 8;
 
 /// Secrets in the vault; one answer lists them all.
 pub const SECRETS: usize = 1_000;

@@ -265,6 +265,10 @@ tables! {
     0xAC TASKS_ENDED "tasks_ended": Present;
     /// Number and size of the tasks.
     0xAD TASK_TOTALS "task_totals": tasks::Totals;
+    /// The run that an approval is about, by approval id.
+    0xB8 APPROVAL_RUNS "approval_runs": leases::StartRun;
+    /// Sizes of the large runs among them, by (requester, approval id).
+    0xB9 APPROVAL_RUNS_LARGE "approval_runs_large": approvals::RunSize;
     /// How long, and how many, journal rows are kept.
     0xBC JOURNAL_RETENTION "journal_retention": journal::Retention;
     /// The ledger of each class of journal rows, by the number of the class.

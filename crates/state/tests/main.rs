@@ -18,6 +18,7 @@ mod errors;
 mod exclusion;
 mod fields;
 mod golden;
+mod grants;
 mod journal;
 mod labels;
 mod leases;

@@ -415,6 +415,7 @@ pub(crate) fn grant(run_id: Id, approval_id: Id) -> Envelope {
         summary: String::new(),
         risk: approvals::Risk::Low as i32,
         approval_id,
+        run: None,
     };
     envelope(operator(), create)
 }

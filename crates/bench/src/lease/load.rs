@@ -83,6 +83,7 @@ fn grant(run_id: &str) -> CreateGrantRequest {
         ttl_ms: 0,
         summary: String::new(),
         risk: "low".to_owned(),
+        run: None,
     }
 }
 

@@ -18,10 +18,12 @@ pub(crate) enum Verb {
     #[command(visible_aliases = ["get", "describe"], after_help = "Example:\n  palyra approval policy show")]
     Show,
     /// Changes it; what is not named stays
-    #[command(after_help = "Example:\n  palyra approval policy set --four-eyes on\n  \
+    #[command(
+        after_help = "Example:\n  palyra approval policy set --four-eyes on --unbound-grants forbid\n  \
                             palyra approval policy set --wait-for 30m --max-timebox 8h\n\n\
                             With four eyes nobody allows what they asked for, nor a machine whose code they minted.\n\
-                            What waits already keeps its time.")]
+                            What waits already keeps its time."
+    )]
     Set(Set),
 }
 
@@ -32,6 +34,15 @@ enum Switch {
     On,
     /// Not required
     Off,
+}
+
+/// Whether unbound grants may be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Unbound {
+    /// They may be created and used
+    Allow,
+    /// They are refused, also those that are active already
+    Forbid,
 }
 
 /// What is changed.
@@ -47,6 +58,9 @@ pub(crate) struct Set {
     /// Longest decision that covers more than what was asked, at most 7d; 0: there are none
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     max_timebox: Option<Duration>,
+    /// Grants for any parameters and any network, which are all that older versions of palyra can ask for
+    #[arg(long, value_enum, value_name = "RULE")]
+    unbound_grants: Option<Unbound>,
 }
 
 #[derive(Debug, Serialize)]
@@ -54,6 +68,7 @@ struct PolicyView {
     four_eyes: bool,
     timeout_ms: u64,
     max_timebox_ms: u64,
+    forbid_unbound: bool,
     set_at: Moment,
     set_by: String,
 }
@@ -64,6 +79,7 @@ impl From<ApprovalPolicy> for PolicyView {
             four_eyes: policy.four_eyes,
             timeout_ms: policy.timeout_ms,
             max_timebox_ms: policy.max_timebox_ms,
+            forbid_unbound: policy.forbid_unbound(),
             set_at: Moment(policy.set_at_ms),
             set_by: policy.set_by,
         }
@@ -96,6 +112,15 @@ impl PolicyView {
             ("four eyes", self.four_eyes()),
             ("grants wait", span(self.timeout_ms)),
             ("decisions that stand", self.timebox()),
+            (
+                "unbound grants",
+                if self.forbid_unbound {
+                    "forbidden"
+                } else {
+                    "allowed"
+                }
+                .to_owned(),
+            ),
             ("set", set),
         ]
     }
@@ -123,7 +148,12 @@ pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result 
         let view = PolicyView::from(before);
         return global.out().one(&view, answer.read.into(), &view.facts());
     };
+    let forbid_unbound = set.unbound_grants.map(|rule| rule == Unbound::Forbid);
+    if forbid_unbound == Some(true) && before.forbid_unbound.is_none() {
+        return Err(super::too_old("--unbound-grants forbid"));
+    }
     let policy = ApprovalPolicy {
+        forbid_unbound,
         four_eyes: set
             .four_eyes
             .map_or(before.four_eyes, |switch| switch == Switch::On),

@@ -21,6 +21,10 @@ pub(crate) struct ApprovalView {
     pub(crate) title: String,
     risk: String,
     summary: String,
+    note: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    terms: Vec<TermView>,
+    digest: String,
     secrets: Vec<String>,
     options: Vec<OptionView>,
     tool: String,
@@ -35,6 +39,13 @@ pub(crate) struct ApprovalView {
     valid_until: Moment,
     standing: bool,
     covered: u64,
+}
+
+/// One thing that the approval binds.
+#[derive(Debug, Clone, Serialize)]
+struct TermView {
+    name: String,
+    value: String,
 }
 
 /// Something that can be chosen.
@@ -63,6 +74,16 @@ impl From<ApprovalInfo> for ApprovalView {
             title: prompt.title,
             risk: prompt.risk,
             summary: prompt.summary,
+            note: prompt.note,
+            terms: prompt
+                .terms
+                .into_iter()
+                .map(|term| TermView {
+                    name: term.name,
+                    value: term.value,
+                })
+                .collect(),
+            digest: info.digest,
             secrets: prompt.secrets,
             options: options.collect(),
             tool: info.tool,
@@ -125,8 +146,43 @@ impl ApprovalView {
         format!("{} ({flags})", option.label)
     }
 
+    /// What is asked for. The terms replace the summary, which has the same on one line and may be cut.
+    fn request(&self) -> Vec<(&str, String)> {
+        let mut facts = vec![
+            ("approval", self.id.clone()),
+            ("state", self.state.clone()),
+            ("asked", self.title.clone()),
+        ];
+        if self.terms.is_empty() {
+            facts.push(("summary", self.summary.clone()));
+        } else {
+            facts.extend(
+                self.terms
+                    .iter()
+                    .map(|term| (term.name.as_str(), term.value.clone())),
+            );
+            if !self.note.is_empty() {
+                facts.push(("note", format!("by the requester, not enforced: {}", self.note)));
+            }
+        }
+        facts.extend([
+            ("secrets", self.secrets.join("; ")),
+            ("digest", self.digest.clone()),
+        ]);
+        facts
+    }
+
+    /// What a decision for a session or a time covers beyond this run.
+    pub(crate) fn further_runs(&self) -> &'static str {
+        if self.digest.is_empty() {
+            "further runs with any parameters and any network"
+        } else {
+            "further runs that differ only in parameters and input files"
+        }
+    }
+
     /// All of it, for people.
-    pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn facts(&self) -> Vec<(&str, String)> {
         let now = wall_ms();
         let choices = self.options.iter().map(|option| self.choice(option));
         let decided = if self.decided_by.is_empty() {
@@ -135,17 +191,15 @@ impl ApprovalView {
             format!("{} by {}", self.decided_at.told(now), self.decided_by)
         };
         let good = match (self.scope.as_str(), self.standing) {
-            ("session" | "timeboxed", true) => format!("until {}", self.valid_until.told(now)),
+            ("session" | "timeboxed", true) => {
+                format!("{}, until {}", self.further_runs(), self.valid_until.told(now))
+            }
             ("session" | "timeboxed", false) => "no more".to_owned(),
             _ => String::new(),
         };
-        let mut facts = vec![
-            ("approval", self.id.clone()),
-            ("state", self.state.clone()),
-            ("asked", self.title.clone()),
+        let mut facts = self.request();
+        facts.extend([
             ("risk", self.risk.clone()),
-            ("summary", self.summary.clone()),
-            ("secrets", self.secrets.join("; ")),
             ("by", self.requested_by.clone()),
             ("tool", self.tool.clone()),
             ("session", self.session.clone()),
@@ -171,7 +225,7 @@ impl ApprovalView {
                     String::new()
                 },
             ),
-        ];
+        ]);
         if self.waits() {
             facts.extend(choices.map(|choice| ("choose", choice)));
             facts.push(("next", self.command()));
@@ -180,10 +234,14 @@ impl ApprovalView {
     }
 
     /// What a decision came to, for people.
-    pub(crate) fn decided(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn decided(&self) -> Vec<(&str, String)> {
         let (now, scope) = (wall_ms(), self.scope.as_str());
         let covers = match scope {
-            "session" | "timeboxed" => format!("{scope}, until {}", self.valid_until.told(now)),
+            "session" | "timeboxed" => format!(
+                "{scope}, until {}: {}",
+                self.valid_until.told(now),
+                self.further_runs()
+            ),
             scope => scope.to_owned(),
         };
         let next = match (self.subject.as_str(), self.state.as_str()) {
@@ -191,14 +249,11 @@ impl ApprovalView {
             ("pairing", "allowed") => "palyra node ls".to_owned(),
             _ => String::new(),
         };
-        vec![
-            ("approval", self.id.clone()),
-            ("state", self.state.clone()),
-            ("asked", self.title.clone()),
-            ("scope", covers),
-            self.about(),
-            ("next", next),
+        [
+            self.request(),
+            vec![("scope", covers), self.about(), ("next", next)],
         ]
+        .concat()
     }
 }
 

@@ -139,7 +139,10 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
             found.add(
                 Warning,
                 name,
-                format!("does not answer at {}", replica.peer_addr),
+                match replica.peer_addr.as_str() {
+                    "" => "does not answer".to_owned(),
+                    address => format!("does not answer at {address}"),
+                },
                 fix,
             );
             continue;
@@ -261,7 +264,8 @@ fn network(facts: &Facts, found: &mut Findings) -> Option<String> {
         let Some(to) = facts.status.replicas.iter().find(|replica| replica.id == link.to) else {
             continue;
         };
-        let (host, port) = to.peer_addr.rsplit_once(':').unwrap_or_default();
+        // Viewers do not get the peer address.
+        let (host, port) = to.peer_addr.rsplit_once(':').unwrap_or(("HOST", "PEER_PORT"));
         let host = host.trim_matches(['[', ']']);
         // A replica that nobody reaches is down, which is one finding and not one for each link.
         if !link.problem.is_empty() && (to.reachable || working().any(|other| other.to == to.id)) {

@@ -19,6 +19,7 @@ pub(crate) struct GrantView {
     requested_by: String,
     approval_id: String,
     covered: bool,
+    digest: String,
     created_at: Moment,
     expires_at: Moment,
     used_at: Moment,
@@ -38,6 +39,7 @@ impl From<GrantInfo> for GrantView {
             requested_by: info.requested_by,
             approval_id: info.approval_id,
             covered: info.covered,
+            digest: info.digest,
             created_at: Moment(info.created_at_ms),
             expires_at: Moment(info.expires_at_ms),
             used_at: Moment(info.used_at_ms),
@@ -53,9 +55,22 @@ impl GrantView {
     fn next(&self) -> String {
         match self.state.as_str() {
             "pending" => format!("palyra approval decide {} --allow", self.approval_id),
+            "active" if !self.digest.is_empty() => {
+                format!(
+                    "palyra run start --grant {} --tool {}, with the options that it binds",
+                    self.id, self.tool
+                )
+            }
             "active" => format!("palyra run start --grant {} --tool {}", self.id, self.tool),
             "used" => format!("palyra run get {}", self.run_id),
             _ => String::new(),
+        }
+    }
+
+    fn binds(&self) -> String {
+        match self.digest.as_str() {
+            "" => "nothing: any parameters, any network".to_owned(),
+            digest => format!("the run with digest {digest}"),
         }
     }
 
@@ -71,6 +86,7 @@ impl GrantView {
             ("state", self.state.clone()),
             ("run", self.run_id.clone()),
             ("tool", self.tool.clone()),
+            ("binds", self.binds()),
             ("approval", approval),
             ("expires", self.expires_at.told(wall_ms())),
             ("next", self.next()),
@@ -96,6 +112,7 @@ impl GrantView {
             ("state", self.state.clone()),
             ("run", self.run_id.clone()),
             ("tool", self.tool.clone()),
+            ("binds", self.binds()),
             ("session", self.session.clone()),
             ("for", self.requested_by.clone()),
             ("approval", self.approval_id.clone()),

@@ -16,8 +16,8 @@ use crate::pages::Limit;
 /// Labels to select by, as kubectl takes them.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Labels {
-    /// Only nodes with these labels: role=web,site!=brno or 'role in (web,db)' or role or '!role'; several must all
-    /// match
+    /// Select by the labels of the node or worker: role=web,site!=brno or 'role in (web,db)' or role or '!role'. If
+    /// repeated, all must match
     #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
     labels: Vec<Selector>,
 }

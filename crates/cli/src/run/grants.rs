@@ -2,9 +2,9 @@
 
 use palyra_client::{Class, Client, MAX_WAIT_MS, new_ulid};
 use palyra_proto::approval::v1::{CreateGrantRequest, GetGrantRequest, GrantInfo};
+use palyra_state::Code;
 use tokio::time::Instant;
 
-use super::start::Start;
 use crate::failure::{Failure, Result};
 use crate::output::note;
 use crate::output::time::millis;
@@ -18,20 +18,26 @@ pub(super) async fn get(client: &Client, id: &str) -> Result<GrantInfo> {
     Ok(client.get_grant(request).await?.grant.unwrap_or_default())
 }
 
-/// Asks for a grant of a new run.
-pub(super) async fn create(client: &Client, ask: &Start, run_id: &str) -> Result<GrantInfo> {
-    let (tool, session, summary, risk) = ask.asks();
-    let request = CreateGrantRequest {
-        request_id: new_ulid(),
-        grant_id: new_ulid(),
-        run_id: run_id.to_owned(),
-        tool: tool.to_owned(),
-        session: session.to_owned(),
-        ttl_ms: 0,
-        summary: summary.to_owned(),
-        risk: risk.to_owned(),
+/// Asks for a bound grant. A cluster below feature level 5 gives an unbound one, with a warning.
+pub(super) async fn create(client: &Client, request: CreateGrantRequest) -> Result<GrantInfo> {
+    let answer = match client.create_grant(request.clone()).await {
+        Err(error) if error.code == Code::FeatureMissing.to_string() => {
+            let unbound = CreateGrantRequest {
+                request_id: new_ulid(),
+                run: None,
+                ..request
+            };
+            client.create_grant(unbound).await
+        }
+        answer => answer,
     };
-    Ok(client.create_grant(request).await?.grant.unwrap_or_default())
+    let grant = answer?.grant.unwrap_or_default();
+    if grant.digest.is_empty() {
+        note(
+            "warning: this grant is for any parameters and any network, because the cluster is below feature level 5",
+        );
+    }
+    Ok(grant)
 }
 
 /// What is left of a grant when nobody waits for its approval any more.

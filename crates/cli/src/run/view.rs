@@ -225,6 +225,12 @@ impl RunView {
             Some(code) if code > 0 => format!("exit code {code}"),
             _ => String::new(),
         };
+        // The worker's message usually names the exit code or signal already.
+        let code = if self.error_message.contains(&code) {
+            String::new()
+        } else {
+            code
+        };
         let words = [&self.error_code, &self.error_message, &code];
         let words: Vec<&str> = words
             .into_iter()
@@ -232,6 +238,29 @@ impl RunView {
             .map(String::as_str)
             .collect();
         words.join(" ")
+    }
+
+    /// What helps to understand a failed run: the end of the tool's log, and whether it lacked a network.
+    pub(crate) fn hints(&self, with_log: bool) -> Vec<String> {
+        /// Enough for an error message with a short backtrace.
+        const LINES: usize = 10;
+        if self.state != "failed" {
+            return Vec::new();
+        }
+        let log: Vec<&str> = self
+            .log_tail
+            .lines()
+            .filter(|line| with_log && !line.trim().is_empty())
+            .collect();
+        let last = &log[log.len().saturating_sub(LINES)..];
+        let mut hints: Vec<String> = last.iter().map(|line| format!("| {line}")).collect();
+        if log.len() > LINES {
+            hints.push(format!("more of its log: palyra run logs {}", self.id));
+        }
+        if self.error_code == "program_failed" && !self.limits.as_ref().is_some_and(|limits| limits.network) {
+            hints.push("the run had no network; if the tool needs one, add --limit network=true".to_owned());
+        }
+        hints
     }
 
     fn told_wait(&self, now: u64) -> String {
@@ -436,6 +465,28 @@ mod tests {
             attempt,
             ..RunInfo::default()
         })
+    }
+
+    #[test]
+    fn a_failed_run_shows_its_exit_code_once_and_the_end_of_its_log() {
+        let view = RunView::from(RunInfo {
+            state: "failed".to_owned(),
+            error_code: "program_failed".to_owned(),
+            error_message: "exit code 7".to_owned(),
+            has_exit_code: true,
+            exit_code: 7,
+            log_tail: "curl: (7) Failed to connect\n".into(),
+            ..RunInfo::default()
+        });
+        assert_eq!(view.told_error(), "program_failed exit code 7");
+        let hints = view.hints(true);
+        assert_eq!(hints[0], "| curl: (7) Failed to connect");
+        assert!(hints[1].ends_with("--limit network=true"), "{hints:?}");
+        assert_eq!(
+            view.hints(false),
+            hints[1..],
+            "--follow has shown the log already"
+        );
     }
 
     #[test]

@@ -6,12 +6,12 @@ use clap::Args;
 use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::run::v1::StartRequest;
 use palyra_proto::schedule::v1::CreateScheduleRequest;
+use palyra_state::labels::Selector;
 
 use crate::failure::{Failure, Result};
-use crate::node::labels::Labels;
 use crate::node::parse_label;
 use crate::output::time::{millis, parse_limit};
-use crate::run::start::{labels, limits, params, scope};
+use crate::run::terms::{labels, limits, params, scope};
 
 /// What runs, and when.
 #[derive(Debug, Args)]
@@ -72,8 +72,9 @@ pub(crate) struct Create {
     /// What a run may use, as for `palyra run start`; several
     #[arg(long = "limit", value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "node")]
     limits: Vec<(String, String)>,
-    #[command(flatten)]
-    labels: Labels,
+    /// With --tool: run only on a worker that has all of these labels: role=web,site=brno. Can be repeated
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "KEY=VALUE", value_parser = Selector::parse)]
+    labels: Vec<Selector>,
     /// Change the schedule of this name, if there is one
     #[arg(long)]
     replace: bool,
@@ -85,7 +86,7 @@ impl Create {
             params(self.params.as_deref())?.into(),
             self.deadline.map_or(0, millis),
         );
-        let labels = labels(&self.labels.selector())?;
+        let labels = labels(&self.labels)?;
         let mut request = CreateScheduleRequest {
             request_id,
             name: self.name,
@@ -122,8 +123,8 @@ impl Create {
             });
         } else {
             return Err(Failure::usage(
-                "labels choose the worker of a tool",
-                "leave out --label, or give --tool",
+                "--label selects the worker of a tool; a job runs on the one node that --node names",
+                "leave out --label, or give --tool in place of --node",
             ));
         }
         Ok(request)

@@ -13,7 +13,7 @@ use crate::model::read_prompt;
 use crate::node::parse_label;
 use crate::output::note;
 use crate::output::time::{millis, parse_limit};
-use crate::run::start::{limits, params, scope};
+use crate::run::terms::{limits, params, scope};
 use crate::session::Global;
 
 /// What is asked, and what the model may use.

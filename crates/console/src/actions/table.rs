@@ -55,7 +55,10 @@ const SCOPE: Input = Input::Choice(
     "Covers",
     &[
         ("once", "this run"),
-        ("timeboxed", "this tool and person, for an hour"),
+        (
+            "timeboxed",
+            "this tool and person, for an hour, with any parameters and input files",
+        ),
     ],
 );
 

@@ -9,7 +9,7 @@ use palyra_proto::policy::v1::ExplainPolicyResponse;
 
 use super::{Action, results};
 use crate::params::Params;
-use crate::view::{Section, Span, actor, mono, state, text, time};
+use crate::view::{Section, Span, actor, mono, quiet, row, state, text, time};
 use crate::visit::{Result, Visit, refusal};
 use crate::words::{count, duration, short};
 
@@ -228,18 +228,34 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     let found: GetApprovalResponse = visit.ask("ApprovalService/Get", given.only(&["id"])).await?;
     let approval = found.approval.unwrap_or_default();
     let prompt = approval.prompt.unwrap_or_default();
+    let has_terms = !prompt.terms.is_empty();
     let facts = vec![
-        ("Summary", vec![text(&prompt.summary)]),
+        ("Request", vec![text(&prompt.title)]),
+        ("Summary", vec![text(&prompt.summary).when(!has_terms)]),
+        (
+            "Requester's note, not enforced",
+            vec![quiet(&prompt.note).when(has_terms)],
+        ),
         ("Secrets", vec![text(prompt.secrets.join("; "))]),
         ("Risk", vec![text(&prompt.risk)]),
         ("Asked by", vec![actor(&approval.requested_by)]),
         ("Expires", vec![Span::Countdown(approval.expires_at_ms)]),
     ];
+    let mut sections = vec![Section::facts("Request", facts)];
+    if has_terms {
+        let terms = prompt.terms.iter().enumerate();
+        let rows = terms.map(|(at, term)| row![at; [text(&term.name)], [mono(&term.value)]]);
+        sections.push(Section::table(
+            "What will run",
+            &["Setting", "Value"],
+            rows.collect(),
+        ));
+    }
     let found = Found::new(
         &approval.tool,
         &approval.id,
         given.with("id", &approval.id),
-        vec![Section::facts("Request", facts)],
+        sections,
     );
     Ok(found
         .unless(

@@ -103,8 +103,10 @@ pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
             yes.button(visit, &approval.id)
                 .off_if(is_own, "you asked for it, and another operator has to decide"),
         ];
+        let is_unbound = approval.subject == "grant" && approval.digest.is_empty();
         let line = vec![
             strong(approval.prompt.unwrap_or_default().title),
+            quiet("· any parameters, any network").when(is_unbound),
             quiet("· expires"),
             time(approval.expires_at_ms),
         ];

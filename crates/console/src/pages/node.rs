@@ -122,9 +122,9 @@ fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section 
     }
     if let Some(clone) = &device.suspicion {
         let line = vec![
-            text("Two machines seem to use this identity:"),
+            text("Two machines seem to use this identity."),
             mono(&clone.taken_from),
-            text("and"),
+            text("and").when(!clone.taken_from.is_empty()),
             mono(&clone.refused_from),
         ];
         notes.push(Note::new(

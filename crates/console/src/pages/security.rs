@@ -100,7 +100,7 @@ async fn tokens(visit: &Visit<'_>) -> Result<Section> {
         row![given;
             [strong(&token.name)],
             [text(&token.operator)],
-            [text(&token.role)],
+            [text(&token.role), quiet("cannot approve").when(token.no_approve)],
             [time(token.last_used_at_ms)],
             [time(token.expires_at_ms)],
             [Span::Button(action::REVOKE_TOKEN.control(visit, &given)).off_if(visit.role < Role::Admin, NOT_YOURS)],
@@ -123,7 +123,7 @@ async fn sessions(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
         row![session.id;
             [strong(&session.operator), quiet("this one").when(is_own)],
             [mono(&session.source), quiet("not signed in yet").when(session.status == "pending")],
-            [text(&session.role)],
+            [text(&session.role), quiet("cannot approve").when(session.no_approve)],
             [time(session.last_used_at_ms)],
             [time(session.expires_at_ms)],
             [action::REVOKE_SESSION.button(visit, &session.id).off_if(!is_own && visit.role < Role::Admin, NOT_YOURS)],

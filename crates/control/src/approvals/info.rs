@@ -2,10 +2,17 @@
 
 use palyra_proto::approval::v1 as wire;
 use palyra_state::Read;
-use palyra_state::approvals::{self as records, Approval, ApprovalState, Grant, Policy, Prompt};
+use palyra_state::approvals::{
+    self as records, Approval, ApprovalState, Binding, Grant, Policy, PromptOption, Scope, Subject,
+};
 use palyra_state::vault::Usage;
 
-pub(crate) fn approval_info(record: Approval, now: u64) -> wire::ApprovalInfo {
+/// What the approver of an unbound grant agrees to.
+const UNBOUND: &str = "any parameters, any network, any scope, limits and input files";
+
+/// An approval as lists show it, without the terms of its run.
+pub(crate) fn approval_info(view: &dyn Read, record: Approval, now: u64) -> wire::ApprovalInfo {
+    let prompt = prompt_info(view, &record);
     let status = records::approval_status(&record, now);
     let allowed = record.state() == ApprovalState::Allowed;
     wire::ApprovalInfo {
@@ -24,7 +31,8 @@ pub(crate) fn approval_info(record: Approval, now: u64) -> wire::ApprovalInfo {
         valid_until_ms: record.valid_until,
         covered: record.covered,
         standing: record.standing,
-        prompt: Some(prompt_info(record.prompt, &record.secrets)),
+        prompt: Some(prompt),
+        digest: digest_of(record.binding.as_deref()),
         requested_by: record.requested_by,
         decided_by: record.decided_by,
         reason: record.reason,
@@ -38,20 +46,47 @@ fn usage_info(usage: &Usage) -> String {
     format!("{} at {}{plain}", usage.name, usage.hosts.join(", "))
 }
 
-fn prompt_info(prompt: Prompt, secrets: &[Usage]) -> wire::Prompt {
-    let risk = prompt.risk().as_str().to_owned();
-    let options = prompt.options.into_iter().map(|option| wire::PromptOption {
+fn digest_of(binding: Option<&Binding>) -> String {
+    binding
+        .map(|bound| bound.digest().to_string())
+        .unwrap_or_default()
+}
+
+fn prompt_info(view: &dyn Read, record: &Approval) -> wire::Prompt {
+    let prompt = &record.prompt;
+    let is_unbound = record.subject() == Subject::Grant
+        && record.binding.is_none()
+        && records::task_of_session(view, &record.session).is_none();
+    let (summary, note) = if is_unbound {
+        (UNBOUND, &prompt.summary)
+    } else {
+        (prompt.summary.as_str(), &record.note)
+    };
+    let option = |option: &PromptOption| wire::PromptOption {
         decision: if option.allow { "allow" } else { "deny" }.to_owned(),
         scope: option.scope().as_str().to_owned(),
-        id: option.id,
-        label: option.label,
-    });
+        id: option.id.clone(),
+        label: match (option.scope(), is_unbound) {
+            (Scope::Once, _) => option.label.clone(),
+            (_, true) => format!("{}, with any parameters and any network", option.label),
+            (_, false) => format!(
+                "{}, with any parameters and input files, and the rest as shown",
+                option.label
+            ),
+        },
+    };
     wire::Prompt {
-        options: options.collect(),
-        title: prompt.title,
-        risk,
-        summary: prompt.summary,
-        secrets: secrets.iter().map(usage_info).collect(),
+        options: prompt.options.iter().map(option).collect(),
+        title: prompt.title.clone(),
+        risk: prompt.risk().as_str().to_owned(),
+        // Older clients show only the summary, so it includes the note.
+        summary: match note.as_str() {
+            "" => summary.to_owned(),
+            note => format!("{summary}; requester's note, not enforced: {note}"),
+        },
+        note: note.clone(),
+        secrets: record.secrets.iter().map(usage_info).collect(),
+        terms: Vec::new(),
     }
 }
 
@@ -67,6 +102,7 @@ pub(crate) fn grant_info(view: &dyn Read, record: Grant, now: u64) -> wire::Gran
         used_at_ms: record.used_at,
         ended_at_ms: record.ended_at,
         covered: record.covered,
+        digest: digest_of(record.binding.as_deref()),
         tool: record.tool,
         session: record.session,
         requested_by: record.requested_by,
@@ -78,6 +114,7 @@ pub(crate) fn grant_info(view: &dyn Read, record: Grant, now: u64) -> wire::Gran
 pub(crate) fn policy_info(policy: Policy) -> wire::ApprovalPolicy {
     wire::ApprovalPolicy {
         four_eyes: policy.four_eyes,
+        forbid_unbound: Some(policy.forbid_unbound()),
         timeout_ms: policy.timeout,
         max_timebox_ms: policy.max_timebox,
         set_at_ms: policy.set_at,

@@ -10,7 +10,7 @@ use palyra_policy::{Action, Decision};
 use palyra_state::dispatch::Submit;
 use palyra_state::leases::{self, StartRun};
 use palyra_state::policy::{self, Permit, Principal, Resource, Verdict};
-use palyra_state::{Actor, Code, Command, Id, Read, fleet, limits, schedules, tasks};
+use palyra_state::{Actor, Code, Command, Id, Read, approvals, fleet, limits, schedules, tasks};
 
 use crate::base::error::Error;
 use crate::components::evaluator::{Evaluator, Usage};
@@ -50,6 +50,14 @@ impl Governed for StartRun {
         };
         let found = evaluator.find_worker(view, &usage, &self.labels, self.min_evidence());
         self.verdict = Some(verdict(evaluator, usage, found));
+    }
+}
+
+impl Governed for approvals::CreateGrant {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        if let Some(run) = &mut self.run {
+            run.judge(view, evaluator, principal);
+        }
     }
 }
 

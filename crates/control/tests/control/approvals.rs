@@ -4,9 +4,10 @@ use palyra_control::{Caller, Error};
 use palyra_platform as platform;
 use palyra_proto::access::v1::RemoveOperatorRequest;
 use palyra_proto::approval::v1::{
-    ApprovalPolicy, CreateGrantRequest, DecideRequest, GetGrantRequest, ListApprovalsRequest,
-    ListGrantsRequest, SetApprovalPolicyRequest, WaitApprovalRequest,
+    ApprovalPolicy, CreateGrantRequest, DecideRequest, GetApprovalRequest, GetGrantRequest,
+    ListApprovalsRequest, ListGrantsRequest, SetApprovalPolicyRequest, WaitApprovalRequest,
 };
+use palyra_proto::run::v1::{Limits, StartRequest};
 use palyra_state::Code;
 use palyra_state::access::Role;
 use palyra_state::approvals::{ApprovalState, GrantState};
@@ -267,5 +268,72 @@ async fn a_pairing_is_decided_as_an_approval() {
     assert!(
         !fetched.chain.is_empty(),
         "its certificate was issued with the decision"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn approver_sees_the_run_or_that_the_grant_is_unbound() {
+    let cluster = Cluster::found().await;
+    let (control, caller) = (&cluster.control, cluster.operator());
+    let unbound = CreateGrantRequest {
+        summary: "no network".to_owned(),
+        ..ask("sum")
+    };
+    let run = request!(
+        StartRequest,
+        params = r#"{"column": 2}"#,
+        limits = request!(Limits, network = true)
+    );
+    let bound = CreateGrantRequest {
+        run: Some(run),
+        ..unbound.clone()
+    };
+    let prompt_of = async |request| {
+        let id = control
+            .create_grant(&caller, request)
+            .await?
+            .grant
+            .unwrap()
+            .approval_id;
+        let found = control
+            .get_approval(&VIEWER, request!(GetApprovalRequest, id = &id))
+            .await?;
+        Ok::<_, Error>(found.approval.unwrap().prompt.unwrap())
+    };
+    assert_eq!(
+        code(&prompt_of(bound.clone()).await.unwrap_err()),
+        Some(Code::FeatureMissing)
+    );
+    let prompt = prompt_of(unbound).await.unwrap();
+    assert!(
+        prompt.summary.starts_with("any parameters, any network"),
+        "{prompt:?}"
+    );
+    assert!(
+        prompt
+            .summary
+            .ends_with("requester's note, not enforced: no network"),
+        "{prompt:?}"
+    );
+
+    crate::levels::upgrade(&cluster).await;
+    let prompt = prompt_of(bound).await.unwrap();
+    let value = |name: &str| {
+        prompt
+            .terms
+            .iter()
+            .find(|term| term.name == name)
+            .unwrap()
+            .value
+            .as_str()
+    };
+    assert_eq!(
+        [value("network"), value("parameters")],
+        ["yes", r#"{"column":2}"#]
+    );
+    assert_eq!(prompt.note, "no network");
+    assert!(
+        prompt.options[1].label.contains("any parameters and input files"),
+        "{prompt:?}"
     );
 }

@@ -105,6 +105,7 @@ impl Cluster {
             summary: "a test".to_owned(),
             risk: Risk::Low as i32,
             approval_id,
+            run: None,
         };
         let Reply::GrantCreated(created) = propose(&self.replica, self.root(), create).await else {
             panic!("no grant")

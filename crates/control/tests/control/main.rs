@@ -30,4 +30,5 @@ mod revocation;
 mod sessions;
 mod support;
 mod tokens;
+mod viewers;
 mod workers;

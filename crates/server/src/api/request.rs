@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::request::Parts;
 use palyra_state::Id;
-use prost_reflect::{DynamicMessage, Value};
+use prost_reflect::{DynamicMessage, ReflectMessage as _, Value};
 
 use super::calls::{Call, Takes};
 use super::json::{Holds, Reader, Wrong};
@@ -68,16 +68,7 @@ impl Api {
             message.clear_field_by_name(name);
             reader.read_parameter(&mut message, name, value)?;
         }
-        // A payload that is left out is an empty object, as it is for `palyra`.
-        for field in call
-            .input
-            .fields()
-            .filter(|field| !field.is_list() && !field.supports_presence())
-        {
-            if self.forms.held_by(&field) == Holds::Json && !message.has_field(&field) {
-                message.set_field(&field, Value::Bytes(Bytes::from_static(b"{}")));
-            }
-        }
+        self.default_payloads(&mut message);
         if let Some(key) = parts.headers.get("idempotency-key")
             && call.input.get_field_by_name("request_id").is_some()
         {
@@ -92,6 +83,26 @@ impl Api {
             message.set_field(&after, reader.read_text(&after, seen, "Last-Event-ID")?);
         }
         Ok(message)
+    }
+
+    /// A payload that is left out is an empty object, as it is for `palyra`, also in nested objects and lists.
+    fn default_payloads(&self, message: &mut DynamicMessage) {
+        for field in message.descriptor().fields() {
+            if message.has_field(&field) {
+                let values = match message.get_field_mut(&field) {
+                    Value::List(items) => items.as_mut_slice(),
+                    value => std::slice::from_mut(value),
+                };
+                for nested in values.iter_mut().filter_map(Value::as_message_mut) {
+                    self.default_payloads(nested);
+                }
+            } else if !field.is_list()
+                && !field.supports_presence()
+                && self.forms.held_by(&field) == Holds::Json
+            {
+                message.set_field(&field, Value::Bytes(Bytes::from_static(b"{}")));
+            }
+        }
     }
 }
 

@@ -396,3 +396,26 @@ async fn programs_speak_grpc_with_a_token_too() {
     );
     assert_eq!(ask("none".to_owned()).await.headers()["grpc-status"], "7");
 }
+
+#[tokio::test]
+async fn params_default_to_an_empty_object_in_nested_requests_too() {
+    let served = Served::new().await;
+    let token = served.token(&served.fixture.admin, "admin").await;
+    let asked = served
+        .ask("POST", "/v1/grants", &token, r#"{"run": {"tool": "sum"}}"#)
+        .await
+        .json();
+    let approval = asked["grant"]["approval_id"].as_str().unwrap();
+    let allow = r#"{"decision": "allow"}"#;
+    let decided = served
+        .ask("POST", &format!("/v1/approvals/{approval}/decide"), &token, allow)
+        .await
+        .json();
+    let summary = decided["approval"]["prompt"]["summary"].as_str().unwrap();
+    assert!(summary.ends_with("parameters: {}"), "{summary}");
+    let start = json!({"run_id": asked["grant"]["run_id"], "tool": "sum"}).to_string();
+    assert_eq!(
+        served.ask("POST", "/v1/runs", &token, &start).await.status,
+        StatusCode::OK
+    );
+}

@@ -60,6 +60,9 @@ pub struct Token {
     /// The address that a session signed in from.
     #[prost(string, tag = "9")]
     pub source: String,
+    /// It cannot decide approvals or change the approval policy, nor can the tokens and sessions made with it.
+    #[prost(bool, tag = "15")]
+    pub no_approve: bool,
 }
 
 impl Token {
@@ -110,6 +113,9 @@ pub struct CreateToken {
     /// See [`Token::issue_credentials`].
     #[prost(bool, tag = "6")]
     pub issue_credentials: bool,
+    /// See [`Token::no_approve`]. Level 5.
+    #[prost(bool, tag = "7")]
+    pub no_approve: bool,
 }
 
 /// Trades a sign-in secret for a session. Actor: replica. Reply: `Done`.
@@ -249,7 +255,8 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
     {
         return Err(Reject::new(full, [&owner, &limits::TOKENS]));
     }
-    let parent_ends = token(txn, shown).map_or(u64::MAX, |parent| parent.expires_at);
+    let parent = token(txn, shown);
+    let parent_ends = parent.as_ref().map_or(u64::MAX, |parent| parent.expires_at);
     let made = Token {
         name: name.to_owned(),
         operator: owner.to_owned(),
@@ -260,6 +267,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
         parent: Some(shown),
         issue_credentials: command.issue_credentials,
         source: String::new(),
+        no_approve: command.no_approve || parent.is_some_and(|parent| parent.no_approve),
     };
     store(txn, command.key, &made);
     txn.emit(
@@ -270,6 +278,7 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
             ("role", made.role().as_str().to_owned()),
             ("expires_at", made.expires_at.to_string()),
             ("issue_credentials", made.issue_credentials.to_string()),
+            ("no_approve", if made.no_approve { "true" } else { "" }.to_owned()),
         ],
     );
     Ok(Reply::done())
@@ -295,6 +304,10 @@ fn check_fields(command: &CreateToken) -> Result<(), Reject> {
     }
     if command.issue_credentials && command.role() != Role::Admin {
         return Err(check::invalid("issue_credentials", &"it needs the role admin"));
+    }
+    if command.issue_credentials && command.no_approve {
+        let cause = "a token that issues credentials could add an operator who approves";
+        return Err(check::invalid("no_approve", &cause));
     }
     Ok(())
 }
@@ -377,6 +390,7 @@ pub(super) fn open_company_session(
         parent: None,
         issue_credentials: false,
         source: command.source.clone(),
+        no_approve: false,
     };
     store(txn, command.key, &session);
     let detail = [

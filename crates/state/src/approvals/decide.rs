@@ -1,5 +1,6 @@
 //! How approvals open, and how they end.
 
+use super::binding::is_forbidden;
 use super::queries::may_decide;
 use super::store::{live_of, put_approval, standing, standing_of};
 use super::{
@@ -36,6 +37,13 @@ pub(super) fn open(txn: &mut Txn<'_>, subject: Subject, subject_id: Id, new: App
             ("tool", new.tool.clone()),
             ("session", new.session.clone()),
             ("expires_at", new.expires_at.to_string()),
+            (
+                "digest",
+                new.binding
+                    .as_ref()
+                    .map(|bound| bound.digest().to_string())
+                    .unwrap_or_default(),
+            ),
         ],
     );
 }
@@ -67,8 +75,16 @@ pub(super) fn covering(txn: &Txn<'_>, asker: &str, asked: &super::Grant, risk: R
         let showed = |wanted| known.secrets.iter().any(|shown| shown.covers(wanted));
         asked.secrets.iter().all(showed)
     };
+    let showed_run = |known: &Approval| match (&known.binding, &asked.binding) {
+        (Some(shown), Some(wanted)) => shown.covers(wanted),
+        (Some(_), None) => false,
+        (None, _) => !policy(txn).forbid_unbound(),
+    };
     let covers = |known: &Approval| {
-        showed_secrets(known) && may_decide(txn, known) && !(four_eyes && known.decided_by == asker)
+        showed_secrets(known)
+            && showed_run(known)
+            && may_decide(txn, known)
+            && !(four_eyes && known.decided_by == asker)
     };
     let sessions = [Some(""), Some(session).filter(|session| !session.is_empty())];
     let risks = risk as u32..=Risk::Critical as u32;
@@ -121,6 +137,9 @@ pub(super) fn decide(txn: &mut Txn<'_>, command: &Decide) -> Result<Reply, Rejec
         return Ok(Reply::done());
     }
     check_four_eyes(txn, &found)?;
+    if is_forbidden(txn, &asked, &found) {
+        return Err(Reject::new(Code::GrantUnbound, [&asked.tool]));
+    }
     let valid_until = validity(txn, command, &found)?;
     let standing = valid_until != 0;
     if standing && standing_of(txn, &found.requested_by).len() >= limits::STANDING {

@@ -1,5 +1,6 @@
 //! Grants: asked for, used once, taken back.
 
+use super::binding::{self, Binding, is_forbidden, task_of_session};
 use super::store::{count_live, forget, is_live, live_of, put_approval, put_grant, standing_of};
 use super::{
     Approval, ApprovalState, CreateGrant, Grant, GrantState, RevokeGrant, Subject, approval, decide, grant,
@@ -7,6 +8,7 @@ use super::{
 };
 use crate::actor::Actor;
 use crate::ids::Id;
+use crate::leases::StartRun;
 use crate::reject::{Code, Reject};
 use crate::reply::{GrantCreated, Reply};
 use crate::txn::Txn;
@@ -14,8 +16,17 @@ use crate::{check, leases, limits, vault};
 
 /// A grant by hand must not use the decisions that were made for the runs of a task.
 pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
-    if Id::parse(&command.session).is_some_and(|id| crate::tables::TASKS.has(txn, id)) {
+    if task_of_session(txn, &command.session).is_some() {
         return Err(check::invalid("the session", &"it is a task's"));
+    }
+    match &command.run {
+        Some(run) if (run.run_id, &run.tool) != (command.run_id, &command.tool) => {
+            return Err(check::invalid("the run", &"its id or tool is not the grant's"));
+        }
+        // Nobody is asked to approve a run that could not start.
+        Some(run) => leases::check_start(txn, run)?,
+        None if policy(txn).forbid_unbound() => return Err(Reject::new(Code::GrantUnbound, [&command.tool])),
+        None => {}
     }
     create(txn, command)
 }
@@ -56,6 +67,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, 
         created_at: txn.now,
         expires_at: txn.now + ttl,
         secrets: vault::usages_of_tool(txn, &command.tool),
+        binding: command.run.as_deref().map(|run| Box::new(Binding::of(run))),
         ..Grant::default()
     };
     let asker = txn.actor.to_string();
@@ -167,7 +179,7 @@ fn ask(txn: &mut Txn<'_>, new: &Grant, command: &CreateGrant) -> Result<(), Reje
         [name] => title += &format!(" with the secret {name}"),
         _ => title += &format!(" with the secrets {}", names.join(", ")),
     }
-    let approval = Approval {
+    let mut approval = Approval {
         id: new.approval_id,
         prompt: decide::grant_prompt(
             title,
@@ -183,6 +195,14 @@ fn ask(txn: &mut Txn<'_>, new: &Grant, command: &CreateGrant) -> Result<(), Reje
         secrets: new.secrets.clone(),
         ..Approval::default()
     };
+    if let Some(run) = &command.run {
+        let origin = task_of_session(txn, &new.session).map_or_else(
+            || "one run".to_owned(),
+            |task| format!("chosen by a model in task {task}"),
+        );
+        approval.note.clone_from(&command.summary);
+        binding::bind(txn, &mut approval, &origin, run)?;
+    }
     decide::open(txn, Subject::Grant, new.id, approval);
     Ok(())
 }
@@ -200,6 +220,13 @@ pub(super) fn say_created(txn: &mut Txn<'_>, new: &Grant) {
             ("state", new.state().as_str().to_owned()),
             ("expires_at", new.expires_at.to_string()),
             ("covered", new.covered.to_string()),
+            (
+                "digest",
+                new.binding
+                    .as_ref()
+                    .map(|bound| bound.digest().to_string())
+                    .unwrap_or_default(),
+            ),
         ],
     );
 }
@@ -212,8 +239,9 @@ pub(super) fn activate(txn: &mut Txn<'_>, before: Grant) {
     say(txn, "grant.activated", &after, "");
 }
 
-/// Uses the grant of a run, for this tool and by this operator; names what stands against it otherwise.
-pub(crate) fn use_grant(txn: &mut Txn<'_>, run_id: Id, tool: &str, operator: &str) -> Result<Grant, Reject> {
+/// Uses the grant of a run, by this operator; names what stands against it otherwise.
+pub(crate) fn use_grant(txn: &mut Txn<'_>, run: &StartRun, operator: &str) -> Result<Grant, Reject> {
+    let (run_id, tool) = (run.run_id, run.tool.as_str());
     let found = grant_of_run(txn, run_id).ok_or_else(|| Reject::new(Code::NoGrant, [&run_id]))?;
     let id = found.id;
     if found.requested_by != operator {
@@ -229,6 +257,7 @@ pub(crate) fn use_grant(txn: &mut Txn<'_>, run_id: Id, tool: &str, operator: &st
     if status != GrantState::Active {
         return Err(refusal(txn, &found, status));
     }
+    binding::check_run(&found, run)?;
     let mut used = found.clone();
     used.set_state(GrantState::Used);
     used.used_at = txn.now;
@@ -274,6 +303,12 @@ fn refusal(txn: &Txn<'_>, found: &Grant, status: GrantState) -> Reject {
         GrantState::Used => Reject::new(Code::GrantUsed, [&id, &found.run_id]),
         GrantState::Denied => Reject::new(Code::GrantDenied, [&id, &found.ended_by, &worded(found)]),
         GrantState::Revoked if is_live(found) => {
+            if resting_on
+                .as_ref()
+                .is_some_and(|known| is_forbidden(txn, found, known))
+            {
+                return Reject::new(Code::GrantUnbound, [&found.tool]);
+            }
             let by = resting_on.map_or_else(String::new, |known| known.decided_by);
             Reject::new(Code::DecisionVoid, [&id, &by])
         }

@@ -1,5 +1,6 @@
 //! Reading approvals and grants, and what the clock and the operators of now make of them.
 
+use super::binding::is_forbidden;
 use super::{Approval, ApprovalState, Grant, GrantState, Policy, Totals};
 use crate::access::{self, OperatorStatus, Role};
 use crate::ids::Id;
@@ -42,6 +43,7 @@ pub fn policy(r: &dyn Read) -> Policy {
         max_timebox: limits::TIMEBOX_MAX,
         set_at: 0,
         set_by: String::new(),
+        forbid_unbound: None,
     })
 }
 
@@ -104,7 +106,8 @@ pub fn approval_status(approval: &Approval, now: u64) -> ApprovalState {
 }
 
 /// Where a grant stands at `now`: one that waits or is active may be expired, and one that rests on the
-/// decision of somebody who may not decide any more is as good as revoked.
+/// decision of somebody who may not decide any more, or on a kind of decision that the policy forbids, is as good as
+/// revoked.
 #[must_use]
 pub fn grant_status(r: &dyn Read, grant: &Grant, now: u64) -> GrantState {
     let resting_on = approval(r, grant.approval_id);
@@ -114,6 +117,9 @@ pub fn grant_status(r: &dyn Read, grant: &Grant, now: u64) -> GrantState {
         GrantState::Pending | GrantState::Active if now >= grant.expires_at => GrantState::Expired,
         GrantState::Pending if !resting_on.as_ref().is_some_and(waits) => GrantState::Expired,
         GrantState::Active if !resting_on.as_ref().is_some_and(holds) => GrantState::Revoked,
+        GrantState::Active if resting_on.is_some_and(|known| is_forbidden(r, grant, &known)) => {
+            GrantState::Revoked
+        }
         state => state,
     }
 }

@@ -49,6 +49,10 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
     let after = Policy {
         set_at: before.set_at,
         set_by: before.set_by.clone(),
+        forbid_unbound: asked
+            .forbid_unbound
+            .or(before.forbid_unbound)
+            .filter(|forbids| *forbids),
         ..asked.clone()
     };
     if after == before {
@@ -60,6 +64,15 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
         ..after
     };
     txn.put(&tables::APPROVAL_POLICY, (), &set);
+    // An empty detail is left out, so a cluster that never forbade unbound grants writes the row of level 4.
+    let has_forbidden = set.forbid_unbound() || before.forbid_unbound();
+    let forbids = |policy: &Policy| {
+        if has_forbidden {
+            policy.forbid_unbound().to_string()
+        } else {
+            String::new()
+        }
+    };
     txn.emit(
         "approval.policy_changed",
         "approvals",
@@ -70,6 +83,8 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
             ("four_eyes_before", before.four_eyes.to_string()),
             ("timeout_before", before.timeout.to_string()),
             ("max_timebox_before", before.max_timebox.to_string()),
+            ("forbid_unbound", forbids(&set)),
+            ("forbid_unbound_before", forbids(&before)),
         ],
     );
     Ok(Reply::done())

@@ -1,5 +1,6 @@
 //! The approval of a schedule: one decision for all of its runs, until the schedule changes.
 
+use super::binding::bind;
 use super::queries::may_decide;
 use super::store::{forget, put_approval, put_grant};
 use super::{
@@ -12,7 +13,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::schedules::Schedule;
 use crate::txn::Txn;
-use crate::{check, limits, vault};
+use crate::{check, cluster, limits, vault};
 
 pub(crate) fn open_for_schedule(
     txn: &mut Txn<'_>,
@@ -41,7 +42,7 @@ pub(crate) fn open_for_schedule(
     );
     let mut prompt = decide::grant_prompt(title, Risk::High, &summary, false, 0);
     "Allow every run, until the schedule changes".clone_into(&mut prompt.options[0].label);
-    let new = Approval {
+    let mut new = Approval {
         id,
         prompt,
         requested_by: it.actor().to_string(),
@@ -50,6 +51,9 @@ pub(crate) fn open_for_schedule(
         secrets,
         ..Approval::default()
     };
+    if cluster::has_level_5(txn) {
+        bind(txn, &mut new, &format!("schedule {}", it.name), run)?;
+    }
     decide::open(txn, Subject::Schedule, id, new);
     Ok(())
 }
@@ -123,6 +127,7 @@ pub(crate) fn grant_for_schedule(
         expires_at: txn.now + limits::GRANT_TTL,
         covered: true,
         secrets: known.secrets,
+        binding: known.binding,
         ..Grant::default()
     };
     put_grant(txn, None, &new);

@@ -37,6 +37,9 @@ pub(super) fn put_approval(txn: &mut Txn<'_>, before: Option<&Approval>, after: 
     );
     let waits = |it: &Approval| u64::from(it.state() == ApprovalState::Pending);
     let (waited, waits) = (before.map_or(0, waits), waits(after));
+    if waited > waits {
+        super::binding::drop_large_run(txn, after);
+    }
     change_totals(txn, |sums| {
         sums.approvals += u64::from(before.is_none());
         sums.pending = (sums.pending + waits).saturating_sub(waited);
@@ -202,6 +205,9 @@ fn ended(txn: &Txn<'_>, table: &Table<Present>) -> Vec<Id> {
 
 fn forget_approval(txn: &mut Txn<'_>, old: &Approval) {
     txn.delete(&tables::APPROVALS, old.id);
+    if old.binding.is_some() {
+        txn.delete(&tables::APPROVAL_RUNS, old.id);
+    }
     txn.delete(&tables::APPROVALS_BY_STATE, (old.state as u32, old.id));
     txn.delete(&tables::APPROVALS_ENDED, (old.over_at, old.id));
     if let Some(due) = approval_due(old) {

@@ -72,7 +72,7 @@ fn used_at(now: u64, change: impl FnOnce(&mut Txn<'_>)) -> Result<Grant, Reject>
     };
     let mut txn = Txn::new(&base, 2, now, &actor, id(8));
     change(&mut txn);
-    use_grant(&mut txn, id(2), "resize", "anna")
+    use_grant(&mut txn, &resize(), "anna")
 }
 
 fn change_grant(txn: &mut Txn<'_>, change: impl FnOnce(&mut Grant)) {
@@ -102,14 +102,22 @@ fn ended(txn: &mut Txn<'_>, state: GrantState) {
     });
 }
 
+fn resize() -> crate::leases::StartRun {
+    crate::leases::StartRun {
+        run_id: id(2),
+        tool: "resize".to_owned(),
+        ..Default::default()
+    }
+}
+
 #[test]
 fn a_grant_starts_its_run_once() {
     let base = state();
     let actor = Actor::System;
     let mut txn = Txn::new(&base, 2, NOW, &actor, id(8));
-    let used = use_grant(&mut txn, id(2), "resize", "anna").map(|it| (it.id, it.used_at, it.state()));
+    let used = use_grant(&mut txn, &resize(), "anna").map(|it| (it.id, it.used_at, it.state()));
     assert_eq!(used, Ok((id(1), NOW, GrantState::Used)));
-    let again = use_grant(&mut txn, id(2), "resize", "anna").map_err(|refusal| refusal.kind());
+    let again = use_grant(&mut txn, &resize(), "anna").map_err(|refusal| refusal.kind());
     assert_eq!(again.map(drop), Err(Code::GrantUsed));
 }
 

@@ -4,7 +4,7 @@
 //! What never lives here: who asks (`control` has verified that). Invariants: a node sees rows about itself, about its
 //! own dispatches, and the few facts of the cluster that it acts upon, never another node's; of a row that it sees it
 //! learns the details that are listed and no others, neither which operator acted nor under which request; a viewer
-//! sees every row, but not where strangers and replicas are. A row that is shown in part carries no hash: it would
+//! sees every row, but no client address and no peer address. A row that is shown in part carries no hash: it would
 //! not match.
 
 use super::Row;
@@ -162,20 +162,26 @@ pub const AUDIENCES: &[Audience] = &[
     operators("grant.used", &[]),
     of("identity.certificate_in_use", Nodes::Subject, &["fingerprint"]),
     operators("identity.certificate_readmitted", &[]),
-    of(
-        "identity.certificate_renewed",
-        Nodes::Subject,
-        &["fingerprint", "not_after"],
-    ),
+    Audience {
+        hidden: &["source"],
+        ..of(
+            "identity.certificate_renewed",
+            Nodes::Subject,
+            &["fingerprint", "not_after"],
+        )
+    },
     // A copy reads the feed of the machine that it is a copy of.
     operators("identity.clone_cleared", &[]),
-    operators("identity.clone_suspected", &[]),
+    operators("identity.clone_suspected", &["taken_from", "refused_from"]),
     of("identity.device_purged", Nodes::Subject, &[]),
-    of(
-        "identity.device_recovered",
-        Nodes::Subject,
-        &["fingerprint", "not_after"],
-    ),
+    Audience {
+        hidden: &["source"],
+        ..of(
+            "identity.device_recovered",
+            Nodes::Subject,
+            &["fingerprint", "not_after"],
+        )
+    },
     of("identity.device_removed", Nodes::Subject, &["reason"]),
     operators("identity.device_renamed", &[]),
     of("identity.device_revoked", Nodes::Subject, &["reason"]),

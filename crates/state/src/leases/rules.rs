@@ -7,7 +7,10 @@ use crate::txn::Txn;
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
-        Action::StartRun(command) => start::start(txn, command),
+        Action::StartRun(command) => {
+            crate::approvals::check_not_of_task(txn, command.run_id)?;
+            start::start(txn, command)
+        }
         Action::PutArtifact(command) => artifacts::put(txn, command),
         Action::CancelRun(command) => ends::cancel(txn, command),
         Action::Accept(command) => worker::accept(txn, command),

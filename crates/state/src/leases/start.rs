@@ -11,7 +11,14 @@ use crate::tables::{self, Blob};
 use crate::txn::Txn;
 use crate::{approvals, check, fleet, limits, policy};
 
-pub(super) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reject> {
+/// Refuses a run that could not start even with a grant.
+pub(crate) fn check_start(txn: &Txn<'_>, command: &StartRun) -> Result<(), Reject> {
+    check_asked(command)?;
+    policy::check_run(txn, command)?;
+    opened(txn, command).map(drop)
+}
+
+pub(crate) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reject> {
     let Actor::Operator { name, .. } = txn.actor else {
         return Err(Reject::new(Code::NotAllowed, [txn.actor, &"leases.start_run"]));
     };
@@ -24,7 +31,7 @@ pub(super) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
     policy::check_run(txn, command)?;
     let mut new = opened(txn, command)?;
     check_open(txn, &new)?;
-    let grant = approvals::use_grant(txn, id, &command.tool, name)?;
+    let grant = approvals::use_grant(txn, command, name)?;
     new.grant_id = grant.id;
     new.secrets = grant.secrets;
     if !artifacts::missing(txn, &new).is_empty() {
@@ -61,6 +68,25 @@ pub(super) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
         state,
         deadline_at: new.deadline_at,
     }))
+}
+
+impl StartRun {
+    /// The number of attempts, with the default filled in.
+    pub(crate) fn attempts(&self) -> u32 {
+        match (self.max_attempts, self.effect()) {
+            (0, Effect::Once) => 1,
+            (0, Effect::Idempotent) => limits::RUN_ATTEMPTS,
+            (asked, _) => asked,
+        }
+    }
+
+    /// The deadline in milliseconds from acceptance, with the default filled in.
+    pub(crate) fn timeout(&self) -> u64 {
+        match self.timeout_ms {
+            0 => limits::RUN_TIMEOUT,
+            asked => asked,
+        }
+    }
 }
 
 /// What can be said of the request alone.
@@ -124,18 +150,13 @@ fn opened(txn: &Txn<'_>, command: &StartRun) -> Result<Run, Reject> {
         limits::LEASE_TTL_MIN,
         limits::RUN_TIMEOUT_MAX,
     )?;
-    let attempts = match (command.max_attempts, command.effect()) {
-        (0, Effect::Once) => 1,
-        (0, Effect::Idempotent) => limits::RUN_ATTEMPTS,
-        (asked, _) => asked,
-    };
     Ok(Run {
         id: command.run_id,
         tool: command.tool.clone(),
         state: RunState::Queued as i32,
         requested_by: txn.actor.to_string(),
         effect: command.effect,
-        max_attempts: attempts,
+        max_attempts: command.attempts(),
         submitted_at: txn.now,
         deadline_at: txn.now + timeout,
         ttl,

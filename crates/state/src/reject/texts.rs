@@ -419,6 +419,16 @@ pub enum Code {
     GrantTtl = 928,
     /// Grant … rests on a decision of …, who may not decide any more.
     DecisionVoid = 929,
+    /// Grant … was approved for a different run; these differ: ….
+    GrantMismatch = 930,
+    /// The approval policy forbids grants for any parameters and any network.
+    GrantUnbound = 931,
+    /// Grant … belongs to task …, and only that task can use it.
+    GrantOfTask = 932,
+    /// The large runs of … that wait for approval would exceed … MiB.
+    ApprovalsFull = 933,
+    /// The token or session … may not decide approvals or change the approval policy.
+    TokenCannotApprove = 934,
     /// Node … was cordoned by … at ….
     NodeCordoned = 1090,
     /// There is no secret ….

@@ -9,26 +9,28 @@ use crate::leases::StartRun;
 use crate::reject::{Code, Reject};
 use crate::schedules::Target;
 use crate::txn::Txn;
-use crate::{Command, check, limits};
+use crate::{Command, check, cluster, leases, limits};
 
 /// Bytes of a function's name in the OpenAI API.
 const NAME_MAX: usize = 64;
 
 fn work(target: Target, id: Id, input: &str) -> Command {
-    let input = input.to_owned().into();
     match target {
         Target::Job(job) => Submit {
             dispatch_id: id,
-            payload: input,
+            payload: input.to_owned().into(),
             ..job
         }
         .into(),
-        Target::Run(run) => StartRun {
-            run_id: id,
-            params: input,
-            ..run
-        }
-        .into(),
+        Target::Run(run) => run_with(run, id, input).into(),
+    }
+}
+
+fn run_with(run: StartRun, run_id: Id, input: &str) -> StartRun {
+    StartRun {
+        run_id,
+        params: input.to_owned().into(),
+        ..run
     }
 }
 
@@ -98,13 +100,18 @@ pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Resul
 fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &Append) -> Result<Id, Reject> {
     let (Kind::Approval, Target::Run(run)) = (command.kind(), &target) else {
         target.verdict().clone_from(&command.verdict);
-        return work(target, id, &command.text).apply(txn).map(|_| id);
+        let started = match target {
+            // The command `StartRun` refuses a task's grant.
+            Target::Run(run) => leases::start_run(txn, &run_with(run, id, &command.text)),
+            job @ Target::Job(_) => work(job, id, &command.text).apply(txn),
+        };
+        return started.map(|_| id);
     };
     let (origin, whole) = (
         format!("chosen by a model in task {}", it.id),
         format!("palyra task tape {}", it.id),
     );
-    let asked = CreateGrant {
+    let mut asked = CreateGrant {
         grant_id: txn.new_id("grant"),
         run_id: id,
         tool: run.tool.clone(),
@@ -113,7 +120,12 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
         summary: approvals::summary_of(&origin, run, &command.text, &whole),
         risk: Risk::High.into(),
         approval_id: txn.new_id("approval"),
+        run: None,
     };
+    if cluster::has_level_5(txn) {
+        asked.summary.clear();
+        asked.run = Some(Box::new(run_with(run.clone(), id, &command.text)));
+    }
     approvals::create_grant(txn, &asked)?;
     Ok(approvals::grant_of_run(txn, id).unwrap_or_default().approval_id)
 }
@@ -121,7 +133,7 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
 /// Cancels a job, or a run with its grant and approval.
 pub(super) fn stop(txn: &mut Txn<'_>, work: Id) {
     let reason = "its task does not wait for it any more".to_owned();
-    crate::leases::cancel_by_grant(txn, work, &reason);
+    leases::cancel_by_grant(txn, work, &reason);
     let command: Command = match approvals::grant_of_run(txn, work) {
         Some(grant) => RevokeGrant {
             grant_id: grant.id,

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use palyra_state::approvals::{
-    Approval, ApprovalState, CreateGrant, Decide, Expire, Grant, GrantOfRun, GrantState, Policy, Prompt,
-    PromptOption, RevokeGrant, Risk, Scope, SetPolicy, Subject, Totals, Withdraw,
+    Approval, ApprovalState, Binding, CreateGrant, Decide, Expire, Grant, GrantOfRun, GrantState, Policy,
+    Prompt, PromptOption, RevokeGrant, Risk, RunSize, Scope, SetPolicy, Subject, Totals, Withdraw,
 };
-use palyra_state::{Accepted, Actor, Answer, Command, Envelope, Reply, Seen, decode, reply, tables};
+use palyra_state::{Accepted, Actor, Answer, Command, Envelope, Reply, Seen, access, decode, reply, tables};
 
 use super::records::{add, id, text};
 use crate::kit::fingerprint;
@@ -43,6 +43,8 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         standing: true,
         over_at: 8,
         secrets: Vec::new(),
+        binding: None,
+        note: String::new(),
     };
     add(all, "record.approval", &approval);
     let grant = Grant {
@@ -61,8 +63,10 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         secrets: Vec::new(),
         used_at: 6,
         ended_at: 7,
+        binding: None,
     };
     add(all, "record.grant", &grant);
+    bound_records(all, approval, grant);
     add(all, "record.approval_policy", &policy());
     add(all, "record.grant_of_run", &GrantOfRun { grant_id: id(2) });
     let totals = Totals {
@@ -89,6 +93,55 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "reply.grant_created", &seen);
 }
 
+/// The fields of level 5. The binding's bytes also fix how its digests are computed.
+fn bound_records(all: &mut BTreeMap<String, Vec<u8>>, approval: Approval, grant: Grant) {
+    let run = crate::grants::run(id(3));
+    let (binding, note) = (Some(Box::new(Binding::of(&run))), text("thumbnails"));
+    add(
+        all,
+        "record.approval_bound",
+        &Approval {
+            binding: binding.clone(),
+            note,
+            ..approval
+        },
+    );
+    add(all, "record.grant_bound", &Grant { binding, ..grant });
+    add(all, "record.approval_run_size", &RunSize { bytes: 5_000 });
+    add(
+        all,
+        "record.approval_policy_bound",
+        &Policy {
+            forbid_unbound: Some(true),
+            ..policy()
+        },
+    );
+    add(
+        all,
+        "record.token_no_approve",
+        &access::Token {
+            no_approve: true,
+            ..Default::default()
+        },
+    );
+    add(
+        all,
+        "field.create_token_no_approve",
+        &access::CreateToken {
+            no_approve: true,
+            ..Default::default()
+        },
+    );
+    add(
+        all,
+        "field.create_grant_run",
+        &CreateGrant {
+            run: Some(Box::new(run)),
+            ..Default::default()
+        },
+    );
+}
+
 fn policy() -> Policy {
     Policy {
         four_eyes: true,
@@ -96,6 +149,7 @@ fn policy() -> Policy {
         max_timebox: 2,
         set_at: 3,
         set_by: text("operator/root"),
+        forbid_unbound: None,
     }
 }
 
@@ -111,6 +165,7 @@ pub(super) fn commands(samples: &mut BTreeMap<String, Vec<u8>>) {
             summary: text("thumbnails"),
             risk: Risk::High as i32,
             approval_id: id(1),
+            run: None,
         }
         .into(),
         RevokeGrant {

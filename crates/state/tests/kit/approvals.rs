@@ -83,6 +83,7 @@ fn create(world: &World, step: &Step) -> CreateGrant {
         summary: String::new(),
         risk: i32::from(step.two % 4),
         approval_id: id_at(world.at, (7 << 40) + world.index),
+        run: None,
     }
 }
 

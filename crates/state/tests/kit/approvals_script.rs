@@ -19,6 +19,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
             summary: args.text("summary"),
             risk: Risk::parse(&args.text("risk")).unwrap_or(Risk::Medium) as i32,
             approval_id: args.id("approval"),
+            run: None,
         }
         .into(),
         "approvals.decide" => Decide {
@@ -50,8 +51,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
                 four_eyes: args.text("four_eyes") == "on",
                 timeout: args.number("timeout") * 1_000,
                 max_timebox: args.number("timebox") * 1_000,
-                set_at: 0,
-                set_by: String::new(),
+                ..Policy::default()
             },
         }
         .into(),

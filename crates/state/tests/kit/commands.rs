@@ -147,6 +147,7 @@ pub fn create_token(name: &str, ttl_ms: u64) -> access::CreateToken {
         ttl_ms,
         browser: false,
         issue_credentials: false,
+        no_approve: false,
     }
 }
 

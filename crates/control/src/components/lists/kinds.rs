@@ -267,6 +267,7 @@ fn approval(value: &[u8], to: &mut Collector<'_>) -> ControlFlow<()> {
     if to.query.subject.is_some_and(|subject| subject != it.subject()) {
         return ControlFlow::Continue(());
     }
+    let has_address = to.query.is_viewer && it.subject() == approvals::Subject::Pairing;
     to.offer(&Item {
         id: it.id,
         name: &it.prompt.title,
@@ -274,7 +275,8 @@ fn approval(value: &[u8], to: &mut Collector<'_>) -> ControlFlow<()> {
         created: it.requested_at,
         changed: it.requested_at.max(it.decided_at),
         texts: &[
-            &it.prompt.summary,
+            if has_address { "" } else { &it.prompt.summary },
+            &it.note,
             &it.tool,
             &it.session,
             &it.requested_by,

@@ -41,6 +41,8 @@ pub(crate) struct Query {
     pub(crate) ids: Option<BTreeSet<Id>>,
     /// Only approvals of this subject.
     pub(crate) subject: Option<Subject>,
+    /// Text that viewers cannot see must not match either, or they could find it by guessing.
+    pub(crate) is_viewer: bool,
 }
 
 impl Query {
@@ -73,6 +75,7 @@ impl Query {
             node: None,
             ids: None,
             subject: None,
+            is_viewer: false,
         })
     }
 

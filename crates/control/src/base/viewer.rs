@@ -1,0 +1,85 @@
+//! Removes from a reply what viewers may not see.
+//!
+//! The rule: a viewer sees no address that a client or node connected from, no replica's peer address, and no id of a
+//! credential for an outside system. `calls` applies it to every unary reply, so it holds for gRPC, HTTP and the
+//! console. Journal rows follow the same rule through `palyra_state::journal::audience`.
+
+use std::any::Any;
+
+use palyra_proto::access::v1::ListSessionsResponse;
+use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, ListApprovalsResponse};
+use palyra_proto::backup::v1::{BackupStatus, GetBackupsResponse};
+use palyra_proto::cluster::v1::StatusResponse;
+use palyra_proto::node::v1::{
+    DeviceInfo, GetDeviceResponse, GetNodeResponse, ListDevicesResponse, ListNodesResponse,
+};
+use palyra_proto::pairing::v1::{GetRequestResponse, ListRequestsResponse};
+use palyra_state::access::Role;
+
+use crate::base::caller::Caller;
+
+/// Whether the caller has no role above viewer. A token's role counts, not its operator's.
+pub(crate) fn is_viewer(caller: &Caller) -> bool {
+    !matches!(caller, Caller::Operator { role, .. } if *role > Role::Viewer)
+}
+
+/// The reply as this caller may see it.
+pub(crate) fn redact<A: 'static>(caller: &Caller, mut reply: A) -> A {
+    if is_viewer(caller) {
+        hide(&mut reply);
+    }
+    reply
+}
+
+fn hide(reply: &mut dyn Any) {
+    if let Some(it) = reply.downcast_mut::<StatusResponse>() {
+        it.replicas
+            .iter_mut()
+            .for_each(|replica| replica.peer_addr.clear());
+        it.backups.iter_mut().for_each(hide_in_backups);
+    } else if let Some(it) = reply.downcast_mut::<GetBackupsResponse>() {
+        it.status.iter_mut().for_each(hide_in_backups);
+    } else if let Some(it) = reply.downcast_mut::<ListRequestsResponse>() {
+        it.requests.iter_mut().for_each(|request| request.source.clear());
+    } else if let Some(it) = reply.downcast_mut::<GetRequestResponse>() {
+        it.request.iter_mut().for_each(|request| request.source.clear());
+    } else if let Some(it) = reply.downcast_mut::<ListApprovalsResponse>() {
+        it.approvals.iter_mut().for_each(hide_in_approval);
+    } else if let Some(it) = reply.downcast_mut::<GetApprovalResponse>() {
+        it.approval.iter_mut().for_each(hide_in_approval);
+    } else if let Some(it) = reply.downcast_mut::<ListNodesResponse>() {
+        it.nodes.iter_mut().for_each(|node| node.last_seen_source.clear());
+    } else if let Some(it) = reply.downcast_mut::<GetNodeResponse>() {
+        it.node.iter_mut().for_each(|node| node.last_seen_source.clear());
+    } else if let Some(it) = reply.downcast_mut::<ListDevicesResponse>() {
+        it.devices.iter_mut().for_each(hide_in_device);
+    } else if let Some(it) = reply.downcast_mut::<GetDeviceResponse>() {
+        it.device.iter_mut().for_each(hide_in_device);
+    } else if let Some(it) = reply.downcast_mut::<ListSessionsResponse>() {
+        it.sessions.iter_mut().for_each(|session| session.source.clear());
+    }
+}
+
+fn hide_in_backups(status: &mut BackupStatus) {
+    if let Some(schedule) = &mut status.schedule {
+        schedule.s3_access_key.clear();
+    }
+}
+
+fn hide_in_device(device: &mut DeviceInfo) {
+    device.counter_source.clear();
+    if let Some(suspicion) = &mut device.suspicion {
+        suspicion.taken_from.clear();
+        suspicion.refused_from.clear();
+    }
+}
+
+/// The stored summary of a pairing ends with "; from ADDRESS, by METHOD".
+fn hide_in_approval(approval: &mut ApprovalInfo) {
+    if approval.subject == "pairing"
+        && let Some(prompt) = &mut approval.prompt
+        && let Some(at) = prompt.summary.find("; from ")
+    {
+        prompt.summary.truncate(at);
+    }
+}

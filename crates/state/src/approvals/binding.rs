@@ -1,0 +1,249 @@
+//! Binds a grant to the run that its approver saw.
+//!
+//! A [`Binding`] holds one digest for each part of a [`StartRun`], so that a refusal can name the part that differs.
+//! The approval and the grant each keep a copy. The run itself is stored beside the approval, for display only.
+
+use prost::Message as _;
+
+use super::{Approval, Grant, Subject, policy};
+use crate::ids::{Digest, Id};
+use crate::leases::StartRun;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::tables::{APPROVAL_RUNS, APPROVAL_RUNS_LARGE, TASKS, Text};
+use crate::txn::Txn;
+use crate::{cluster, limits};
+
+/// The run that a grant may start. An option that is left out and its default have the same digest.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Binding {
+    /// Digest of the parameters, without the white space between JSON tokens.
+    #[prost(message, required, tag = "1")]
+    pub params: Digest,
+    /// Digest of the input manifest, which has each file's path, SHA-256 and executable bit.
+    #[prost(message, required, tag = "2")]
+    pub inputs: Digest,
+    /// Whether the run has a network.
+    #[prost(bool, tag = "3")]
+    pub network: bool,
+    /// Digest of the workspace scope.
+    #[prost(message, required, tag = "4")]
+    pub scope: Digest,
+    /// Digest of the resource limits.
+    #[prost(message, required, tag = "5")]
+    pub limits: Digest,
+    /// Digest of the labels and the evidence level that select the worker.
+    #[prost(message, required, tag = "6")]
+    pub worker: Digest,
+    /// Digest of the effect and the number of attempts.
+    #[prost(message, required, tag = "7")]
+    pub attempts: Digest,
+    /// The longest deadline in milliseconds. A shorter one is accepted, because the run could be cancelled anyway.
+    #[prost(uint64, tag = "8")]
+    pub timeout_ms: u64,
+}
+
+/// The size of a large run that waits for its approval.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct RunSize {
+    /// Encoded bytes.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+}
+
+impl Binding {
+    /// The binding of a run. It leaves out the lease's TTL, which the worker policy limits.
+    #[must_use]
+    pub fn of(run: &StartRun) -> Binding {
+        let digest = |bytes: Vec<u8>| Digest::of(&bytes);
+        let limits = run.limits.unwrap_or_default();
+        let worker = StartRun {
+            labels: run.labels.clone(),
+            min_evidence: run.min_evidence,
+            ..StartRun::default()
+        };
+        let attempts = StartRun {
+            effect: run.effect,
+            max_attempts: run.attempts(),
+            ..StartRun::default()
+        };
+        Binding {
+            params: digest(compact(&run.params)),
+            inputs: digest(run.inputs.clone().unwrap_or_default().encode_to_vec()),
+            network: limits.network,
+            scope: digest(run.scope.clone().unwrap_or_default().encode_to_vec()),
+            limits: digest(
+                crate::leases::Limits {
+                    network: false,
+                    ..limits
+                }
+                .encode_to_vec(),
+            ),
+            worker: digest(worker.encode_to_vec()),
+            attempts: digest(attempts.encode_to_vec()),
+            timeout_ms: run.timeout(),
+        }
+    }
+
+    /// One digest of all parts, for the journal and for people.
+    #[must_use]
+    pub fn digest(&self) -> Digest {
+        Digest::of(&self.encode_to_vec())
+    }
+
+    /// The parts of `asked` that this binding does not permit.
+    fn differences(&self, asked: &Binding) -> Vec<&'static str> {
+        let parts = [
+            ("parameters", self.params != asked.params),
+            ("input files", self.inputs != asked.inputs),
+            ("network", self.network != asked.network),
+            ("scope", self.scope != asked.scope),
+            ("limits", self.limits != asked.limits),
+            ("labels or evidence", self.worker != asked.worker),
+            ("effect or attempts", self.attempts != asked.attempts),
+            ("deadline", self.timeout_ms < asked.timeout_ms),
+        ];
+        parts
+            .into_iter()
+            .filter_map(|(name, differs)| differs.then_some(name))
+            .collect()
+    }
+
+    /// Whether a standing decision on this run covers `asked`: only the parameters and input files may differ.
+    pub(super) fn covers(&self, asked: &Binding) -> bool {
+        let relaxed = Binding {
+            params: asked.params,
+            inputs: asked.inputs,
+            ..self.clone()
+        };
+        relaxed.differences(asked).is_empty()
+    }
+}
+
+/// JSON without the white space between its tokens. Clients format the same value differently, and padding must not
+/// push a value out of the approver's view.
+pub(super) fn compact(json: &[u8]) -> Vec<u8> {
+    let (mut in_string, mut escaped) = (false, false);
+    let keeps = |byte: &u8| {
+        match byte {
+            _ if escaped => escaped = false,
+            b'\\' => escaped = in_string,
+            b'"' => in_string = !in_string,
+            b' ' | b'\t' | b'\n' | b'\r' => return in_string,
+            _ => {}
+        }
+        true
+    };
+    json.iter().copied().filter(keeps).collect()
+}
+
+/// The task that a session names. Only tasks can use their id as a session.
+#[must_use]
+pub fn task_of_session(r: &dyn Read, session: &str) -> Option<Id> {
+    Id::parse(session).filter(|id| TASKS.has(r, *id))
+}
+
+/// Whether the policy forbids a grant because its approval is for any parameters and any network. A task's grant from
+/// before level 5 has no binding either, but only the task can use it.
+pub(super) fn is_forbidden(r: &dyn Read, grant: &Grant, approval: &Approval) -> bool {
+    approval.binding.is_none()
+        && approval.subject() == Subject::Grant
+        && policy(r).forbid_unbound()
+        && task_of_session(r, &grant.session).is_none()
+}
+
+/// Refuses a run that is not the one that its grant was approved for.
+pub(super) fn check_run(grant: &Grant, run: &StartRun) -> Result<(), Reject> {
+    let Some(bound) = &grant.binding else {
+        return Ok(());
+    };
+    let differences = bound.differences(&Binding::of(run));
+    if differences.is_empty() {
+        return Ok(());
+    }
+    let args: [&dyn std::fmt::Display; 3] = [&grant.id, &differences.join(", "), &grant.approval_id];
+    Err(Reject::new(Code::GrantMismatch, args))
+}
+
+/// Refuses a start by hand of a run whose grant belongs to a task.
+pub(crate) fn check_not_of_task(r: &dyn Read, run_id: Id) -> Result<(), Reject> {
+    let grant = super::grant_of_run(r, run_id).filter(|_| cluster::has_level_5(r));
+    match grant.and_then(|grant| Some((grant.id, task_of_session(r, &grant.session)?))) {
+        Some((grant_id, task_id)) => Err(Reject::new(Code::GrantOfTask, [&grant_id, &task_id])),
+        None => Ok(()),
+    }
+}
+
+/// The run that an approval is about. A large one is kept only until the approval is decided.
+#[must_use]
+pub fn run_of_approval(r: &dyn Read, id: Id) -> Option<StartRun> {
+    APPROVAL_RUNS.get(r, id)
+}
+
+/// Binds a new approval to a run: writes its summary from the run, and stores the run. `origin` says who starts it.
+pub(super) fn bind(
+    txn: &mut Txn<'_>,
+    approval: &mut Approval,
+    origin: &str,
+    run: &StartRun,
+) -> Result<(), Reject> {
+    let (approval_id, asker) = (approval.id, approval.requested_by.as_str());
+    approval.binding = Some(Box::new(Binding::of(run)));
+    approval.prompt.summary = super::summary::bound_summary(origin, run, approval_id);
+    let run = StartRun {
+        verdict: None,
+        ..run.clone()
+    };
+    let bytes = run.encoded_len() as u64;
+    if bytes > limits::APPROVAL_RUN_SMALL {
+        let sum = |sizes: Vec<RunSize>| bytes + sizes.iter().map(|size| size.bytes).sum::<u64>();
+        if sum(APPROVAL_RUNS_LARGE.list(txn, Text(asker), usize::MAX)) > limits::APPROVAL_RUNS_SHARE {
+            return Err(Reject::new(
+                Code::ApprovalsFull,
+                [&asker, &(limits::APPROVAL_RUNS_SHARE >> 20)],
+            ));
+        }
+        if sum(APPROVAL_RUNS_LARGE.list(txn, (), usize::MAX)) > limits::APPROVAL_RUNS_BYTES {
+            return Err(Reject::new(
+                Code::ApprovalsFull,
+                [&"all operators", &(limits::APPROVAL_RUNS_BYTES >> 20)],
+            ));
+        }
+        txn.put(
+            &APPROVAL_RUNS_LARGE,
+            (Text(asker), approval_id),
+            &RunSize { bytes },
+        );
+    }
+    txn.put(&APPROVAL_RUNS, approval_id, &run);
+    Ok(())
+}
+
+/// Drops the run of an approval that stops waiting, if the run is large. The summary and the binding stay.
+pub(super) fn drop_large_run(txn: &mut Txn<'_>, approval: &Approval) {
+    let key = || (Text(&approval.requested_by), approval.id);
+    if approval.binding.is_some() && APPROVAL_RUNS_LARGE.has(txn, key()) {
+        txn.delete(&APPROVAL_RUNS_LARGE, key());
+        txn.delete(&APPROVAL_RUNS, approval.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::compact;
+
+    #[test]
+    fn compact_removes_white_space_only_between_tokens() {
+        // Each token with every kind of padding around it, in every order of two.
+        let tokens = [r#""a b""#, r#""\" ""#, r#""\\""#, r#""\\\" \\""#, "12", "{}"];
+        for (first, second) in tokens.iter().flat_map(|a| tokens.map(|b| (a, b))) {
+            for pad in ["", " ", "\r\n\t "] {
+                let padded = format!("{pad}[{pad}{first}{pad},{pad}{second}{pad}]{pad}");
+                assert_eq!(
+                    compact(padded.as_bytes()),
+                    format!("[{first},{second}]").as_bytes()
+                );
+            }
+        }
+    }
+}
