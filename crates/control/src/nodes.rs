@@ -163,9 +163,8 @@ impl Control {
                 control.admit_operator(&origin.peer, Role::Viewer),
             );
             async move {
-                let caller = admitted?;
-                let answer = match control.get_node(&caller, request?).await {
-                    Ok(found) => Answer::Found(crate::base::viewer::redact(&caller, found)),
+                let answer = match control.get_node(&admitted?, request?).await {
+                    Ok(found) => Answer::Found(found),
                     Err(error) => Answer::Refused(convert::detail(&error, control.replica_id())),
                 };
                 Ok(wire::GetNodesResponse { answer: Some(answer) })

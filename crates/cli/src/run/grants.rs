@@ -79,6 +79,8 @@ fn verdict(grant: GrantInfo) -> Result<String> {
     let (class, message, next) = match grant.state.as_str() {
         // A used one: the same start again is answered, and another one is refused by the cluster.
         "active" | "used" => return Ok(grant.run_id),
+        // Nobody revoked it: its approval no longer counts, and the cluster's refusal says why.
+        "revoked" if grant.ended_by.is_empty() => return Ok(grant.run_id),
         "pending" => (
             Class::Precondition,
             format!("nobody decided approval {} in time", grant.approval_id),

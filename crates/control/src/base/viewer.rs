@@ -10,9 +10,7 @@ use palyra_proto::access::v1::ListSessionsResponse;
 use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalResponse, ListApprovalsResponse};
 use palyra_proto::backup::v1::{BackupStatus, GetBackupsResponse};
 use palyra_proto::cluster::v1::StatusResponse;
-use palyra_proto::node::v1::{
-    DeviceInfo, GetDeviceResponse, GetNodeResponse, ListDevicesResponse, ListNodesResponse,
-};
+use palyra_proto::node::v1::{DeviceInfo, GetDeviceResponse, ListDevicesResponse};
 use palyra_proto::pairing::v1::{GetRequestResponse, ListRequestsResponse};
 use palyra_state::access::Role;
 
@@ -47,10 +45,6 @@ fn hide(reply: &mut dyn Any) {
         it.approvals.iter_mut().for_each(hide_in_approval);
     } else if let Some(it) = reply.downcast_mut::<GetApprovalResponse>() {
         it.approval.iter_mut().for_each(hide_in_approval);
-    } else if let Some(it) = reply.downcast_mut::<ListNodesResponse>() {
-        it.nodes.iter_mut().for_each(|node| node.last_seen_source.clear());
-    } else if let Some(it) = reply.downcast_mut::<GetNodeResponse>() {
-        it.node.iter_mut().for_each(|node| node.last_seen_source.clear());
     } else if let Some(it) = reply.downcast_mut::<ListDevicesResponse>() {
         it.devices.iter_mut().for_each(hide_in_device);
     } else if let Some(it) = reply.downcast_mut::<GetDeviceResponse>() {
