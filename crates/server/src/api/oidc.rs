@@ -3,8 +3,11 @@
 //! What never lives here: cookies and sessions (the console's). Invariants: a replica starts and serves without its
 //! provider; any failure means no sign-in; keys are read anew for each token, so a rotation holds at once.
 
+mod client_key;
 mod https;
 mod id_token;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +23,8 @@ use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
-use crate::config::{OidcSection, https_url};
+use crate::config::{ClientAuthMethod, OidcSection, https_url};
+use client_key::ClientKey;
 use https::Https;
 
 /// A browser waits this long for the provider.
@@ -31,6 +35,8 @@ const DISCOVERY_LIFE: Duration = Duration::from_secs(300);
 const FAILURE_LIFE: Duration = Duration::from_secs(1);
 /// Codes that a replica redeems at a time.
 const EXCHANGES: usize = 16;
+/// Groups that a refusal lists: enough to show how the provider spells them.
+const GROUPS_SHOWN: usize = 20;
 
 /// The reason why a sign-in opened no session.
 #[derive(Debug, thiserror::Error)]
@@ -42,18 +48,39 @@ pub(super) enum SignInError {
     #[error("the sign-in is refused: {0:#}; begin it again")]
     Refused(anyhow::Error),
     #[error(
-        "{login} is in no group that has a role here (the provider names {groups}); ask an admin for one"
+        "{login} is in no group that has a role here (the claim {claim:?} has {}); ask an admin for one",
+        list_groups(.groups)
     )]
-    NoRole { login: String, groups: usize },
+    NoRole {
+        login: String,
+        claim: String,
+        groups: Vec<String>,
+    },
+    #[error(
+        "the sign-in is refused: the provider left out the claim {0:?} because you are in too many groups; your \
+         existing access is unchanged. Ask an admin to have the provider send only the groups assigned to the \
+         application, or to use app roles with groups_claim = \"roles\""
+    )]
+    GroupOverage(String),
     #[error("{}; {}", .0, .0.next())]
     Cluster(palyra_control::Error),
+}
+
+fn list_groups(groups: &[String]) -> String {
+    let shown = groups.iter().take(GROUPS_SHOWN);
+    let shown: Vec<_> = shown.map(|group| format!("\"{group:.100}\"")).collect();
+    match groups.len() {
+        0 => "no groups".to_owned(),
+        1..=GROUPS_SHOWN => shown.join(", "),
+        all => format!("{} and {} more", shown.join(", "), all - GROUPS_SHOWN),
+    }
 }
 
 impl SignInError {
     pub(super) fn code(&self) -> String {
         match self {
             SignInError::Provider(_) => "E1006".to_owned(),
-            SignInError::Refused(_) => "E1007".to_owned(),
+            SignInError::Refused(_) | SignInError::GroupOverage(_) => "E1007".to_owned(),
             SignInError::NoRole { .. } => "E1008".to_owned(),
             SignInError::Cluster(error) => error.code(),
         }
@@ -104,6 +131,7 @@ impl Provider {
     /// Checks the files that the section names, and asks nobody.
     pub(super) fn new(config: OidcSection) -> anyhow::Result<Provider> {
         client_secret(&config)?;
+        ClientKey::read(&config)?;
         Ok(Provider {
             https: Https::new(config.ca_file.as_deref())?,
             config,
@@ -204,6 +232,13 @@ impl Provider {
             }
         }
         let holder = |name| if lacks(name) { &user_info } else { &claims };
+        // Unknown groups must not count as no groups, which would end the person's sessions.
+        if id_token::claim(holder(groups), groups).is_null()
+            && (id_token::is_withheld(&claims, groups) || id_token::is_withheld(&user_info, groups))
+        {
+            return Err(SignInError::GroupOverage(groups.clone()));
+        }
+        id_token::check_verified(holder(groups), groups).map_err(SignInError::Refused)?;
         let identity = CompanyIdentity {
             issuer: discovery.issuer.clone(),
             subject: claims["sub"].as_str().unwrap_or_default().to_owned(),
@@ -221,10 +256,21 @@ impl Provider {
             &self.config.client_id,
             &discovery.token_endpoint_auth_methods_supported,
         );
-        let takes_basic = methods.is_empty() || methods.iter().any(|one| one == "client_secret_basic");
-        let (authorization, form) = match client_secret(&self.config)? {
+        let takes_basic = match self.config.client_auth_method {
+            Some(method) => method == ClientAuthMethod::ClientSecretBasic,
+            None => methods.is_empty() || methods.iter().any(|one| one == "client_secret_basic"),
+        };
+        let form = match ClientKey::read(&self.config)? {
+            Some(key) => form.and("client_assertion_type", client_key::ASSERTION_TYPE).and(
+                "client_assertion",
+                key.assertion(&self.config, &discovery.token_endpoint)?,
+            ),
+            None => form,
+        };
+        let secret = client_secret(&self.config)?;
+        let (authorization, form) = match &secret {
             Some(secret) if takes_basic => {
-                let pair = [id, &secret]
+                let pair = [id, secret]
                     .map(|part| String::from_iter(form_urlencoded::byte_serialize(part.as_bytes())));
                 (
                     Some(format!("Basic {}", BASE64_STANDARD.encode(pair.join(":")))),
@@ -234,9 +280,14 @@ impl Provider {
             Some(secret) => (None, form.and("client_id", id).and("client_secret", secret)),
             None => (None, form.and("client_id", id)),
         };
-        self.https
-            .json(&discovery.token_endpoint, authorization, Some(form.to_string()))
-            .await
+        let tokens = self
+            .https
+            .json(&discovery.token_endpoint, authorization, Some(form.to_string()));
+        // The visitor sees the provider's description of an error, which may quote the request.
+        tokens.await.map_err(|error| match &secret {
+            Some(secret) => anyhow!(redact(&format!("{error:#}"), secret)),
+            None => error,
+        })
     }
 
     async fn discovery(&self) -> Result<Arc<Discovery>, SignInError> {
@@ -294,19 +345,21 @@ fn client_secret(config: &OidcSection) -> anyhow::Result<Option<String>> {
     Ok(Some(text.trim().to_owned()))
 }
 
+/// Replaces each word that holds a part of `secret`, which may have been encoded or cut short.
+fn redact(text: &str, secret: &str) -> String {
+    let parts = || secret.as_bytes().windows(secret.len().min(8));
+    let quotes_secret = |word: &str| {
+        parts()
+            .filter_map(|part| str::from_utf8(part).ok())
+            .any(|part| word.contains(part))
+    };
+    let words = text
+        .split(' ')
+        .map(|word| if quotes_secret(word) { "[redacted]" } else { word });
+    words.collect::<Vec<_>>().join(" ")
+}
+
 /// Base64 as URLs and tokens have it.
 pub(super) fn encode(bytes: impl AsRef<[u8]>) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_flow_keeps_its_form_between_releases() {
-        let golden = r#"{"verifier":"v","nonce":"n","redirect_uri":"https://r","next":"nodes"}"#;
-        let flow: Flow = serde_json::from_str(golden).unwrap();
-        assert_eq!(serde_json::to_string(&flow).unwrap(), golden);
-    }
 }

@@ -29,10 +29,11 @@ use crate::startup::open_failure;
 /// Life of the certificates that a restore issues; both holders renew theirs.
 const VALIDITY_MS: u64 = 30 * limits::DAY;
 /// Keys of the configuration whose paths are relative to its file.
-const PATHS: [(&str, &str); 4] = [
+const PATHS: [(&str, &str); 5] = [
     ("http", "certificate"),
     ("http", "key"),
     ("oidc", "client_secret_file"),
+    ("oidc", "client_key_file"),
     ("oidc", "ca_file"),
 ];
 

@@ -25,7 +25,7 @@ use serde::Deserialize;
 pub(crate) use addresses::{Addresses, resolve};
 pub(crate) use environment::Environment;
 use http::HttpSection;
-pub(crate) use oidc::{OidcSection, https_url};
+pub(crate) use oidc::{ClientAuthMethod, OidcSection, https_url};
 use quantity::{Count, Size, Span};
 use quic::QuicSection;
 pub(crate) use search::SearchSection;

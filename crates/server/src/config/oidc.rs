@@ -19,6 +19,12 @@ pub(crate) struct OidcSection {
     pub(crate) client_id: String,
     /// A public client has none.
     pub(crate) client_secret_file: Option<PathBuf>,
+    /// Without it, the key file or the provider's discovery document decides.
+    pub(crate) client_auth_method: Option<ClientAuthMethod>,
+    /// The client's private key for `private_key_jwt`, in PEM.
+    pub(crate) client_key_file: Option<PathBuf>,
+    /// The `kid` under which the provider knows that key.
+    pub(crate) client_key_id: Option<String>,
     /// The provider's authorities, in place of the system's; PEM.
     pub(crate) ca_file: Option<PathBuf>,
     /// Without it the callback is at the host that the browser has asked.
@@ -34,12 +40,24 @@ pub(crate) struct OidcSection {
     viewer_groups: Vec<String>,
 }
 
+/// How the client authenticates at the token endpoint (OpenID Connect Core, section 9).
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ClientAuthMethod {
+    ClientSecretBasic,
+    ClientSecretPost,
+    PrivateKeyJwt,
+}
+
 impl Default for OidcSection {
     fn default() -> OidcSection {
         OidcSection {
             issuer: String::new(),
             client_id: String::new(),
             client_secret_file: None,
+            client_auth_method: None,
+            client_key_file: None,
+            client_key_id: None,
             ca_file: None,
             redirect_url: None,
             scopes: vec!["email".to_owned(), "profile".to_owned()],
@@ -56,9 +74,13 @@ impl Default for OidcSection {
 impl OidcSection {
     /// Files stand relative to the configuration's folder.
     pub(super) fn settle(&mut self, folder: &Path) {
-        for path in [&mut self.client_secret_file, &mut self.ca_file]
-            .into_iter()
-            .flatten()
+        for path in [
+            &mut self.client_secret_file,
+            &mut self.client_key_file,
+            &mut self.ca_file,
+        ]
+        .into_iter()
+        .flatten()
         {
             *path = folder.join(&*path);
         }
@@ -81,6 +103,7 @@ impl OidcSection {
                 return Err((key, "it must be set, without spaces around it".to_owned()));
             }
         }
+        self.check_client_auth()?;
         let callback = format!("{path_prefix}/console/oidc/callback");
         if let Some(given) = &self.redirect_url
             && https_url(given).is_none_or(|url| url.path() != callback)
@@ -92,6 +115,24 @@ impl OidcSection {
             return Err(("oidc", cause.to_owned()));
         }
         Ok(())
+    }
+
+    fn check_client_auth(&self) -> Result<(), Problem> {
+        let (has_secret, has_key) = (self.client_secret_file.is_some(), self.client_key_file.is_some());
+        let (key, cause) = match self.client_auth_method {
+            _ if has_secret && has_key => (
+                "oidc.client_key_file",
+                "set either this or client_secret_file, not both",
+            ),
+            Some(ClientAuthMethod::PrivateKeyJwt) if !has_key => {
+                ("oidc.client_auth_method", "private_key_jwt needs client_key_file")
+            }
+            Some(ClientAuthMethod::ClientSecretBasic | ClientAuthMethod::ClientSecretPost) if !has_secret => {
+                ("oidc.client_auth_method", "this method needs client_secret_file")
+            }
+            _ => return Ok(()),
+        };
+        Err((key, cause.to_owned()))
     }
 
     /// The highest role that one of these groups has.
@@ -138,6 +179,21 @@ mod tests {
                 Some("oidc.issuer"),
             ),
             ("palyra", "", Some("oidc.client_id")),
+            (
+                "client_id",
+                "client_auth_method = 'client_secret_post'\nclient_id",
+                Some("oidc.client_auth_method"),
+            ),
+            (
+                "client_id",
+                "client_auth_method = 'private_key_jwt'\nclient_id",
+                Some("oidc.client_auth_method"),
+            ),
+            (
+                "client_id",
+                "client_key_file = 'k'\nclient_secret_file = 's'\nclient_id",
+                Some("oidc.client_key_file"),
+            ),
             ("/p/", "/", Some("oidc.redirect_url")),
             ("admin_groups", "scopes", Some("oidc")),
         ] {

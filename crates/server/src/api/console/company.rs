@@ -123,7 +123,8 @@ impl Api {
         );
         let no_role = SignInError::NoRole {
             login: identity.login.clone(),
-            groups: groups.len(),
+            claim: provider.config.groups_claim.clone(),
+            groups,
         };
         let opened = self
             .control

@@ -67,9 +67,11 @@ impl Https {
         let body = to_bytes(answer.into_body(), ANSWER_MAX).await?;
         if !status.is_success() {
             let told: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let field = |name: &str| told[name].as_str().unwrap_or_default();
+            let cause = format!("{:.64} {:.400}", field("error"), field("error_description"));
             bail!(
-                "it answers {status} {:.64}",
-                told["error"].as_str().unwrap_or_default()
+                "it answers {status} {}",
+                cause.trim().replace(char::is_control, " ")
             );
         }
         Ok(body)

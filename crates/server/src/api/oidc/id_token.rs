@@ -12,6 +12,11 @@ use serde_json::Value;
 /// The clocks of provider and replica may differ by this many seconds.
 const LEEWAY: f64 = 60.0;
 
+/// The signature algorithms that [`verify`] knows.
+const ALGORITHMS: [&str; 11] = [
+    "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "Ed25519",
+];
+
 /// The values that bind a token to one sign-in.
 pub(super) struct Expected<'a> {
     pub(super) issuer: &'a str,
@@ -30,6 +35,11 @@ pub(super) fn validate(token: &str, keys: &Value, expected: &Expected<'_>) -> Re
     let (header, signature): (Value, _) = (serde_json::from_slice(&decode(header)?)?, decode(signature)?);
     ensure!(header["crit"].is_null(), "it needs an unknown extension");
     let algorithm = header["alg"].as_str().unwrap_or_default();
+    ensure!(
+        ALGORITHMS.contains(&algorithm),
+        "its signature ({algorithm:.16}) uses an unsupported algorithm; have the provider use one of {}",
+        ALGORITHMS.join(", ")
+    );
     let fits = |key: &&Value| {
         (header["kid"].is_null() || key["kid"] == header["kid"])
             && (key["alg"].is_null() || key["alg"] == algorithm)
@@ -65,15 +75,26 @@ fn verify(algorithm: &str, key: &Value, signed: &[u8], signature: &[u8]) -> Opti
         ("RS384", "RSA", _) => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA384),
         ("RS512", "RSA", _) => rsa(&algorithms::RSA_PKCS1_2048_8192_SHA512),
         ("PS256", "RSA", _) => rsa(&algorithms::RSA_PSS_2048_8192_SHA256),
+        ("PS384", "RSA", _) => rsa(&algorithms::RSA_PSS_2048_8192_SHA384),
+        ("PS512", "RSA", _) => rsa(&algorithms::RSA_PSS_2048_8192_SHA512),
         ("ES256", "EC", Some("P-256")) => curve(&algorithms::ECDSA_P256_SHA256_FIXED, point()?),
         ("ES384", "EC", Some("P-384")) => curve(&algorithms::ECDSA_P384_SHA384_FIXED, point()?),
-        ("EdDSA", "OKP", Some("Ed25519")) => curve(&algorithms::ED25519, part("x")?),
+        ("ES512", "EC", Some("P-521")) => curve(&algorithms::ECDSA_P521_SHA512_FIXED, point()?),
+        ("EdDSA" | "Ed25519", "OKP", Some("Ed25519")) => curve(&algorithms::ED25519, part("x")?),
         _ => None,
     }
 }
 
 fn check_claims(claims: &Value, expected: &Expected<'_>) -> Result<()> {
-    ensure!(claims["iss"] == expected.issuer, "it is of another issuer");
+    // Google documents both forms of its issuer.
+    let is_google =
+        expected.issuer == "https://accounts.google.com" && claims["iss"] == "accounts.google.com";
+    ensure!(
+        claims["iss"] == expected.issuer || is_google,
+        "its issuer is {:.200}, not {}",
+        claims["iss"].to_string(),
+        expected.issuer
+    );
     let audiences = members(&claims["aud"]);
     let is_ours = match &claims["azp"] {
         Value::Null => audiences.len() == 1,
@@ -119,13 +140,28 @@ pub(super) fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
         .unwrap_or_else(|| name.split('.').fold(claims, |inner, part| &inner[part]))
 }
 
-/// The person's name. A mail address that the provider calls unverified may be somebody else's.
-pub(super) fn login(claims: &Value, name: &str) -> Result<String> {
+/// Checks a claim that names the person or gives a role. An unverified mail address may be somebody else's.
+pub(super) fn check_verified(claims: &Value, name: &str) -> Result<()> {
     let verified = &claims["email_verified"];
     ensure!(
         name != "email" || verified.is_null() || verified == true || verified == "true",
         "the provider has not verified your mail address"
     );
+    Ok(())
+}
+
+/// Whether the provider left out the claim `name` although it has values. Entra ID does so above 200 groups: it sends
+/// a reference in `_claim_names`, or `hasgroups`.
+pub(super) fn is_withheld(claims: &Value, name: &str) -> bool {
+    let references = &claims["_claim_names"];
+    let root = name.split('.').next().unwrap_or(name);
+    let has_groups = claims["hasgroups"] == true || claims["hasgroups"] == "true";
+    !references[name].is_null() || !references[root].is_null() || (name == "groups" && has_groups)
+}
+
+/// The person's name.
+pub(super) fn login(claims: &Value, name: &str) -> Result<String> {
+    check_verified(claims, name)?;
     let login = claim(claims, name).as_str().filter(|login| !login.is_empty());
     let missing = || format!("the provider sends no claim {name:?} (oidc.name_claim, oidc.scopes)");
     login.map(str::to_owned).with_context(missing)
@@ -228,6 +264,53 @@ mod tests {
     }
 
     #[test]
+    fn only_google_may_omit_the_scheme_of_its_issuer() {
+        for (issuer, is_accepted) in [("https://accounts.google.com", true), ("https://id", false)] {
+            let text = unsigned(&json!({ "alg": "EdDSA" }), &json!({ "iss": issuer[8..] }));
+            let verdict = validate(
+                &signed(1, &text),
+                &json!({ "keys": [jwk(1)] }),
+                &Expected { issuer, ..EXPECTED },
+            );
+            assert_eq!(verdict.is_ok(), is_accepted, "{issuer}");
+        }
+    }
+
+    #[test]
+    fn longer_hashes_are_supported() {
+        let random = aws_lc_rs::rand::SystemRandom::new();
+        let verdict = |text: &str, signature: &[u8], key: &Value| {
+            validate(
+                &format!("{text}.{}", encode(signature)),
+                &json!({ "keys": [key] }),
+                &EXPECTED,
+            )
+        };
+        let rsa = algorithms::RsaKeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
+        let public = RsaPublicKeyComponents::<Vec<u8>>::from(rsa.public_key());
+        let key = json!({ "kty": "RSA", "n": encode(public.n), "e": encode(public.e) });
+        for (name, padding) in [
+            ("PS384", &algorithms::RSA_PSS_SHA384),
+            ("PS512", &algorithms::RSA_PSS_SHA512),
+        ] {
+            let (text, mut signature) = (unsigned(&json!({ "alg": name }), &json!({})), [0; 256]);
+            rsa.sign(padding, &random, text.as_bytes(), &mut signature)
+                .unwrap();
+            verdict(&text, &signature, &key).unwrap();
+        }
+        let curve = algorithms::EcdsaKeyPair::generate(&algorithms::ECDSA_P521_SHA512_FIXED_SIGNING).unwrap();
+        let (x, y) = curve.public_key().as_ref()[1..].split_at(66);
+        let key = json!({ "kty": "EC", "crv": "P-521", "x": encode(x), "y": encode(y) });
+        let text = unsigned(&json!({ "alg": "ES512" }), &json!({}));
+        verdict(
+            &text,
+            curve.sign(&random, text.as_bytes()).unwrap().as_ref(),
+            &key,
+        )
+        .unwrap();
+    }
+
+    #[test]
     fn only_a_published_asymmetric_key_signs() {
         let text = |header| unsigned(&header, &json!({}));
         for (seed, header, wanted) in [
@@ -236,6 +319,7 @@ mod tests {
             (3, json!({ "alg": "EdDSA", "jwk": jwk(3) }), "signature"),
             (4, json!({ "alg": "EdDSA" }), "signature"),
             (1, json!({ "alg": "RS256" }), "signature"),
+            (1, json!({ "alg": "ES256K" }), "unsupported algorithm"),
             (1, json!({ "alg": "EdDSA", "crit": ["b64"] }), "extension"),
         ] {
             assert_verdict(&signed(seed, &text(header)), wanted);
