@@ -28,6 +28,18 @@ pub(super) fn encode(resource: &BTreeMap<String, String>, records: Vec<Record>) 
     ExportRequest { resource_spans }.encode_to_vec()
 }
 
+/// The number of spans that a successful response rejects, and the collector's reason. Collectors that accept
+/// everything may send any body.
+pub(super) fn rejected(response: &[u8]) -> (u64, String) {
+    let partial = ExportResponse::decode(response)
+        .unwrap_or_default()
+        .partial_success;
+    (
+        partial.rejected_spans.try_into().unwrap_or(0),
+        partial.error_message,
+    )
+}
+
 fn span(record: Record) -> Span {
     let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
     Span {
@@ -67,6 +79,20 @@ fn attribute((key, value): (&str, Value)) -> KeyValue {
 struct ExportRequest {
     #[prost(message, required, tag = "1")]
     resource_spans: ResourceSpans,
+}
+
+#[derive(Message)]
+struct ExportResponse {
+    #[prost(message, required, tag = "1")]
+    partial_success: PartialSuccess,
+}
+
+#[derive(Message)]
+struct PartialSuccess {
+    #[prost(int64, tag = "1")]
+    rejected_spans: i64,
+    #[prost(string, tag = "2")]
+    error_message: String,
 }
 
 #[derive(Message)]

@@ -11,12 +11,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use flate2::write::GzEncoder;
-use http::{HeaderMap, Request, StatusCode, header};
+use http::{HeaderMap, Request, Response, header};
 use palyra_platform::trace::{self, Context, Kind, Record, Span};
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::settings::{Sampler, Settings};
@@ -26,6 +26,10 @@ use crate::outbound::{Client, Trust, read_certificates};
 
 /// The pauses before the tries of one batch, in seconds: a collector's restart loses nothing.
 const PAUSES: [u64; 4] = [0, 1, 2, 4];
+/// The longest `Retry-After` that is honoured, so that a wrong header cannot turn tracing off for days.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
+/// A response holds a count and a message.
+const RESPONSE_MAX: usize = 64 << 10;
 
 static SAMPLER: OnceLock<Sampler> = OnceLock::new();
 static EXPORTED: AtomicU64 = AtomicU64::new(0);
@@ -114,6 +118,8 @@ pub(super) struct Exporter {
     settings: Settings,
     client: Client,
     spans: mpsc::Receiver<Record>,
+    /// The collector has asked for no requests before this time, of any batch.
+    not_before: Instant,
 }
 
 impl Exporter {
@@ -142,6 +148,7 @@ impl Exporter {
             settings,
             client,
             spans,
+            not_before: Instant::now(),
         })
     }
 
@@ -166,42 +173,57 @@ impl Exporter {
             }
             let count = batch.len() as u64;
             if count > 0 {
-                let counter = if self.export(batch).await {
-                    &EXPORTED
-                } else {
-                    &DROPPED
-                };
-                counter.fetch_add(count, Ordering::Relaxed);
+                let body = otlp::encode(&self.settings.resource, batch);
+                let accepted = self.export(body.into(), count, stop).await;
+                EXPORTED.fetch_add(accepted, Ordering::Relaxed);
+                DROPPED.fetch_add(count - accepted, Ordering::Relaxed);
             } else if stop.is_cancelled() {
                 return;
             }
         }
     }
 
-    /// Whether the collector took the batch.
-    async fn export(&self, batch: Vec<Record>) -> bool {
-        let body = Bytes::from(otlp::encode(&self.settings.resource, batch));
+    /// Sends a batch of `count` spans, and returns how many of them the collector accepted.
+    async fn export(&mut self, body: Bytes, count: u64, stop: &CancellationToken) -> u64 {
         for pause in PAUSES {
             sleep(Duration::from_secs(pause)).await;
+            if Instant::now() < self.not_before
+                && stop
+                    .run_until_cancelled(sleep_until(self.not_before))
+                    .await
+                    .is_none()
+            {
+                break;
+            }
             match timeout(self.settings.timeout, self.post(body.clone())).await {
-                Ok(Ok(status)) if status.is_success() => {
-                    set_problem("");
-                    return true;
+                Ok(Ok(response)) if response.status().is_success() => {
+                    // The specification forbids a retry after a partial success.
+                    let (rejected, reason) = otlp::rejected(response.body());
+                    match rejected {
+                        0 => set_problem(""),
+                        _ => set_problem(&format!(
+                            "the collector rejects spans: {:.200}",
+                            reason.replace(char::is_control, " ")
+                        )),
+                    }
+                    return count.saturating_sub(rejected);
                 }
-                Ok(Ok(status)) => {
+                Ok(Ok(response)) => {
+                    let status = response.status();
                     set_problem(&format!("the collector answers {status}"));
                     if !matches!(status.as_u16(), 429 | 502..=504) {
                         break;
                     }
+                    self.not_before = Instant::now() + retry_after(response.headers()).unwrap_or_default();
                 }
                 Ok(Err(error)) => set_problem(&format!("the collector cannot be reached: {error:#}")),
                 Err(_) => set_problem("the collector does not answer in time"),
             }
         }
-        false
+        0
     }
 
-    async fn post(&self, mut body: Bytes) -> Result<StatusCode> {
+    async fn post(&self, mut body: Bytes) -> Result<Response<Bytes>> {
         let mut request =
             Request::post(&self.settings.url).header(header::CONTENT_TYPE, "application/x-protobuf");
         if self.settings.gzip {
@@ -212,9 +234,20 @@ impl Exporter {
         }
         let mut request = request.body(body)?;
         request.headers_mut().extend(self.settings.headers.clone());
-        let response = self.client.send(request).await?;
-        Ok(response.status())
+        let (head, body) = self.client.send(request).await?.into_parts();
+        let body = axum::body::to_bytes(body, RESPONSE_MAX).await.unwrap_or_default();
+        Ok(Response::from_parts(head, body))
     }
+}
+
+/// The wait that `Retry-After` asks for, as seconds or as a date.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let value = headers.get(header::RETRY_AFTER)?.to_str().ok()?;
+    let wait = value.parse().ok().map(Duration::from_secs).or_else(|| {
+        let date = jiff::fmt::rfc2822::parse(value).ok()?.timestamp();
+        date.duration_since(jiff::Timestamp::now()).try_into().ok()
+    })?;
+    Some(wait.min(RETRY_AFTER_MAX))
 }
 
 fn trust(settings: &Settings) -> Result<Trust> {
@@ -238,4 +271,74 @@ fn trust(settings: &Settings) -> Result<Trust> {
         chain,
         key.context("OTEL_EXPORTER_OTLP_CLIENT_KEY names no key in PEM")?,
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use axum::response::IntoResponse as _;
+    use http::StatusCode;
+
+    use super::*;
+
+    /// An exporter whose collector counts the requests and gives each the same response.
+    async fn exporter(status: StatusCode, body: &'static [u8]) -> (Exporter, Arc<AtomicU64>) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let requests = Arc::new(AtomicU64::new(0));
+        let counted = Arc::clone(&requests);
+        let collector = axum::Router::new().fallback(move || async move {
+            counted.fetch_add(1, Ordering::Relaxed);
+            (status, [(header::RETRY_AFTER, "60")], body).into_response()
+        });
+        tokio::spawn(axum::serve(listener, collector).into_future());
+        let settings = Settings::read(&|name| (name == "OTEL_EXPORTER_OTLP_ENDPOINT").then(|| url.clone()));
+        let exporter = Exporter {
+            settings: settings.unwrap().unwrap(),
+            client: Client::new(Trust::none("")).unwrap(),
+            spans: mpsc::channel(1).1,
+            not_before: Instant::now(),
+        };
+        (exporter, requests)
+    }
+
+    /// One test, because the exporter's problem is global.
+    #[tokio::test]
+    async fn partial_success_and_retry_after_are_honoured() {
+        let stop = CancellationToken::new();
+        // partial_success { rejected_spans: 3, error_message: "too old" }
+        let (mut partial, requests) = exporter(StatusCode::OK, b"\x0a\x0b\x08\x03\x12\x07too old").await;
+        assert_eq!(partial.export(Bytes::new(), 5, &stop).await, 2);
+        assert_eq!(problem(), "the collector rejects spans: too old");
+        assert_eq!(requests.load(Ordering::Relaxed), 1);
+
+        let (mut whole, _) = exporter(StatusCode::OK, b"{}").await;
+        assert_eq!(whole.export(Bytes::new(), 5, &stop).await, 5);
+        assert_eq!(problem(), "");
+
+        // A stopping replica drops its batches instead of waiting, and sends nothing in the meantime.
+        stop.cancel();
+        let (mut throttled, requests) = exporter(StatusCode::TOO_MANY_REQUESTS, b"").await;
+        let began = Instant::now();
+        for _ in 0..2 {
+            assert_eq!(throttled.export(Bytes::new(), 5, &stop).await, 0);
+        }
+        assert_eq!(requests.load(Ordering::Relaxed), 1);
+        assert!(throttled.not_before >= began + Duration::from_secs(60));
+    }
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_and_has_a_limit() {
+        for (value, expected) in [
+            ("7", Some(Duration::from_secs(7))),
+            ("18446744073709551615", Some(RETRY_AFTER_MAX)),
+            ("Fri, 01 Jan 2100 00:00:00 GMT", Some(RETRY_AFTER_MAX)),
+            ("Sun, 06 Nov 1994 08:49:37 GMT", None),
+            ("soon", None),
+        ] {
+            let headers = HeaderMap::from_iter([(header::RETRY_AFTER, value.parse().unwrap())]);
+            assert_eq!(retry_after(&headers), expected, "{value}");
+        }
+    }
 }
