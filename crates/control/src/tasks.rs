@@ -1,6 +1,7 @@
 //! The calls about tasks. `agent` chooses a task's next step, `driver` takes it, and `loops/tasks.rs` starts drivers.
 
 mod agent;
+mod answer;
 mod driver;
 
 use std::time::Duration;
@@ -75,6 +76,9 @@ impl Control {
                 "give a JSON Schema of the tool's input",
             ));
         }
+        if !given.schema.is_empty() {
+            crate::base::json::check("schema", given.schema.as_bytes())?;
+        }
         let (name, description, target) = match (given.job, given.run) {
             (Some(job), None) => {
                 let job = self
@@ -122,16 +126,19 @@ impl Control {
                 ));
             }
         };
-        let name = name.replace(|one: char| !one.is_ascii_alphanumeric() && one != '-', "_");
         Ok(Tool {
-            name,
+            name: agent::function_name(&name),
             description,
             schema: given.schema,
             target: Some(target),
         })
     }
 
-    pub(crate) async fn start_task(
+    /// Accepts a task, which this replica will drive.
+    ///
+    /// # Errors
+    /// When the model or a tool is unknown or invalid, or a limit is reached.
+    pub async fn start_task(
         &self,
         caller: &Caller,
         request: wire::StartTaskRequest,

@@ -288,12 +288,12 @@ impl Cluster {
             timings: self.timings,
             limits: Limits::default(),
         };
-        let has_schedules = self.load.schedules;
+        let load = self.load;
         let opening = async move {
             let replica = Replica::open(config, engine, port).await?;
             let control = Control::start(control_config, replica.clone(), keys);
             replica.start();
-            drop(has_schedules.then(|| platform::spawn(control.clone().run_schedules())));
+            load.start_loops(&control);
             Ok::<_, OpenError>(Running { replica, control })
         };
         platform::scope_sync(life.tag(), || platform::spawn(opening))

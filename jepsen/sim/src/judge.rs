@@ -187,6 +187,7 @@ pub(crate) fn names(workload: Workload) -> Vec<&'static str> {
             ..Load::default()
         },
         Workload::Schedule => return palyra_jepsen_check::schedule::CHECKS.to_vec(),
+        Workload::Task => return crate::tasks::CHECKS.to_vec(),
         other => other.draw(),
     };
     let parts: [(bool, &[&str]); 8] = [

@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
-use palyra_control::Timings;
+use palyra_control::{Control, Timings};
+use palyra_platform as platform;
 
-use crate::chance;
+use crate::{chance, provider};
 
 /// A workload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -33,6 +34,8 @@ pub(crate) enum Workload {
     Failover,
     /// A thousand schedules through fifty changes of leader, jumps of clocks and a stop; it brings its own faults
     Schedule,
+    /// Tasks that call an unreliable model provider within a budget, and start jobs
+    Task,
     /// Some of all of it, drawn by the seed
     #[default]
     Mix,
@@ -62,6 +65,22 @@ pub(crate) struct Load {
     pub(crate) replaced: bool,
     /// Whether replicas fire schedules. The state is large then, so its invariants are checked only at the end.
     pub(crate) schedules: bool,
+    /// Whether replicas drive tasks and call the simulated model provider.
+    pub(crate) tasks: bool,
+}
+
+impl Load {
+    /// Starts the background loops of a replica that only some workloads need.
+    pub(crate) fn start_loops(self, control: &Control) {
+        if self.schedules {
+            drop(platform::spawn(control.clone().run_schedules()));
+        }
+        if self.tasks {
+            control.call_providers_with(provider::client());
+            drop(platform::spawn(control.clone().run_tasks()));
+            drop(platform::spawn(control.clone().keep_model_calls()));
+        }
+    }
 }
 
 impl Workload {
@@ -119,6 +138,11 @@ impl Workload {
                 schedules: true,
                 ..calm
             },
+            Workload::Task => Load {
+                nodes: 1,
+                tasks: true,
+                ..calm
+            },
             Workload::Mix => mix(),
         }
     }
@@ -164,6 +188,7 @@ fn mix() -> Load {
         readers: some(40, 1),
         replaced: false,
         schedules: false,
+        tasks: false,
     }
 }
 
@@ -192,6 +217,7 @@ mod tests {
                 Workload::Membership => assert!(load.replaced),
                 Workload::Failover => assert!(load.steady > 0),
                 Workload::Schedule => assert!(load.schedules && load.nodes > 0),
+                Workload::Task => assert!(load.tasks && load.nodes > 0),
                 Workload::Registry | Workload::Mix => {}
             }
         }

@@ -65,11 +65,19 @@ fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
         Workload::Dispatch => &[DISPATCHES],
         Workload::Journal => &[PAIRING, DISPATCHES, WATCH],
         Workload::Schedule => &[&["slot-fired", "slot-queued", "slot-skipped", "firing-repeated"]],
+        Workload::Task => &[TASKS],
         Workload::Watch => &[WATCH],
         Workload::Mix => &[PAIRING, REVOCATION, LEASES, DISPATCHES, WATCH],
     }
 }
 
+const TASKS: &[&str] = &[
+    "task-succeeded",
+    "task-answer-incomplete",
+    "task-taken-over-in-job",
+    "task-over-budget",
+    "model-call-lost",
+];
 const PAIRING: &[&str] = &["code-raced", "approval-raced"];
 const REVOCATION: &[&str] = &[
     "revoked-was-refused",
@@ -158,18 +166,19 @@ impl Reached {
 
     /// What so many seeds had to reach, and did not.
     pub(crate) fn missing(&self, workload: Workload, seeds: u64) -> Vec<&'static str> {
-        let follows_plan = workload != Workload::Schedule;
-        let needed = if seeds >= MANY_SEEDS && follows_plan {
+        // These workloads have none of the register clients, which reach the common paths.
+        let has_clients = !matches!(workload, Workload::Schedule | Workload::Task);
+        let needed = if seeds >= MANY_SEEDS && has_clients {
             NEEDED
         } else {
             &[]
         };
-        let load = if seeds >= MANY_SEEDS || !follows_plan {
+        let load = if seeds >= MANY_SEEDS || workload == Workload::Schedule {
             by_load(workload)
         } else {
             &[]
         };
-        let rare = if seeds >= VERY_MANY_SEEDS && follows_plan {
+        let rare = if seeds >= VERY_MANY_SEEDS && has_clients {
             RARE
         } else {
             &[]

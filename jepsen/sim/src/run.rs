@@ -32,6 +32,7 @@ use crate::revocation;
 use crate::runs;
 use crate::schedules;
 use crate::setup::Setup;
+use crate::tasks;
 use crate::watchers::Watcher;
 use crate::workers;
 use crate::world::{Life, World};
@@ -57,6 +58,8 @@ pub(crate) async fn whole(world: &'static World, setup: Setup, workload: Workloa
     {
         if cluster.load.schedules {
             schedules::live(&cluster, devices.nodes[0]).await;
+        } else if cluster.load.tasks {
+            tasks::live(&cluster, devices.nodes[0]).await;
         } else {
             live(&cluster, devices).await;
         }
@@ -232,7 +235,7 @@ async fn last_words(cluster: &Cluster, watchers: Vec<Watcher>) {
 }
 
 /// Starts whoever is dead: a fault that was armed may strike late.
-async fn keep_up(cluster: Rc<Cluster>) {
+pub(crate) async fn keep_up(cluster: Rc<Cluster>) {
     loop {
         cluster.start_all().await;
         platform::sleep(Duration::from_millis(200)).await;
@@ -247,7 +250,7 @@ async fn ended(cluster: &Cluster, tasks: Vec<JoinHandle<()>>) {
     }
 }
 
-async fn finish_change(cluster: &Cluster) {
+pub(crate) async fn finish_change(cluster: &Cluster) {
     let end = platform::now() + SETTLE;
     while cluster.changing.get() {
         if platform::now() > end {

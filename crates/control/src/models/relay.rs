@@ -411,7 +411,7 @@ impl Relay<'_> {
     /// Why the reservation cannot hold so many tokens, even with a further step.
     async fn shortage(&mut self, tokens: u32) -> Result<Option<String>, Error> {
         let (control, call_id, began) = (self.control, self.account.call_id, platform::now());
-        while tokens > self.reserved {
+        while tokens > self.reserved && !palyra_fault::planted("tokens-not-reserved") {
             self.reserved = extend(control, call_id, tokens.saturating_add(self.step - 1)).await?;
             let may_wait = began.elapsed() < CONTENTION.0;
             match control

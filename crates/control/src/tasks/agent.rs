@@ -3,10 +3,16 @@
 use std::collections::VecDeque;
 
 use palyra_openai::{items, text};
-use palyra_state::limits;
+use palyra_state::Digest;
 use palyra_state::schedules::Target;
 use palyra_state::tasks::{Entry, Kind, Spec, Tool};
 use serde_json::{Value, json};
+
+use super::answer;
+use crate::base::json;
+
+/// Bytes of a function's name in the OpenAI API.
+const NAME_MAX: usize = 64;
 
 /// An entry that is to be recorded.
 #[derive(Debug, PartialEq)]
@@ -38,6 +44,49 @@ pub(super) enum Next {
     AwaitResult(String),
 }
 
+/// A form of `name` that every provider accepts for a function: at most 64 letters, digits, `-` and `_`, beginning with
+/// a letter or `_`.
+pub(super) fn function_name(name: &str) -> String {
+    let mut valid = name.replace(|one: char| !one.is_ascii_alphanumeric() && one != '-', "_");
+    if !valid.starts_with(|one: char| one.is_ascii_alphabetic() || one == '_') {
+        valid.insert(0, '_');
+    }
+    if valid.len() > NAME_MAX {
+        let digest = Digest::of(name.as_bytes()).to_string();
+        valid = format!("{valid:.55}_{digest:.8}");
+    }
+    valid
+}
+
+/// The arguments of a function call as a program's input, or why they cannot be one.
+fn arguments_of(function: &Value) -> Result<&str, String> {
+    let given = Some(text(&function["arguments"]).trim()).filter(|given| !given.is_empty());
+    let given = given.unwrap_or("{}");
+    serde_json::from_str::<Value>(given).map_err(|cause| format!("the arguments are no JSON: {cause}"))?;
+    json::check("arguments", given.as_bytes()).map_err(|error| error.to_string())?;
+    Ok(given)
+}
+
+/// The model's message as it is sent back. Providers refuse a history with an invalid function name or with arguments
+/// that are not a JSON object, even if their own model wrote it. The tape keeps the original.
+fn for_history(mut message: Value) -> Value {
+    let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut);
+    for call in calls.into_iter().flatten().filter_map(Value::as_object_mut) {
+        let function = call.entry("function").or_insert(Value::Null);
+        let arguments = match arguments_of(function) {
+            Ok(object) if object.starts_with('{') => object.to_owned(),
+            Ok(other) => format!(r#"{{"input":{other}}}"#),
+            Err(_) => "{}".to_owned(),
+        };
+        if !function.is_object() {
+            *function = json!({});
+        }
+        function["name"] = function_name(text(&function["name"])).into();
+        function["arguments"] = arguments.into();
+    }
+    message
+}
+
 /// The messages so far, and the tool calls that have no result yet.
 fn conversation(tape: &[Entry]) -> (Vec<Value>, VecDeque<Value>) {
     let (mut messages, mut pending) = (Vec::new(), VecDeque::<Value>::new());
@@ -48,11 +97,17 @@ fn conversation(tape: &[Entry]) -> (Vec<Value>, VecDeque<Value>) {
             Kind::ModelAnswer => {
                 let message: Value = serde_json::from_str(&entry.text).unwrap_or_default();
                 pending = items(&message["tool_calls"]).iter().cloned().collect();
-                message
+                for_history(message)
             }
             Kind::ToolResult => {
                 let call = pending.pop_front().unwrap_or_default();
-                json!({"role": "tool", "tool_call_id": call["id"], "content": entry.text})
+                // Some providers refuse an empty message.
+                let content = if entry.text.trim().is_empty() {
+                    "(no output)"
+                } else {
+                    &entry.text
+                };
+                json!({"role": "tool", "tool_call_id": call["id"], "content": content})
             }
             _ => continue,
         });
@@ -73,20 +128,29 @@ pub(super) fn next(model: &str, spec: &Spec, tape: &[Entry]) -> Next {
         .count();
     Next::Record(match (last.kind(), pending.front()) {
         (Kind::Approval, _) => return Next::AwaitApproval(Step::new(Kind::Run, &last.tool, last.text)),
+        (Kind::Job, _) if palyra_fault::planted("job-started-again") && tape.last() != Some(&last) => {
+            Step::new(Kind::ModelError, "", "the job was lost with its driver")
+        }
         (Kind::Job | Kind::Run, _) => return Next::AwaitResult(last.tool),
         // A call before a claim was the earlier driver's, and is recorded and made again.
         (Kind::ModelCall, _) if tape.last() == Some(&last) => return Next::Ask(chat(model, spec, &messages)),
         (Kind::ModelAnswer, None) => Step::new(
             Kind::Succeeded,
             "",
-            messages.last().map_or("", |answer| text(&answer["content"])),
+            messages.last().map(answer::text_of).unwrap_or_default(),
         ),
         // No tool is called whose result the model would never see.
-        _ if turns >= spec.max_turns as usize => Step::new(
-            Kind::Failed,
-            "",
-            format!("the model has no answer after {turns} turns"),
-        ),
+        (kind, _) if turns >= spec.max_turns as usize => {
+            let cause = match kind {
+                Kind::ModelError => format!("the last call failed: {}", last.text),
+                _ => "it still calls tools; raise --max-turns".to_owned(),
+            };
+            Step::new(
+                Kind::Failed,
+                "",
+                format!("the model has no answer after {turns} turns: {cause}"),
+            )
+        }
         (_, Some(call)) => begin(spec, &call["function"]),
         (_, None) => Step::new(Kind::ModelCall, "", model),
     })
@@ -107,41 +171,31 @@ fn chat(model: &str, spec: &Spec, messages: &[Value]) -> Value {
 }
 
 fn begin(spec: &Spec, function: &Value) -> Step {
-    let Some(tool) = spec.tools.iter().find(|tool| function["name"] == tool.name) else {
-        return Step::new(Kind::ToolResult, "", "refused: there is no such tool");
+    // A prompt may name a tool without the `_` that `function_name` puts before a digit.
+    let called = text(&function["name"]);
+    let named = |name: &str| spec.tools.iter().find(|tool| tool.name == name);
+    let Some(tool) = named(called).or_else(|| named(&format!("_{called}"))) else {
+        let names: Vec<_> = spec.tools.iter().map(|tool| tool.name.as_str()).collect();
+        let offered = match names.as_slice() {
+            [] => "this task has no tools".to_owned(),
+            _ => format!("the tools are: {}", names.join(", ")),
+        };
+        let refusal = format!("refused: there is no such tool: \"{called:.100}\"; {offered}");
+        return Step::new(Kind::ToolResult, "", refusal);
     };
-    let arguments = Some(text(&function["arguments"]).trim())
-        .filter(|given| !given.is_empty())
-        .unwrap_or("{}");
-    match (serde_json::from_str::<Value>(arguments), &tool.target) {
-        (Err(cause), _) => Step::new(
-            Kind::ToolResult,
-            &tool.name,
-            format!("refused: the arguments are no JSON: {cause}"),
-        ),
-        (_, Some(Target::Job(_))) => Step::new(Kind::Job, &tool.name, arguments),
-        _ => Step::new(Kind::Approval, &tool.name, arguments),
-    }
-}
-
-/// The entry for a completion. Half an answer must neither count as the result nor call a tool.
-pub(super) fn answered(completion: &Value) -> Step {
-    let choice = &completion["choices"][0];
-    let message = choice["message"].to_string();
-    let cause = match text(&choice["finish_reason"]) {
-        "length" => format!(
-            "the answer was cut: {}",
-            completion[palyra_openai::CUT]
-                .as_str()
-                .unwrap_or("it is too long")
-        ),
-        "content_filter" => "the provider has withheld the answer".to_owned(),
-        _ if message.len() > limits::TAPE_TEXT => {
-            format!("the answer has more than {} bytes", limits::TAPE_TEXT)
+    match (arguments_of(function), &tool.target) {
+        (Err(cause), _) => {
+            // The history does not show these arguments, so the refusal does.
+            let given = text(&function["arguments"]);
+            Step::new(
+                Kind::ToolResult,
+                &tool.name,
+                format!("refused: {cause}; they began with: {given:.200}"),
+            )
         }
-        _ => return Step::new(Kind::ModelAnswer, "", message),
-    };
-    Step::new(Kind::Failed, "", cause)
+        (Ok(arguments), Some(Target::Job(_))) => Step::new(Kind::Job, &tool.name, arguments),
+        (Ok(arguments), _) => Step::new(Kind::Approval, &tool.name, arguments),
+    }
 }
 
 #[cfg(test)]

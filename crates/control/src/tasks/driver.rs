@@ -7,11 +7,12 @@ use palyra_openai::{Request, text};
 use palyra_platform as platform;
 use palyra_state::approvals::{self, GrantState};
 use palyra_state::policy::{self, Principal};
-use palyra_state::tasks::{self, Append, Kind, Spec, Task};
+use palyra_state::tasks::{self, Append, Entry, Kind, Spec, Task};
 use palyra_state::{Digest, Id, Read, dispatch, leases};
 use serde_json::Value;
 
 use super::agent::{self, Next, Step};
+use super::answer;
 use crate::base::error::Error;
 use crate::control::Control;
 use crate::models::Order;
@@ -21,6 +22,8 @@ use crate::policy::enforce::judge_target;
 const RETRY: Duration = Duration::from_millis(500);
 /// The least pause after a model call has failed.
 const BACKOFF: Duration = Duration::from_secs(5);
+/// The pause after an incomplete answer. The provider is up, so it is short.
+const INCOMPLETE_BACKOFF: Duration = Duration::from_secs(1);
 /// Bytes of a program's output that the model gets.
 const RESULT_MAX: usize = 16 * 1024;
 
@@ -67,9 +70,15 @@ impl Control {
             let it = tasks::task(state, id).filter(|it| it.is_open() && it.epoch == epoch)?;
             Some((it, tasks::spec(state, id), tasks::tape(state, id, 0, usize::MAX)))
         };
+        let mut pause = Duration::ZERO;
         while let Some((it, spec, tape)) = self.replica().look(read) {
-            let (work, mut pause) = (it.work.unwrap_or_default(), Duration::ZERO);
+            let work = it.work.unwrap_or_default();
             let step = match agent::next(&it.model, &spec, &tape) {
+                // Only another call waits for the backoff. A task without turns left fails at once.
+                Next::Record(step) if step.kind == Kind::ModelCall => {
+                    platform::sleep(std::mem::take(&mut pause)).await;
+                    step
+                }
                 Next::Record(step) => step,
                 Next::AwaitResult(tool) => Step::new(
                     Kind::ToolResult,
@@ -88,7 +97,7 @@ impl Control {
                     start
                 }
                 Next::Ask(chat) => {
-                    let asked = self.ask_model(&it, &spec, &chat).await;
+                    let asked = self.ask_model(&it, &spec, &chat, &tape).await;
                     let step;
                     (step, pause) = asked.unwrap_or_else(|error| {
                         (Step::new(Kind::ModelError, "", error.to_string()), BACKOFF)
@@ -100,14 +109,24 @@ impl Control {
                 tracing::debug!(task = %id, %error, "a step is proposed again");
                 platform::sleep(RETRY).await;
             }
-            platform::sleep(pause).await;
         }
     }
 
     /// The entry for a model call, and the pause after it.
-    async fn ask_model(&self, it: &Task, spec: &Spec, chat: &Value) -> Result<(Step, Duration), Error> {
-        let request = Request::parse("chat/completions", chat.to_string().as_bytes())
-            .map_err(|error| Error::Internal(error.message))?;
+    async fn ask_model(
+        &self,
+        it: &Task,
+        spec: &Spec,
+        chat: &Value,
+        tape: &[Entry],
+    ) -> Result<(Step, Duration), Error> {
+        let request = match Request::parse("chat/completions", chat.to_string().as_bytes()) {
+            Ok(request) => request,
+            Err(error) => {
+                let cause = format!("the chat cannot be sent to the model: {}", error.message);
+                return Ok((Step::new(Kind::Failed, "", cause), Duration::ZERO));
+            }
+        };
         let order = Order {
             request,
             actor: self.as_replica(),
@@ -123,11 +142,11 @@ impl Control {
             .iter()
             .flat_map(|piece| piece.body.iter().copied())
             .collect();
-        let (answer, head): (Value, _) = (
+        let (response, head): (Value, _) = (
             serde_json::from_slice(&body).unwrap_or_default(),
             pieces.into_iter().next().unwrap_or_default(),
         );
-        let cause = text(&answer["error"]["message"]);
+        let cause = text(&response["error"]["message"]);
         Ok(
             match head
                 .headers
@@ -138,7 +157,11 @@ impl Control {
                     Step::new(Kind::ModelError, "", cause),
                     BACKOFF.max(Duration::from_secs(seconds)),
                 ),
-                None if head.status == 200 => (agent::answered(&answer), Duration::ZERO),
+                None if head.status == 200 => match answer::step_for(&response, tape) {
+                    step if step.kind == Kind::ModelError => (step, INCOMPLETE_BACKOFF),
+                    step => (step, Duration::ZERO),
+                },
+                // The relay advises no retry, so the error lasts.
                 None => (Step::new(Kind::Failed, "", cause), Duration::ZERO),
             },
         )

@@ -29,6 +29,7 @@ mod requests;
 mod revocation;
 mod sessions;
 mod support;
+mod tasks;
 mod tokens;
 mod viewers;
 mod workers;

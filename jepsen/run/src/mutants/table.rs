@@ -95,6 +95,18 @@ const fn schedule(
     }
 }
 
+/// The mix has no tasks either.
+const fn task(
+    named: (&'static str, &'static str),
+    breaks: &'static str,
+    checks: &'static [&'static str],
+) -> Mutant {
+    Mutant {
+        options: &["--workload", "task"],
+        ..sim(named, breaks, ("task", "kill"), checks)
+    }
+}
+
 const fn real(
     named: (&'static str, &'static str),
     breaks: &'static str,
@@ -406,6 +418,21 @@ const OWN: &[Mutant] = &[
         "Every slot that was missed starts",
         "power",
         &["schedule.newest-only"],
+    ),
+    task(
+        ("P22", "any-finish-is-complete"),
+        "A task takes an answer with an unknown finish reason for complete",
+        &["task.whole-answer"],
+    ),
+    task(
+        ("P23", "job-started-again"),
+        "A task's new driver starts the running job again",
+        &["task.job-once"],
+    ),
+    task(
+        ("P24", "tokens-not-reserved"),
+        "The relay passes on tokens that the budget has no room for",
+        &["model.within-budget"],
     ),
 ];
 
