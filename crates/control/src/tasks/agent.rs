@@ -2,13 +2,12 @@
 
 use std::collections::VecDeque;
 
-use palyra_openai::{items, text};
+use palyra_openai::{items, text, text_of};
 use palyra_state::Digest;
 use palyra_state::schedules::Target;
 use palyra_state::tasks::{Entry, Kind, Spec, Tool};
 use serde_json::{Value, json};
 
-use super::answer;
 use crate::base::json;
 
 /// Bytes of a function's name in the OpenAI API.
@@ -137,7 +136,10 @@ pub(super) fn next(model: &str, spec: &Spec, tape: &[Entry]) -> Next {
         (Kind::ModelAnswer, None) => Step::new(
             Kind::Succeeded,
             "",
-            messages.last().map(answer::text_of).unwrap_or_default(),
+            messages
+                .last()
+                .map(|answer| text_of(&answer["content"]))
+                .unwrap_or_default(),
         ),
         // No tool is called whose result the model would never see.
         (kind, _) if turns >= spec.max_turns as usize => {

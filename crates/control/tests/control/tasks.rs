@@ -268,7 +268,16 @@ async fn lasting_provider_error_fails_the_task_at_once_with_its_cause() {
             fails(400, json!({"message": "too many images"})),
             "too many images",
         ),
-        (fails(422, json!({"message": "unknown field"})), "unknown field"),
+        (
+            fails(200, json!({"message": "longer than the context", "code": 400})),
+            "longer than the context",
+        ),
+        (
+            fails(429, json!({"message": "no credit", "code": "insufficient_quota"})),
+            "no credit",
+        ),
+        (fails(404, json!({"message": "the model is retired"})), "retired"),
+        (fails(401, json!({"message": "bad key"})), "401"),
     ] {
         let end = fixture.run(vec![reply, done()], 20).await;
         assert!(end.starts_with("failed") && end.contains(cause), "{end}");

@@ -285,7 +285,7 @@ impl Provider {
             .json(&discovery.token_endpoint, authorization, Some(form.to_string()));
         // The visitor sees the provider's description of an error, which may quote the request.
         tokens.await.map_err(|error| match &secret {
-            Some(secret) => anyhow!(redact(&format!("{error:#}"), secret)),
+            Some(secret) => anyhow!(palyra_openai::redact(&format!("{error:#}"), &[secret])),
             None => error,
         })
     }
@@ -343,20 +343,6 @@ fn client_secret(config: &OidcSection) -> anyhow::Result<Option<String>> {
         path.display()
     );
     Ok(Some(text.trim().to_owned()))
-}
-
-/// Replaces each word that holds a part of `secret`, which may have been encoded or cut short.
-fn redact(text: &str, secret: &str) -> String {
-    let parts = || secret.as_bytes().windows(secret.len().min(8));
-    let quotes_secret = |word: &str| {
-        parts()
-            .filter_map(|part| str::from_utf8(part).ok())
-            .any(|part| word.contains(part))
-    };
-    let words = text
-        .split(' ')
-        .map(|word| if quotes_secret(word) { "[redacted]" } else { word });
-    words.collect::<Vec<_>>().join(" ")
 }
 
 /// Base64 as URLs and tokens have it.
