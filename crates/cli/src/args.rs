@@ -42,8 +42,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Cluster",
         &[
-            "cluster", "backup", "console", "ca", "operator", "policy", "token", "session", "journal",
-            "search",
+            "cluster", "backup", "console", "ca", "operator", "policy", "limit", "token", "session",
+            "journal", "search",
         ],
     ),
     ("Diagnosis", &["doctor", "top", "debug"]),
@@ -147,6 +147,9 @@ pub(crate) enum Command {
     /// Who may use which capability or tool on which nodes
     #[command(subcommand, alias = "policies")]
     Policy(crate::policy::Verb),
+    /// Rate limits, and each operator's share of the cluster
+    #[command(subcommand, alias = "limits")]
+    Limit(crate::limit::Verb),
     /// Credentials that tools use and never see
     #[command(subcommand, alias = "secrets")]
     Secret(crate::secret::Verb),

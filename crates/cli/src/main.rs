@@ -28,6 +28,7 @@ mod job;
 mod journal;
 mod known;
 mod lease;
+mod limit;
 mod login;
 mod man;
 mod model;
@@ -142,6 +143,7 @@ async fn run(cli: Cli) -> Result {
         Command::Grant(verb) => grant::run(&global, verb).await,
         Command::Egress(verb) => egress::run(&global, verb).await,
         Command::Journal(verb) => journal::run(&global, verb).await,
+        Command::Limit(verb) => limit::run(&global, verb).await,
         Command::Operator(verb) => operator::run(&global, verb).await,
         Command::Policy(verb) => policy::run(&global, verb).await,
         Command::Secret(verb) => secret::run(&global, verb).await,

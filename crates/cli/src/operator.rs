@@ -2,6 +2,7 @@
 
 pub(crate) mod admins;
 pub(crate) mod certificates;
+mod forget;
 
 use std::path::PathBuf;
 
@@ -68,6 +69,11 @@ pub(crate) enum Verb {
         #[arg(long, default_value = "", hide_default_value = true)]
         reason: String,
     },
+    /// Frees the places of removed people of the company sign-in; they stay locked out
+    #[command(
+        after_help = "Example:\n  palyra operator forget anna_example.com\n  palyra operator forget --removed"
+    )]
+    Forget(forget::Forget),
     /// Lets a removed person of the company sign-in sign in again
     #[command(after_help = "Example:\n  palyra operator restore anna_example.com")]
     Restore {
@@ -136,6 +142,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         }
         Verb::RevokeCertificate(revoke) => certificates::revoke(global, &session.client, revoke).await?,
         Verb::Add(add) => add_operator(global, &session, add).await?,
+        Verb::Forget(which) => forget::run(global, &session.client, which).await?,
         Verb::Restore { name, reason } => {
             let request = RestoreOperatorRequest {
                 request_id: global.request_id(),

@@ -22,6 +22,7 @@ pub mod error;
 mod events;
 mod follow;
 pub mod ids;
+mod limits;
 mod models;
 mod mutations;
 pub mod plane;

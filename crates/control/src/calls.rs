@@ -3,6 +3,7 @@
 //! The kinds: `unary` has one answer; `local` too, and works without a quorum; `stream` has many answers; `duplex` has
 //! many requests as well. Invariant: the caller is admitted before the request is looked at.
 
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use palyra_state::access::Role;
@@ -11,6 +12,7 @@ use prost::Message;
 use crate::base::caller::{Answers, Origin};
 use crate::base::error::Error;
 use crate::base::viewer;
+use crate::components::pools::Permit;
 use crate::control::Control;
 
 /// Admits the caller, and answers the request `Q` with `A`.
@@ -40,12 +42,22 @@ pub trait Router {
     );
 }
 
+/// Keeps a permit for as long as a stream is open.
+fn holding<A: 'static>(permit: Option<Permit>, answers: Answers<A>) -> Answers<A> {
+    let held = answers.map(move |answer| {
+        let _ = &permit;
+        answer
+    });
+    held.boxed()
+}
+
 macro_rules! route {
     ($router:ident, $path:expr, $role:ident, unary, $method:ident) => {
         $router.unary($path, |control, origin, request| {
             Box::pin(async move {
                 let answer = async {
                     let caller = control.admit_operator(&origin.peer, Role::$role)?;
+                    let _permit = control.enter_call(&caller, stringify!($method))?;
                     let reply = control.$method(&caller, request).await?;
                     Ok::<_, Error>(viewer::redact(&caller, reply))
                 };
@@ -65,16 +77,19 @@ macro_rules! route {
     ($router:ident, $path:expr, $role:ident, stream, $method:ident) => {
         $router.stream($path, |control, origin, request| {
             Box::pin(async move {
-                control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
-                control.noted(&origin, $path, control.$method(origin.clone(), request).await)
+                let caller = control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
+                let permit = control.enter_call(&caller, stringify!($method))?;
+                let answers = control.noted(&origin, $path, control.$method(origin.clone(), request).await)?;
+                Ok(holding(permit, answers))
             })
         })
     };
     ($router:ident, $path:expr, $role:ident, duplex, $method:ident) => {
         $router.duplex($path, |control, origin, requests| {
             Box::pin(async move {
-                control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
-                Ok(control.$method(origin, requests))
+                let caller = control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
+                let permit = control.enter_call(&caller, stringify!($method))?;
+                Ok(holding(permit, control.$method(origin, requests)))
             })
         })
     };
@@ -121,6 +136,7 @@ calls! {
         AddOperator           Admin    unary  add_operator;
         RemoveOperator        Admin    unary  remove_operator;
         RestoreOperator       Admin    unary  restore_operator;
+        ForgetOperator        Admin    unary  forget_operator;
         RenewCertificate      Viewer   unary  renew_operator;
         ConfirmCertificate    Viewer   unary  confirm_certificate;
         RevokeCertificate     Admin    unary  revoke_operator_certificate;
@@ -204,6 +220,10 @@ calls! {
         Verify                Viewer   unary  verify_journal;
         GetRetention          Viewer   unary  get_retention;
         SetRetention          Admin    unary  set_retention;
+    }
+    "palyra.limit.v1.LimitService" {
+        ListLimits            Viewer   unary  list_limits;
+        SetLimit              Admin    unary  set_limit;
     }
     "palyra.model.v1.ModelService" {
         CallModel             Viewer   stream call_model;

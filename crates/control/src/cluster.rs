@@ -76,6 +76,7 @@ impl Control {
                 .chain(crate::backup::warning(&view, self.now_ms(&view)))
                 .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())
+                .chain(crate::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
                 .chain(crate::journal::retention::warnings(&view, self.now_ms(&view)))

@@ -20,6 +20,7 @@ pub(crate) mod outbox;
 pub(crate) mod outputs;
 pub(crate) mod peer_messages;
 pub(crate) mod polled;
+pub(crate) mod pools;
 pub(crate) mod process;
 pub(crate) mod readers;
 pub(crate) mod registry;

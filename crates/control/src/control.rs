@@ -5,6 +5,7 @@
 //! known is said to be unknown; what a caller reads after its own write contains the write.
 
 mod level;
+mod screen;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -38,6 +39,7 @@ use crate::components::marks::Marks;
 use crate::components::model_calls::ModelCalls;
 use crate::components::outputs::Outputs;
 use crate::components::polled::Polled;
+use crate::components::pools::Pools;
 use crate::components::process;
 use crate::components::readers::Readers;
 use crate::components::registry::Registry;
@@ -108,6 +110,7 @@ struct Inner {
     policies: Policies,
     exchanges: Exchanges,
     polled: Polled,
+    pools: Pools,
     process: process::Slot,
     authorities: Authorities,
     minting: Semaphore,
@@ -181,6 +184,7 @@ impl Control {
                 policies: Policies::new(),
                 exchanges: Exchanges::new(limits.exchanges, limits.exchanges_per_source),
                 polled: Polled::default(),
+                pools: Pools::new(&limits),
                 process: process::Slot::new(),
                 authorities: Authorities::new(vault),
                 minting: Semaphore::new(limits.minting),
@@ -458,6 +462,12 @@ impl Control {
         if self.disk().refuses(&envelope.command) {
             return Err(Refusal::DiskFull.into());
         }
+        if self.needs_screening(&envelope)
+            && let Some(repeated) = Box::pin(self.screen(&envelope)).await?
+        {
+            return Ok(repeated);
+        }
+        let actor = envelope.actor.clone();
         let committed = self
             .replica()
             .propose(envelope)
@@ -471,7 +481,7 @@ impl Control {
                     Error::invalid("request", "it is too large for one log entry", "send less")
                 }
             })?;
-        let reply = committed.reply?;
+        let reply = committed.reply.map_err(|reject| self.refused(&actor, reject))?;
         let info = WriteInfo {
             index: committed.index,
             served_by: self.replica_id(),

@@ -79,8 +79,10 @@ impl Control {
         };
         self.applied(written.receipt).await?;
         let id = submitted.dispatch_id;
+        // A caller that has its share of waiting calls gets the job as it is now.
+        let permit = (request.wait_ms > 0).then(|| self.pools().waits.take(self.holder_of(caller)));
         let view = match request.wait_ms {
-            0 => self.replica().view(),
+            _ if !matches!(permit, Some(Ok(_))) => self.replica().view(),
             // The dispatch is committed: an answer without its end is better than an error that looks like a refusal.
             wait_ms => self.wait_for(id, wait_ms, None).await.unwrap_or_else(|error| {
                 tracing::debug!(dispatch = %id, %error, "the wait for a dispatch was cut short");

@@ -205,7 +205,10 @@ impl Control {
         };
         let (identity, node) = match &who {
             Who::Node { device_id, .. } => (device_id.to_string(), Some(*device_id)),
-            Who::Operator { peer, .. } => (peer.id.id().to_owned(), None),
+            Who::Operator { peer, .. } => (
+                self.holder_of(&self.admit_operator_local(peer)?).to_string(),
+                None,
+            ),
         };
         if let Some(after) = request.after {
             self.reached(after).await?;

@@ -122,7 +122,7 @@ impl Control {
         if self.is_draining() {
             return Err(Error::Unavailable { leader_hint: None });
         }
-        let (reader, writer) = self.model_calls().join(key, is_retry)?;
+        let (reader, writer) = self.model_calls().join(key, is_retry);
         if let Some(writer) = writer {
             platform::spawn(Box::pin(relay::run(self.clone(), key, order, writer))).detach();
         }

@@ -32,6 +32,7 @@ package!(pairing, "palyra.pairing.v1");
 package!(peer, "palyra.peer.v1");
 package!(policy, "palyra.policy.v1");
 package!(schedule, "palyra.schedule.v1");
+package!(limit, "palyra.limit.v1");
 package!(model, "palyra.model.v1");
 package!(task, "palyra.task.v1");
 package!(vault, "palyra.vault.v1");

@@ -6,6 +6,7 @@ mod calls;
 mod histogram;
 mod journal;
 mod otlp;
+mod pools;
 mod process;
 mod settings;
 mod traces;
@@ -209,6 +210,7 @@ impl Process for Observer {
             &self.config.replica.data_dir,
         );
         calls::write(&mut page);
+        pools::write(&mut page, &self.control);
         traces::write(&mut page);
         page.0
     }

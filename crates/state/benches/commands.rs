@@ -50,6 +50,8 @@ fn prepared(name: &str) -> &'static Case {
 #[bench::access_open_session("access.open_session")]
 #[bench::access_company_sign_in("access.company_sign_in")]
 #[bench::access_restore_operator("access.restore_operator")]
+#[bench::access_forget_operator("access.forget_operator")]
+#[bench::access_set_limit("access.set_limit")]
 #[bench::access_revoke_token("access.revoke_token")]
 #[bench::access_remove_operator("access.remove_operator")]
 #[bench::access_set_role("access.set_role")]

@@ -6,11 +6,15 @@
 //! decisions of one that is removed or loses the role.
 
 mod company;
+mod delegates;
 pub(crate) mod owner;
+mod places;
 mod rules;
 mod tokens;
 
 pub use company::{CompanyIdentity, CompanySignIn, RestoreOperator, company_operator};
+pub use delegates::is_delegated;
+pub use places::{ForgetOperator, Lockout, Places, places};
 pub use rules::last_admin_certificate;
 pub(crate) use rules::{active, admit, apply, is_last_admin};
 pub use tokens::{
@@ -22,6 +26,7 @@ pub(crate) use tokens::{check_issuer, revoke_children};
 pub use crate::commands::access::{Action, Command};
 use crate::identity::NewCertificate;
 use crate::read::Read;
+pub use crate::shares::SetLimit;
 use crate::tables;
 
 /// What an operator may do. Each role includes the ones below it; greater is more.

@@ -216,6 +216,8 @@ fn access_is_known(action: &access::Action) -> bool {
         access::Action::RemoveOperator(_)
         | access::Action::RestoreOperator(_)
         | access::Action::RecoverAdmin(_)
+        | access::Action::ForgetOperator(_)
+        | access::Action::SetLimit(_)
         | access::Action::RevokeToken(_)
         | access::Action::OpenSession(_) => true,
     }

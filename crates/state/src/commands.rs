@@ -151,6 +151,8 @@ commands! {
         // The replica vouches for the provider's signature.
         11 CompanySignIn(_) "access.company_sign_in" 4 Always, Need::Replica;
         12 RestoreOperator(_) "access.restore_operator" 4 Always, Need::Issuer;
+        20 ForgetOperator(_) "access.forget_operator" 5 Always, Need::Role(Role::Admin);
+        21 SetLimit(_) "access.set_limit" 5 Always, Need::Role(Role::Admin);
     }
     12 Identity identity {
         1 RevokeDevice(_) "identity.revoke_device" 3 Always, Need::Role(Role::Operator);

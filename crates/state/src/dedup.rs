@@ -101,11 +101,11 @@ fn remembers(r: &dyn Read, envelope: &Envelope) -> bool {
 
 /// Whether a refusal is remembered. A report from an ended session is not: the node attaches again and sends
 /// it anew, under the same id, from its new session.
-/// Nor is a stale verdict: the replica evaluates again.
+/// Nor is a stale verdict: the replica evaluates again. Nor is an exceeded rate: the client retries later.
 fn is_final(answer: &Result<Reply, Reject>) -> bool {
     !matches!(
         answer.as_ref().map_err(Reject::kind),
-        Err(Code::EpochStale | Code::SessionStale | Code::VerdictStale)
+        Err(Code::EpochStale | Code::SessionStale | Code::VerdictStale | Code::JobRateExceeded)
     )
 }
 

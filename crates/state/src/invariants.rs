@@ -11,6 +11,7 @@ mod leases;
 mod models;
 mod people;
 mod schedules;
+mod shares;
 mod steps;
 mod tasks;
 mod trust;
@@ -87,6 +88,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     workers::check(r, &mut findings);
     leases::check(r, &mut findings);
     schedules::check(r, &mut findings);
+    shares::check(r, &mut findings);
     models::check(r, &mut findings);
     tasks::check(r, &mut findings);
     vault::check(r, &mut findings);

@@ -39,6 +39,7 @@ mod read;
 mod reject;
 pub mod reply;
 pub mod schedules;
+pub mod shares;
 pub mod tables;
 pub mod tasks;
 mod txn;

@@ -137,10 +137,27 @@ pub const JOIN_TOKEN_TTL_MAX: u64 = DAY;
 /// Shortest life of a join token.
 pub const JOIN_TOKEN_TTL_MIN: u64 = 30 * SECOND;
 
-/// Operators, removed ones included.
+/// Percent that one operator may hold of what the other operators leave free of a pool. It is high because one
+/// operator often drives a whole fleet.
+pub const SHARE_PERCENT: u32 = 75;
+/// The same for an admin.
+pub const ADMIN_SHARE_PERCENT: u32 = 90;
+/// Percent of each pool that only admins may use, however many other operators hold their shares.
+pub const ADMIN_RESERVE_PERCENT: u32 = 5;
+/// Principals that have a limit of their own. Each job and run reads all of them.
+pub const PRINCIPAL_LIMITS: usize = 256;
+/// Largest count of a rate: in a period of one second, each takes a whole microsecond.
+pub const RATE_COUNT_MAX: u32 = 1_000_000;
+
+/// Operators, removed ones included. From level 5 on: so many with certificates, and as many people of the company
+/// sign-in.
 pub const OPERATORS: usize = 1_000;
-/// API tokens of one operator, and as many browser sessions.
+/// Forgotten people, who stay locked out. None is ever evicted: a full table refuses another.
+pub const FORGOTTEN: usize = 100_000;
+/// API tokens of one operator, and as many browser sessions. From level 5 on: as many again that its tokens made.
 pub const TOKENS: usize = 100;
+/// Longest chain of tokens and sessions that made each other: all that one operator can have.
+pub const TOKEN_CHAIN: usize = 4 * TOKENS;
 /// Shortest life of a token.
 pub const TOKEN_TTL_MIN: u64 = SECOND;
 /// Longest life of a token.

@@ -16,7 +16,7 @@ use crate::ids::Id;
 use crate::read::{Read, Visit};
 use crate::{
     access, approvals, backup, ca, cluster, dedup, dispatch, egress, fleet, identity, journal, leases, meta,
-    models, nodes, pairing, policy, schedules, tasks, vault,
+    models, nodes, pairing, policy, schedules, shares, tasks, vault,
 };
 
 /// Declares each table as a constant, and lists all of them in [`ALL`].
@@ -273,6 +273,18 @@ tables! {
     0xBC JOURNAL_RETENTION "journal_retention": journal::Retention;
     /// The ledger of each class of journal rows, by the number of the class.
     0xBD JOURNAL_LEDGERS "journal_ledgers": journal::Ledger;
+    /// What each operator holds of a pool, by (pool, operator).
+    0xC4 SHARES "shares": shares::Held;
+    /// The limits that an admin has set.
+    0xC5 LIMITS "limits": shares::Limits;
+    /// Token buckets of the rate of jobs by (principal of the limit, principal that is counted).
+    0xC6 RATE_USAGE "rate_usage": shares::RateUsage;
+    /// Removed people whose place was freed, by name.
+    0xC7 FORGOTTEN "forgotten": access::Operator;
+    /// Their names by the hash of issuer and subject.
+    0xC8 LOCKOUTS "lockouts": access::Lockout;
+    /// Their number.
+    0xC9 FORGOTTEN_TOTAL "forgotten_total": u64;
 }
 
 /// Tags of tables that have few keys by their limits, such as [`crate::limits::DEDUP_MAX`], and that entries look into

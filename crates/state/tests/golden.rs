@@ -34,6 +34,8 @@ mod replies;
 mod retention;
 #[path = "golden/schedules.rs"]
 mod schedules;
+#[path = "golden/shares.rs"]
+mod shares;
 #[path = "golden/tasks.rs"]
 mod tasks;
 #[path = "golden/vault.rs"]
@@ -106,6 +108,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     all.extend(shape_samples());
     leases::records(&mut all);
     policy::samples(&mut all);
+    shares::samples(&mut all);
     vault::samples(&mut all);
     for name in Command::ALL {
         assert!(

@@ -28,6 +28,7 @@ mod props;
 mod requests;
 mod schedules;
 mod scripts;
+mod shares;
 mod tasks;
 mod vault;
 mod workers;

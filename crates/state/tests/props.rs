@@ -50,6 +50,9 @@ fn play(steps: &[Step]) -> World {
     if steps.len().is_multiple_of(16) {
         crate::kit::journal::run_all(&mut world);
     }
+    if steps.len() % 4 == 2 {
+        crate::kit::shares::prepare(&mut world);
+    }
     let mut sent: Vec<Sent> = Vec::new();
     for step in steps {
         world.advance(step.wait);

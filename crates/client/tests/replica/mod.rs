@@ -286,6 +286,13 @@ impl AccessService for Service {
         Err(Status::unimplemented("not in this test"))
     }
 
+    async fn forget_operator(
+        &self,
+        _: Request<access::ForgetOperatorRequest>,
+    ) -> Result<Response<access::ForgetOperatorResponse>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     async fn restore_operator(
         &self,
         _: Request<access::RestoreOperatorRequest>,

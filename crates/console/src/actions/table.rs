@@ -191,6 +191,10 @@ actions! {
         Target::Named("name"), None, [REASON],
         "The person can sign in again, with the role that their groups give."
         "palyra operator restore {name} --reason {reason}" => Back "security";
+    FORGET_OPERATOR "forget-operator" "Forget" "AccessService/ForgetOperator",
+        Target::Named("name"), None, [],
+        "The person leaves this list and frees a place, and stays locked out."
+        "palyra operator forget {name}" => Back "security";
     LOGIN "login" "Sign in a terminal" "TokenService/ApproveLogin",
         Target::None, None, [Input::Given("key"), LOGIN_DIGITS, LOGIN_ROLE, LOGIN_LIFE],
         "The terminal will act as you. Go on only if you ran the command yourself: never with digits you were sent."

@@ -61,6 +61,8 @@ async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
             !own.issue_credentials,
             "sign in with: palyra console --issue-credentials",
         );
+        let forget = action::FORGET_OPERATOR.button(visit, &one.name);
+        let is_locked_out = !is_active && one.company.is_some();
         let added_by = match &one.company {
             Some(person) => text(format!("company sign-in, as {}", person.login)),
             None => actor(&one.created_by),
@@ -75,7 +77,7 @@ async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
             [state(&one.status)],
             [time(good.map(|certificate| certificate.not_after_ms).max().unwrap_or(0))],
             [added_by],
-            [remove.when(is_active), restore.when(!is_active && one.company.is_some())],
+            [remove.when(is_active), restore.when(is_locked_out), forget.when(is_locked_out)],
         ]
     });
     Ok(Section::table(

@@ -7,6 +7,7 @@
 
 mod class;
 pub(crate) mod feed;
+pub(crate) mod limit;
 pub(crate) mod worker;
 
 use std::fmt;
@@ -17,8 +18,9 @@ use palyra_state::Reject;
 pub use class::Class;
 
 use crate::base::error::feed::FeedRefusal;
+use crate::base::error::limit::LimitRefusal;
 use crate::base::error::worker::WorkerRefusal;
-use crate::base::pace::{Pace, SessionRefusal};
+use crate::base::pace::SessionRefusal;
 
 /// Why a request was not done, or is not known to be done.
 #[derive(Debug, Clone, PartialEq)]
@@ -164,6 +166,8 @@ pub enum Refusal {
     Session(SessionRefusal),
     /// What a worker says is not taken in.
     Worker(WorkerRefusal),
+    /// The caller has reached a limit of this replica.
+    Limit(LimitRefusal),
 }
 
 impl Refusal {
@@ -195,6 +199,7 @@ impl Refusal {
             Refusal::Feed(refusal) => refusal.code(),
             Refusal::Session(refusal) => refusal.code(),
             Refusal::Worker(refusal) => refusal.code(),
+            Refusal::Limit(refusal) => refusal.code(),
         }
     }
 
@@ -210,7 +215,7 @@ impl Refusal {
             Refusal::NotYetValid { .. } | Refusal::OtherCluster { .. } | Refusal::NoToken => {
                 Class::Unauthenticated
             }
-            Refusal::DiskFull => Class::Exhausted,
+            Refusal::DiskFull | Refusal::Limit(_) => Class::Exhausted,
             Refusal::Disk { .. } | Refusal::BackupTarget { .. } => Class::Precondition,
             Refusal::NotFound { .. } => Class::NotFound,
             Refusal::Ambiguous { .. } | Refusal::ShownOnce { .. } => Class::Conflict,
@@ -231,7 +236,7 @@ impl Refusal {
         match self {
             Refusal::Feed(refusal) => refusal.is_retryable(),
             Refusal::Session(refusal) => refusal.pace().is_some(),
-            other => matches!(other, Refusal::DiskFull | Refusal::Disk { .. }),
+            other => matches!(other, Refusal::DiskFull | Refusal::Disk { .. } | Refusal::Limit(_)),
         }
     }
 
@@ -288,6 +293,7 @@ impl Refusal {
             Refusal::Feed(refusal) => refusal.next(),
             Refusal::Session(refusal) => refusal.next(),
             Refusal::Worker(refusal) => refusal.next(),
+            Refusal::Limit(refusal) => refusal.next(),
         }
     }
 }
@@ -389,6 +395,7 @@ impl fmt::Display for Refusal {
             Refusal::Feed(refusal) => refusal.fmt(f),
             Refusal::Session(refusal) => refusal.fmt(f),
             Refusal::Worker(refusal) => refusal.fmt(f),
+            Refusal::Limit(refusal) => refusal.fmt(f),
         }
     }
 }
@@ -437,16 +444,8 @@ impl Error {
                 true
             }
             Error::Refused(refusal) => refusal.is_retryable(),
-            Error::Rejected(_) | Error::Invalid { .. } | Error::Internal(_) => false,
-        }
-    }
-
-    /// When to try again, if this replica knows better than the caller.
-    #[must_use]
-    pub fn pace(&self) -> Option<Pace> {
-        match self {
-            Error::Refused(Refusal::Session(refusal)) => refusal.pace(),
-            _ => None,
+            Error::Rejected(_) => self.pace().is_some(),
+            Error::Invalid { .. } | Error::Internal(_) => false,
         }
     }
 
@@ -531,12 +530,6 @@ impl std::error::Error for Error {}
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Error {
         Error::Refused(refusal)
-    }
-}
-
-impl From<WorkerRefusal> for Error {
-    fn from(refusal: WorkerRefusal) -> Error {
-        Error::Refused(Refusal::Worker(refusal))
     }
 }
 

@@ -140,6 +140,21 @@ impl Default for Limits {
     }
 }
 
+/// Lists and searches under way, in all and of one caller. Scans take turns, so a caller's share is also how many of
+/// them others may have to wait for.
+pub const LISTS: (u64, u64) = (2_048, 128);
+/// Streams of the journal, in all and of one caller: as many as one caller may have of events.
+pub const FOLLOWERS: (u64, u64) = (1_024, 64);
+/// Downloads of a run's files, in all and of one caller. Each holds a piece of 256 KiB.
+pub const DOWNLOADS: (u64, u64) = (1_024, 256);
+/// Bodies of HTTP requests that are still arriving, in all and of one caller. Each has at most `limits.message` bytes.
+pub const UPLOADS: (u64, u64) = (1_024, 512);
+/// Live pages of the console, in all and of one caller. Each is rendered at least every five seconds.
+pub const LIVE_PAGES: (u64, u64) = (256, 64);
+/// Model calls that this replica relays, in all and of one caller.
+pub const MODEL_CALLS: (u64, u64) = (1_024, 768);
+/// Bytes of their requests and answers, in all and of one caller.
+pub const MODEL_BYTES: (u64, u64) = (1 << 30, 768 << 20);
 /// Longest wait for the end of a dispatch.
 pub const DISPATCH_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Longest wait for the outcome of a pairing, and for messages of a polling node.

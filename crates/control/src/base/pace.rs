@@ -16,7 +16,30 @@ pub struct Pace {
     pub spread: Duration,
 }
 
+impl Error {
+    /// When to try again, if this replica knows better than the caller.
+    #[must_use]
+    pub fn pace(&self) -> Option<Pace> {
+        match self {
+            Error::Refused(Refusal::Session(refusal)) => refusal.pace(),
+            Error::Refused(Refusal::Limit(refusal)) => refusal.pace(),
+            Error::Rejected(reject) if reject.kind() == palyra_state::Code::JobRateExceeded => Some(
+                Pace::after(Duration::from_millis(reject.args.last()?.parse().ok()?)),
+            ),
+            _ => None,
+        }
+    }
+}
+
 impl Pace {
+    /// Not before so long, and then at once.
+    pub(crate) fn after(after: Duration) -> Pace {
+        Pace {
+            after,
+            spread: Duration::ZERO,
+        }
+    }
+
     /// At once, but not all together.
     #[must_use]
     pub fn spread_over(spread: Duration) -> Pace {

@@ -1,6 +1,5 @@
 //! The model calls that this replica relays, where a repetition finds them; and the seam to providers' sockets.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -16,10 +15,6 @@ use zeroize::Zeroizing;
 
 use crate::base::error::Error;
 
-/// Calls that one replica relays at a time.
-const RUNNING_MAX: usize = 1_024;
-/// Bytes that their requests and answers may take together.
-const MEMORY_MAX: usize = 1 << 30;
 /// How long calls that were cut off may take to settle, and the pause between two looks at them.
 const SETTLING: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 /// How long a finished answer waits for a retry: longer than the pauses of the usual clients.
@@ -70,8 +65,6 @@ pub(crate) struct Progress {
 pub(crate) struct ModelCalls {
     pub(crate) client: OnceLock<ProviderClient>,
     known: Mutex<Known>,
-    /// Bytes that running calls hold.
-    memory: AtomicUsize,
     /// Becomes true when a stopping replica waits for its calls no longer.
     pub(crate) cut_off: watch::Sender<bool>,
 }
@@ -87,35 +80,7 @@ struct Known {
 /// The reader of a call, and its writer if the call is new.
 type Joined = (watch::Receiver<Progress>, Option<watch::Sender<Progress>>);
 
-/// The memory of one call, which is free again when this is dropped.
-pub(crate) struct Share<'a> {
-    all: &'a AtomicUsize,
-    bytes: usize,
-}
-
-impl Share<'_> {
-    /// Whether there is room for so many bytes in all.
-    pub(crate) fn grow_to(&mut self, bytes: usize) -> bool {
-        let more = bytes.saturating_sub(self.bytes);
-        self.bytes += more;
-        self.all.fetch_add(more, Ordering::Relaxed) + more <= MEMORY_MAX
-    }
-}
-
-impl Drop for Share<'_> {
-    fn drop(&mut self) {
-        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
 impl ModelCalls {
-    pub(crate) fn share(&self) -> Share<'_> {
-        Share {
-            all: &self.memory,
-            bytes: 0,
-        }
-    }
-
     /// Lets calls finish until `deadline`, and has the others settle while the log still takes entries.
     pub(crate) async fn drain(&self, deadline: Instant) {
         for until in [deadline, deadline + SETTLING.0] {
@@ -131,7 +96,7 @@ impl ModelCalls {
     }
 
     /// Only a retry joins a known call: anybody else who sends the same request wants another sample.
-    pub(crate) fn join(&self, key: Digest, is_retry: bool) -> Result<Joined, Error> {
+    pub(crate) fn join(&self, key: Digest, is_retry: bool) -> Joined {
         let mut known = self.lock();
         // Of equal calls, the one that has lost its reader is the one that is retried.
         let equal = known
@@ -139,17 +104,14 @@ impl ModelCalls {
             .iter()
             .filter(|(running, _)| is_retry && *running == key);
         if let Some((_, running)) = equal.min_by_key(|(_, writer)| writer.receiver_count()) {
-            return Ok((running.subscribe(), None));
+            return (running.subscribe(), None);
         }
         if let Some((_, _, answer)) = known.finished.iter().rfind(|(kept, ..)| is_retry && *kept == key) {
-            return Ok((answer.clone(), None));
-        }
-        if known.running.len() >= RUNNING_MAX {
-            return Err(Error::Busy { what: "model calls" });
+            return (answer.clone(), None);
         }
         let (writer, reader) = watch::channel(Progress::default());
         known.running.push((key, writer.clone()));
-        Ok((reader, Some(writer)))
+        (reader, Some(writer))
     }
 
     /// Ends the joining of a call. `answered` has the bytes of an answer that is worth keeping.
@@ -170,20 +132,5 @@ impl ModelCalls {
 
     pub(crate) fn running(&self) -> usize {
         self.lock().running.len()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn calls_share_the_memory_and_give_it_back() {
-        let calls = ModelCalls::default();
-        let mut first = calls.share();
-        assert!(first.grow_to(1) && first.grow_to(MEMORY_MAX));
-        assert!(!calls.share().grow_to(1));
-        drop(first);
-        assert!(calls.share().grow_to(MEMORY_MAX));
     }
 }

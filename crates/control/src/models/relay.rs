@@ -17,7 +17,8 @@ use super::providers::STEP;
 use super::upstream::{Fault, transient};
 use super::{Order, is_only_held, settings};
 use crate::base::error::Error;
-use crate::components::model_calls::{Progress, Share};
+use crate::components::model_calls::Progress;
+use crate::components::pools::Permit;
 use crate::control::Control;
 
 /// How long an answer pauses for tokens that other calls hold, and the pause between two tries.
@@ -40,7 +41,7 @@ struct Relay<'a> {
     output: Output<'a>,
     reserved: u32,
     step: u32,
-    memory: Share<'a>,
+    memory: Permit,
     /// Bytes of the answer that the client has got. Comments do not count.
     sent: usize,
     /// The settlement, should the call end now.
@@ -68,7 +69,10 @@ pub(super) async fn run(control: Control, key: Digest, order: Order, progress: w
             .map(|(provider, _)| provider.step)
             .max()
             .unwrap_or(STEP),
-        memory: control.model_calls().share(),
+        memory: control
+            .pools()
+            .model_bytes
+            .permit(control.holder_of_actor(&order.actor)),
         sent: 0,
         account,
     };
@@ -204,12 +208,8 @@ impl Relay<'_> {
             task_id,
             ..
         } = self.order;
-        if !self.memory.grow_to(request.footprint) {
-            return Err(Error::Busy {
-                what: "bytes in model calls",
-            }
-            .into());
-        }
+        let _place = control.pools().model_calls.take(control.holder_of_actor(actor))?;
+        self.memory.grow_to(request.footprint)?;
         let with_answer = |most| {
             request
                 .prompt_tokens
@@ -389,9 +389,10 @@ impl Relay<'_> {
         if answer.overruns_with(chunk) {
             return Ok(Some("it has reached the request's limit".to_owned()));
         }
-        if !self
+        if self
             .memory
             .grow_to(request.footprint + 2 * (received + self.sent))
+            .is_err()
         {
             return Err(transient("this replica has no room for its answer").into());
         }

@@ -22,6 +22,7 @@ use crate::base::error::{Error, Refusal};
 use crate::base::limits::POLL_WAIT_MAX;
 use crate::base::pages::{next_page, page_size, page_start};
 use crate::base::selector;
+use crate::components::pools::Holder;
 use crate::control::{Control, bounded_wait};
 
 /// What the machine fetches.
@@ -54,6 +55,7 @@ impl Control {
             return Err(Refusal::WrongFetchToken.into());
         }
         let wait = bounded_wait(wait_ms, Duration::ZERO, POLL_WAIT_MAX);
+        let _permit = self.pools().waits.take(Holder::other(id))?;
         let seen = self.waiters().until(id, wait, || {
             let view = self.replica().view();
             let now = self.now_ms(&view);

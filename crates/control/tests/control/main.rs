@@ -28,6 +28,7 @@ mod policy;
 mod requests;
 mod revocation;
 mod sessions;
+mod shares;
 mod support;
 mod tasks;
 mod tokens;

@@ -19,7 +19,6 @@ use axum::routing::{get, post};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use palyra_console::{ASSETS, Outcome, Page, Params, Settings, Visit};
-use tokio::sync::Semaphore;
 
 use super::answer::{gzip, takes_gzip, weak_tag};
 use super::guesses::Guesses;
@@ -33,14 +32,11 @@ const SETTINGS_COOKIE: &str = "__Host-palyra-settings";
 const SMALL_FORM: usize = 64 * 1024;
 /// A page waits this long for the leader's word that it is current, and then shows what this replica has.
 const CATCH_UP: Duration = Duration::from_millis(500);
-/// Live pages that one replica serves at a time.
-const LIVE_PAGES: usize = 256;
 
 /// What the console keeps on a replica.
 pub(super) struct Console {
     /// Its path as browsers see it, without a last slash.
     root: String,
-    live_pages: Arc<Semaphore>,
     spent: sign_in::SpentTickets,
     provider: Option<Provider>,
     /// Failed company sign-ins that were logged lately.
@@ -51,7 +47,6 @@ impl Console {
     pub(super) fn new(path_prefix: &str, provider: Option<Provider>) -> Console {
         Console {
             root: format!("{path_prefix}/console"),
-            live_pages: Arc::new(Semaphore::new(LIVE_PAGES)),
             spent: sign_in::SpentTickets::default(),
             provider,
             logged: Guesses::default(),
@@ -135,6 +130,11 @@ async fn submit(State(api): State<Arc<Api>>, request: Request) -> Result<Respons
     let (parts, body) = request.into_parts();
     api.check_origin(&parts)?;
     let (path, visitor) = (address(&parts).0, Visitor::of(&api, &parts).await);
+    let upload = visitor
+        .as_ref()
+        .ok()
+        .map(|it| api.control.enter_upload(&it.principal.identity));
+    let _upload = upload.transpose().map_err(|error| api.fail(&error))?;
     let given = Params::parse(
         &api.body(body, if visitor.is_ok() { api.largest } else { SMALL_FORM })
             .await?,

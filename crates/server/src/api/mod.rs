@@ -152,7 +152,12 @@ impl Api {
     async fn answer(self: &Arc<Self>, call: &Arc<Call>, request: Request) -> Result<Response, Problem> {
         let (mut parts, body) = request.into_parts();
         let principal = self.principal(&parts).await?;
+        let upload = self
+            .control
+            .enter_upload(&principal.identity)
+            .map_err(|error| self.fail(&error))?;
         let body = self.body(body, self.largest).await?;
+        drop(upload);
         let message = self.message(call, &mut parts, body).await;
         let message = message.map_err(|wrong| self.refuse(&wrong))?;
         if call.streams {

@@ -36,6 +36,7 @@ async fn call(api: Arc<Api>, request: Request) -> Result<Pieces, ApiError> {
         .authenticate(&parts, auth::bearer(&parts).map_err(told)?)
         .await
         .map_err(told)?;
+    let upload = api.control.enter_upload(&principal.identity).map_err(told)?;
     let body = api.body(body, api.largest).await.map_err(|problem| {
         let message = format!(
             "{}; `limits.message` in palyrad.toml sets the size",
@@ -43,6 +44,7 @@ async fn call(api: Arc<Api>, request: Request) -> Result<Pieces, ApiError> {
         );
         ApiError::new(413, "request_too_large", message)
     })?;
+    drop(upload);
     let origin = Origin {
         peer: principal.identity,
         connection: 0,

@@ -3,6 +3,7 @@
 //! Invariants: a person is found by issuer and subject, never by name; no name passes between such a person and any
 //! other operator; a removed person stays locked out until an admin restores them.
 
+use super::places::{self, Admission};
 use super::{Operator, OperatorStatus, Role, operator, operators, rules, tokens};
 use crate::ids::{Digest, Fingerprint, Id};
 use crate::read::Read;
@@ -67,6 +68,7 @@ pub struct RestoreOperator {
 /// # Errors
 /// [`Code::LockedOut`] when that operator was removed.
 pub fn company_operator(r: &dyn Read, person: &CompanyIdentity) -> Result<Option<Operator>, Reject> {
+    places::check_lockout(r, person)?;
     let is_same = |known: &CompanyIdentity| known.issuer == person.issuer && known.subject == person.subject;
     match operators(r)
         .into_iter()
@@ -103,7 +105,7 @@ pub(super) fn sign_in(txn: &mut Txn<'_>, command: &CompanySignIn) -> Result<Repl
 fn first_sign_in(txn: &mut Txn<'_>, command: &CompanySignIn) -> Result<Operator, Reject> {
     let person = &command.identity;
     let name = free_name(txn, person)?;
-    rules::check_new(txn, &name)?;
+    rules::check_new(txn, &name, Admission::Company)?;
     let detail = [
         ("role", command.role().as_str().to_owned()),
         ("issuer", person.issuer.clone()),
@@ -134,13 +136,14 @@ fn free_name(r: &dyn Read, person: &CompanyIdentity) -> Result<String, Reject> {
     let hash = Digest::of(format!("{}\n{}", person.issuer, person.subject).as_bytes()).to_string();
     [plain.to_owned(), format!("{plain}-{}", &hash[..SUFFIX])]
         .into_iter()
-        .find(|name| operator(r, name).is_none())
+        .find(|name| places::name_holder(r, name).is_none())
         .ok_or_else(|| Reject::new(Code::OperatorExists, [&plain]))
 }
 
 pub(super) fn restore(txn: &mut Txn<'_>, command: &RestoreOperator) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let name = command.name.as_str();
+    places::recall(txn, name)?;
     let mut record = operator(txn, name)
         .filter(|record| record.company.is_some())
         .ok_or_else(|| Reject::new(Code::NoCompanyOperator, [&check::quoted(name)]))?;

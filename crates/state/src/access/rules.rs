@@ -1,5 +1,6 @@
 //! How operators change.
 
+use super::places::{self, Admission};
 use super::{
     Action, AddOperator, Operator, OperatorStatus, RecoverAdmin, RemoveOperator, Role, SetRole, company,
     operator, operators, tokens,
@@ -22,6 +23,8 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::OpenSession(command) => tokens::open_session(txn, command),
         Action::CompanySignIn(command) => company::sign_in(txn, command),
         Action::RestoreOperator(command) => company::restore(txn, command),
+        Action::ForgetOperator(command) => places::forget(txn, command),
+        Action::SetLimit(command) => crate::shares::set_limit(txn, command),
     }
 }
 
@@ -60,7 +63,7 @@ fn admins(r: &dyn Read) -> Vec<Operator> {
 
 fn add(txn: &mut Txn<'_>, command: &AddOperator) -> Result<Reply, Reject> {
     let name = command.name.as_str();
-    check_new(txn, name)?;
+    check_new(txn, name, Admission::Certificate)?;
     admit(txn, name, command.role(), &command.certificate)?;
     Ok(Reply::done())
 }
@@ -68,7 +71,7 @@ fn add(txn: &mut Txn<'_>, command: &AddOperator) -> Result<Reply, Reject> {
 fn recover(txn: &mut Txn<'_>, command: &RecoverAdmin) -> Result<Reply, Reject> {
     let name = command.name.as_str();
     check::filled("who asks", &command.asked_by, limits::REASON_MAX)?;
-    check_new(txn, name)?;
+    check_new(txn, name, Admission::Recovery)?;
     admit(txn, name, Role::Admin, &command.certificate)?;
     txn.emit(
         "access.admin_recovered",
@@ -79,11 +82,11 @@ fn recover(txn: &mut Txn<'_>, command: &RecoverAdmin) -> Result<Reply, Reject> {
 }
 
 /// Whether an operator may be let in under this name.
-pub(super) fn check_new(txn: &Txn<'_>, name: &str) -> Result<(), Reject> {
+pub(super) fn check_new(txn: &Txn<'_>, name: &str, admission: Admission) -> Result<(), Reject> {
     if !check::is_short_name(name) {
         return Err(Reject::new(Code::BadOperatorName, [&check::quoted(name)]));
     }
-    match operator(txn, name) {
+    match places::name_holder(txn, name) {
         // A record that is overwritten would forget that its person is locked out.
         Some(known) if known.company.is_some() => {
             return Err(check::invalid(
@@ -95,10 +98,7 @@ pub(super) fn check_new(txn: &Txn<'_>, name: &str) -> Result<(), Reject> {
             return Err(Reject::new(Code::OperatorExists, [&name]));
         }
         Some(_) => {}
-        None if operators(txn).len() >= limits::OPERATORS => {
-            return Err(Reject::new(Code::TooManyOperators, [&limits::OPERATORS]));
-        }
-        None => {}
+        None => places::check_room(txn, admission)?,
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 //! the hash of a secret, never the secret; a token ends in the entry that removes its operator or revokes its parent; a
 //! token expires no later than its parent token.
 
+use super::delegates::{check_delegated, delegate};
 use super::{CompanySignIn, Role, operator};
 use crate::actor::Actor;
 use crate::ids::{Digest, Fingerprint, Id};
@@ -247,13 +248,14 @@ pub(super) fn create(txn: &mut Txn<'_>, command: &CreateToken) -> Result<Reply, 
             "token",
         )
     };
-    if live
-        .iter()
-        .filter(|token| token.is_browser() == command.browser)
-        .count()
-        >= limits::TOKENS
-    {
-        return Err(Reject::new(full, [&owner, &limits::TOKENS]));
+    let makers = live.iter().filter(|token| token.is_browser() == command.browser);
+    let makers: Vec<_> = makers.map(|token| delegate(txn, owner, token.parent)).collect();
+    match delegate(txn, owner, Some(shown)) {
+        Some(maker) => check_delegated(owner, &maker, &makers, noun)?,
+        None if makers.iter().filter(|maker| maker.is_none()).count() >= limits::TOKENS => {
+            return Err(Reject::new(full, [&owner, &limits::TOKENS]));
+        }
+        None => {}
     }
     let parent = token(txn, shown);
     let parent_ends = parent.as_ref().map_or(u64::MAX, |parent| parent.expires_at);
@@ -375,7 +377,7 @@ pub(super) fn open_company_session(
     }
     // The oldest session makes room, because the person has no certificate to end one with.
     let mut sessions = tokens(txn, Some(owner));
-    sessions.retain(|(_, token)| token.is_browser());
+    sessions.retain(|(_, token)| token.is_browser() && delegate(txn, owner, token.parent).is_none());
     if let Some((key, oldest)) = sessions.first().filter(|_| sessions.len() >= limits::TOKENS) {
         end(txn, *key, oldest, "its operator has too many sessions");
         revoke_children(txn, owner, *key);

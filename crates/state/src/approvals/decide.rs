@@ -11,6 +11,7 @@ use crate::actor::Actor;
 use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
+use crate::shares::{self, Pool};
 use crate::txn::Txn;
 use crate::{check, limits};
 
@@ -63,7 +64,7 @@ pub(super) fn check_room(txn: &Txn<'_>) -> Result<(), Reject> {
             [&sums.approvals, &"are kept because something rests on them"],
         ));
     }
-    Ok(())
+    shares::check(txn, Pool::Approvals, 1)
 }
 
 /// A decision of earlier that covers what this operator asks for now. Of those that could, the one that lasts

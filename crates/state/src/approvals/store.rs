@@ -17,6 +17,7 @@ use crate::txn::Txn;
 /// Writes an approval over what it was, or a new one.
 pub(super) fn put_approval(txn: &mut Txn<'_>, before: Option<&Approval>, after: &Approval) {
     txn.put(&tables::APPROVALS, after.id, after);
+    crate::shares::track(txn, before, Some(after));
     let by_state = |it: &Approval| (it.state as u32, it.id);
     txn.reindex(
         &tables::APPROVALS_BY_STATE,

@@ -127,6 +127,7 @@ pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -
     born.next_replica_id += 1;
     born.feature_level = limits::FEATURE_LEVEL;
     txn.put(&tables::CLUSTER, (), &born);
+    crate::shares::count_existing(txn);
     let new = Replica {
         id,
         name: restore.replica_name.clone(),
@@ -487,6 +488,9 @@ fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, 
     }
     born.feature_level = after;
     txn.put(&tables::CLUSTER, (), &born);
+    if before < 5 && after >= 5 {
+        crate::shares::count_existing(txn);
+    }
     txn.emit(
         "cluster.feature_level",
         born.cluster_id,

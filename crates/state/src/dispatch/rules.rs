@@ -13,6 +13,7 @@ use crate::identity::{self, DeviceStatus};
 use crate::ids::{Digest, Id};
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply, Submitted};
+use crate::shares::{self, Pool};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
 use crate::{check, limits, nodes, policy};
@@ -49,6 +50,12 @@ fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
     let session = node.session.clone().unwrap_or_default();
     let bound = session.epoch != 0 && has_room(txn, &node, &command.capability);
     check_queues(txn, command, &node, bound)?;
+    shares::check(
+        txn,
+        Pool::JobBytes,
+        command.payload.len() as u64 + limits::DISPATCH_COST,
+    )?;
+    shares::charge_job(txn)?;
     let mut new = opened(txn, command, &node, timeout);
     if bound {
         bind(&mut new, &session, txn.now);

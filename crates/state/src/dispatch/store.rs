@@ -152,6 +152,7 @@ pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
     txn.mark(&tables::DISPATCHES_BY_STATE, (new.state as u32, new.id));
     txn.mark(&tables::DISPATCHES_OF, (new.device_id, new.id));
     enter(txn, new);
+    crate::shares::track(txn, None, Some(new));
     let mut sums = totals(txn);
     sums.open += 1;
     sums.open_bytes += u64::from(new.payload_size);
@@ -171,6 +172,7 @@ pub(super) fn update(txn: &mut Txn<'_>, before: &Dispatch, changed: &Dispatch) {
     }
     if !before.state().is_terminal() && changed.state().is_terminal() {
         close(txn, changed);
+        crate::shares::track(txn, Some(before), None);
     }
 }
 

@@ -97,7 +97,12 @@ fn operators(r: &dyn Read, findings: &mut Findings) {
             0,
         );
     }
-    let count = operators.len();
+    // From level 5 on, recovered admins come on top of the operators with certificates.
+    let count = if crate::cluster::has_level_5(r) {
+        access::places(r).people
+    } else {
+        operators.len()
+    };
     findings.expect("operators are bounded", count <= limits::OPERATORS, || {
         count.to_string()
     });

@@ -59,7 +59,10 @@ const fn operators(action: &'static str, hidden: &'static [&'static str]) -> Aud
 pub const AUDIENCES: &[Audience] = &[
     operators("access.admin_recovered", &[]),
     operators("access.denied", &["source", "message"]),
+    operators("access.limit_removed", &[]),
+    operators("access.limit_set", &[]),
     operators("access.operator_added", &[]),
+    operators("access.operator_forgotten", &[]),
     operators("access.operator_removed", &[]),
     operators("access.operator_restored", &[]),
     operators("access.role_changed", &[]),

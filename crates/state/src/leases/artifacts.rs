@@ -15,6 +15,7 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{ArtifactReceived, Reply};
+use crate::shares::{self, Pool};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
 use crate::{check, limits};
@@ -221,6 +222,7 @@ fn check_room(txn: &mut Txn<'_>, command: &PutArtifact) -> Result<(), Reject> {
     if open + size > limit {
         return Err(Reject::new(Code::FilesFull, [&open, &limit]));
     }
+    shares::check(txn, Pool::FileBytes, size)?;
     make_room(txn, size);
     let kept = totals(txn).artifact_bytes;
     // Of runs that have ended and whose leases have not.

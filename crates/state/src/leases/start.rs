@@ -7,6 +7,7 @@ use crate::actor::Actor;
 use crate::dispatch::Effect;
 use crate::reject::{Code, Reject};
 use crate::reply::{Reply, RunStarted};
+use crate::shares::{self, Pool};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
 use crate::{approvals, check, fleet, limits, policy};
@@ -32,6 +33,7 @@ pub(crate) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
     let mut new = opened(txn, command)?;
     check_open(txn, &new)?;
     let grant = approvals::use_grant(txn, command, name)?;
+    shares::charge_job(txn)?;
     new.grant_id = grant.id;
     new.secrets = grant.secrets;
     if !artifacts::missing(txn, &new).is_empty() {
@@ -187,5 +189,6 @@ fn check_open(txn: &Txn<'_>, new: &Run) -> Result<(), Reject> {
             [&sums.open_bytes, &limits::RUNS_OPEN_BYTES],
         ));
     }
-    Ok(())
+    shares::check(txn, Pool::Runs, 1)?;
+    shares::check(txn, Pool::RunBytes, new.weight())
 }

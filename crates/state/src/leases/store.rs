@@ -107,6 +107,7 @@ pub(super) fn put_run(txn: &mut Txn<'_>, before: Option<&Run>, after: &Run) {
     count(&mut sums, after, |sum, by| *sum += by);
     txn.put(&tables::LEASE_TOTALS, (), &sums);
     txn.put(&tables::RUNS, after.id, after);
+    crate::shares::track(txn, before, Some(after));
     txn.mark(&tables::RUNS_BY_STATE, (after.state as u32, after.id));
     if after.state() == RunState::Queued {
         txn.mark(&tables::RUNS_QUEUED, queue_key(after));

@@ -8,6 +8,7 @@ use super::{
 use crate::ids::Id;
 use crate::reject::{Code as Refusal, Reject};
 use crate::reply::{CodeMinted, Counted, Reply};
+use crate::shares::{self, Pool};
 use crate::txn::Txn;
 use crate::{check, limits, tables};
 
@@ -48,6 +49,7 @@ fn mint(txn: &mut Txn<'_>, command: &MintCode) -> Result<Reply, Reject> {
     if open >= limits::CODES_OPEN {
         return Err(Reject::new(Refusal::TooManyCodes, [&open]));
     }
+    shares::check(txn, Pool::PairingCodes, 1)?;
     make_room(txn);
     let mut sums = totals(txn);
     let number = sums.next_number.max(1);

@@ -45,8 +45,9 @@ impl Principal {
 /// about it by making another.
 fn first_token(r: &dyn Read, shown: Digest) -> Option<String> {
     let chain = std::iter::successors(access::token(r, shown), |token| access::token(r, token.parent?));
-    // An operator has at most so many tokens and sessions together.
-    let tokens = chain.take(2 * limits::TOKENS).filter(|token| !token.is_browser());
+    let tokens = chain
+        .take(limits::TOKEN_CHAIN)
+        .filter(|token| !token.is_browser());
     tokens.last().map(|token| token.name)
 }
 

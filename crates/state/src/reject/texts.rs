@@ -85,6 +85,14 @@ pub enum Code {
     NoAccessPolicy = 223,
     /// Only admins rename devices while an access policy is in force.
     RenameNeedsAdmin = 224,
+    /// An operator holds its share of a pool.
+    ShareFull = 240,
+    /// A principal starts jobs and runs faster than its limit allows.
+    JobRateExceeded = 241,
+    /// A token has made its share of tokens or sessions.
+    TooManyChildTokens = 242,
+    /// Only a removed person can be forgotten.
+    OperatorNotRemoved = 243,
     /// There is no device ….
     NoSuchDevice = 301,
     /// Device … was revoked.

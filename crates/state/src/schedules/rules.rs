@@ -9,6 +9,7 @@ use crate::access::Role;
 use crate::access::owner::caller;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
+use crate::shares::{self, Pool};
 use crate::tables::SCHEDULE_TOTALS;
 use crate::txn::Txn;
 use crate::{approvals, check, limits};
@@ -88,10 +89,12 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
         ));
     }
     let target = check_spec(&command.spec)?;
+    // Checked before `count`, which would make the new schedule look like another operator's.
+    let within_share = shares::check(txn, Pool::Schedules, 1);
     let mut it = match schedule(txn, name) {
         Some(_) if command.replace => owned(txn, name, "")?,
         Some(_) => return Err(Reject::new(Code::ScheduleExists, [name])),
-        None => count(txn, 1).map(|()| Schedule {
+        None => count(txn, 1).and(within_share).map(|()| Schedule {
             name: name.clone(),
             ..Schedule::default()
         })?,
@@ -99,7 +102,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     // The work is tried and dropped, so that a mistake shows now and not at night. The grant is checked last.
     let work = fire::work(target.clone(), new_id(txn, &it, "trial"));
     match work.apply(&mut Txn::new(txn, txn.index, txn.now, txn.actor, txn.request_id)) {
-        Err(reject) if reject.kind() != Code::NoGrant => return Err(reject),
+        Err(reject) if !matches!(reject.kind(), Code::NoGrant | Code::JobRateExceeded) => return Err(reject),
         _ => {}
     }
     let ((who, token), mut spec) = (caller(txn)?, command.spec.clone());

@@ -76,6 +76,7 @@ pub fn next_due(r: &dyn Read) -> Option<u64> {
 pub(super) fn put(txn: &mut Txn<'_>, name: &str, after: Option<&Schedule>) {
     let key = |it: &Schedule| it.due_at().map(|at| (at, name));
     let before = schedule(txn, name);
+    crate::shares::track(txn, before.as_ref(), after);
     txn.reindex(&SCHEDULES_DUE, before.as_ref().and_then(key), after.and_then(key));
     let key = |it: &Schedule| it.paused.is_empty().then_some((it.settled_at, name));
     txn.reindex(

@@ -7,6 +7,7 @@ use super::{Action, Cancel, Claim, Kind, Spec, Start, State, Task, open_tasks, s
 use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::{Reply, TaskStarted};
+use crate::shares::{self, Pool};
 use crate::tables::{TASK_SPECS, TASKS_OPEN};
 use crate::txn::Txn;
 use crate::{access, check, cluster, limits, models};
@@ -74,7 +75,7 @@ fn check_start(txn: &Txn<'_>, command: &Start) -> Result<(), Reject> {
     steps::check_tools(txn, &command.spec.tools)?;
     let open = TASKS_OPEN.ids(txn, (), None, limits::TASKS_OPEN).len();
     if open < limits::TASKS_OPEN {
-        Ok(())
+        shares::check(txn, Pool::Tasks, 1)
     } else {
         Err(Reject::new(Code::TooManyTasks, [&open]))
     }

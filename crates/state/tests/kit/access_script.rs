@@ -44,6 +44,8 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
         }
         .into(),
         "access.restore_operator" => commands::restore_operator(&operator).into(),
+        "access.forget_operator" => crate::kit::shares::forget(&operator).into(),
+        "access.set_limit" => crate::kit::shares::jobs(&operator, 100).into(),
         "access.revoke_token" => commands::revoke_token(&args.text("of"), &operator).into(),
         "access.set_role" => access::SetRole { name: operator, role }.into(),
         _ => panic!("no such command: {name}"),

@@ -22,6 +22,7 @@ pub mod large;
 pub mod models;
 pub mod policy;
 pub mod schedules;
+pub mod shares;
 pub mod tasks;
 pub mod workers;
 

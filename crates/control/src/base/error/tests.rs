@@ -69,6 +69,17 @@ fn all() -> Vec<Error> {
         }),
         Refusal::Feed(FeedRefusal::Stalled),
         Refusal::Feed(FeedRefusal::SearchOff),
+        Refusal::Limit(LimitRefusal::Share {
+            holder: text(),
+            pool: "live_pages",
+            share: 64,
+        }),
+        Refusal::Limit(LimitRefusal::WriteRate {
+            holder: text(),
+            setting: "changes",
+            rate: Default::default(),
+            wait_ms: 1,
+        }),
     ];
     let mut errors: Vec<Error> = refusals.into_iter().map(Error::Refused).collect();
     errors.extend(of_sessions());

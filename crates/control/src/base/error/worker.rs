@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::base::error::Class;
+use crate::base::error::{Class, Error, Refusal};
 
 /// Why a worker's message is not taken in, before the state machine is asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,5 +52,11 @@ impl fmt::Display for WorkerRefusal {
             }
             WorkerRefusal::Polls => "a worker's messages do not come in a session of polls",
         })
+    }
+}
+
+impl From<WorkerRefusal> for Error {
+    fn from(refusal: WorkerRefusal) -> Error {
+        Error::Refused(Refusal::Worker(refusal))
     }
 }

@@ -51,16 +51,19 @@ pub(super) async fn ready(State(api): State<Arc<Api>>) -> Response {
 }
 
 pub(super) fn stream(api: &Api, visitor: Result<Visitor, Error>, path: &str, view: Params) -> Response {
-    let (visitor, permit) = match (visitor, Arc::clone(&api.console.live_pages).try_acquire_owned()) {
-        (Ok(visitor), Ok(permit)) => (Arc::new(visitor), permit),
+    let (visitor, permit) = match visitor {
+        Ok(visitor) => match api.control.enter_live_page(&visitor.principal.identity) {
+            Ok(permit) => (Arc::new(visitor), permit),
+            Err(error) => return api.fail(&error).into_response(),
+        },
         // EventSource hides the status from the script, so the end of a session is an event.
-        (Err(Error::Rejected(_) | Error::Refused(_) | Error::Busy { .. }), _) => {
+        Err(Error::Rejected(_) | Error::Refused(_) | Error::Busy { .. }) => {
             return Sse::new(stream::iter([Ok::<_, Infallible>(
                 Event::default().event("ended").data("{}"),
             )]))
             .into_response();
         }
-        _ => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
+        Err(_) => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
     };
     let (problem, told) = watch::channel(String::new());
     let page = LivePage {

@@ -1,0 +1,342 @@
+//! The pools in this replica's memory that callers share, and the pace of each caller's writes.
+//!
+//! A [`Holder`] takes a [`Permit`] from a [`Pool`], and the amount is free again when the permit is dropped. As in the
+//! replicated state, a holder gets a share of what the others leave free, so one holder never fills a pool.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use palyra_state::access::{self, Role};
+use palyra_state::limits::{MINUTE, SECOND, SHARE_PERCENT};
+use palyra_state::shares::{Rate, percent_of};
+
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::error::limit::LimitRefusal;
+use crate::base::limits::{self, Limits};
+
+/// For so long after a refusal, all commands of the holder are checked before they are proposed.
+const CHECK_AFTER_REFUSAL: u64 = 10 * SECOND;
+/// Holders whose pace is kept before idle ones are dropped.
+const PACES_KEPT: usize = 8_192;
+
+/// Whom a permit or a write is counted towards. An operator's API tokens of one role count together, so more tokens
+/// give no larger share, and apart from the operator in person, so a token cannot lock its owner out.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Holder {
+    pub(crate) name: String,
+    pub(crate) role: Role,
+    pub(crate) is_token: bool,
+}
+
+impl Holder {
+    /// A holder that is no operator.
+    pub(crate) fn other(name: impl ToString) -> Holder {
+        Holder {
+            name: name.to_string(),
+            role: Role::Viewer,
+            is_token: false,
+        }
+    }
+
+    /// The holder of an operator who acts with this role and credential.
+    pub(crate) fn of(state: &dyn palyra_state::Read, caller: &Caller) -> Holder {
+        let Caller::Operator {
+            name,
+            role,
+            fingerprint,
+        } = caller
+        else {
+            return Holder::other(caller.actor());
+        };
+        let is_token = access::is_token_key(*fingerprint) && access::is_delegated(state, name, *fingerprint);
+        Holder {
+            name: name.clone(),
+            role: *role,
+            is_token,
+        }
+    }
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_token {
+            write!(f, "the {} tokens of {}", self.role.as_str(), self.name)
+        } else {
+            f.write_str(&self.name)
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Taken {
+    all: u64,
+    by_holder: BTreeMap<Holder, u64>,
+    refusals: u64,
+}
+
+/// A bounded amount of something.
+#[derive(Debug)]
+pub(crate) struct Pool {
+    /// The stable name in errors and metrics.
+    pub(crate) name: &'static str,
+    pub(crate) bound: u64,
+    per_holder: u64,
+    taken: Mutex<Taken>,
+}
+
+impl Pool {
+    fn new(name: &'static str, (bound, per_holder): (u64, u64)) -> Arc<Pool> {
+        Arc::new(Pool {
+            name,
+            bound,
+            per_holder,
+            taken: Mutex::default(),
+        })
+    }
+
+    /// A permit that holds nothing yet.
+    pub(crate) fn permit(self: &Arc<Self>, holder: Holder) -> Permit {
+        Permit {
+            pool: Arc::clone(self),
+            holder,
+            amount: 0,
+        }
+    }
+
+    /// Takes one.
+    pub(crate) fn take(self: &Arc<Self>, holder: Holder) -> Result<Permit, Error> {
+        let mut permit = self.permit(holder);
+        permit.grow_to(1)?;
+        Ok(permit)
+    }
+
+    pub(crate) fn used(&self) -> u64 {
+        lock(&self.taken).all
+    }
+
+    /// What a holder holds, and the most that it may hold now.
+    pub(crate) fn held_and_share(&self, holder: &Holder) -> (u64, u64) {
+        self.standing(&lock(&self.taken), holder)
+    }
+
+    fn standing(&self, taken: &Taken, holder: &Holder) -> (u64, u64) {
+        let held = taken.by_holder.get(holder).copied().unwrap_or(0);
+        let free = self.bound - (taken.all - held);
+        (held, percent_of(free, SHARE_PERCENT).min(self.per_holder))
+    }
+}
+
+/// Part of a pool in a replica's memory, held until it is dropped.
+#[derive(Debug)]
+pub struct Permit {
+    pool: Arc<Pool>,
+    holder: Holder,
+    amount: u64,
+}
+
+impl Permit {
+    /// Holds at least `amount`, or leaves the permit as it is.
+    pub(crate) fn grow_to(&mut self, amount: usize) -> Result<(), Error> {
+        let more = (amount as u64).saturating_sub(self.amount);
+        if more == 0 {
+            return Ok(());
+        }
+        let mut taken = lock(&self.pool.taken);
+        let (held, share) = self.pool.standing(&taken, &self.holder);
+        if held + more > share {
+            taken.refusals += 1;
+            let (holder, pool) = (self.holder.to_string(), self.pool.name);
+            return Err(LimitRefusal::Share { holder, pool, share }.into());
+        }
+        taken.all += more;
+        taken.by_holder.insert(self.holder.clone(), held + more);
+        self.amount += more;
+        Ok(())
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut taken = lock(&self.pool.taken);
+        taken.all -= self.amount;
+        if let Some(held) = taken.by_holder.get_mut(&self.holder) {
+            *held -= self.amount;
+            if *held == 0 {
+                taken.by_holder.remove(&self.holder);
+            }
+        }
+    }
+}
+
+/// A kind of write that has its own rate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Write {
+    /// Creates a token, a session or an operator certificate.
+    Credential,
+    /// Any other change that the journal keeps for audit.
+    Change,
+    /// Is refused, and enters the log so that a retry gets the same answer.
+    Refused,
+}
+
+impl Write {
+    /// The rate when no limit sets one; none for an admin's changes, who may pair or rotate a whole fleet.
+    pub(crate) fn default_rate(self, role: Role) -> Option<Rate> {
+        let (count, minutes) = match self {
+            // More than the tokens that one operator can have, and then one in ten seconds.
+            Write::Credential => (120, 20),
+            Write::Change if role == Role::Admin => return None,
+            // Pairing a node takes two.
+            Write::Change => (50_000, 60),
+            Write::Refused => (3_000, 1),
+        };
+        Some(Rate {
+            count,
+            per_ms: minutes * MINUTE,
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+struct Paces {
+    /// A token bucket for each [`Write`]: the rate that it was filled by, and when it is full again.
+    buckets: [(Rate, u64); 3],
+    check_until: u64,
+}
+
+/// The pools and paces of one replica.
+#[derive(Debug)]
+pub(crate) struct Pools {
+    pub(crate) waits: Arc<Pool>,
+    pub(crate) lists: Arc<Pool>,
+    pub(crate) followers: Arc<Pool>,
+    pub(crate) downloads: Arc<Pool>,
+    pub(crate) uploads: Arc<Pool>,
+    pub(crate) live_pages: Arc<Pool>,
+    pub(crate) model_calls: Arc<Pool>,
+    pub(crate) model_bytes: Arc<Pool>,
+    paces: Mutex<BTreeMap<Holder, Paces>>,
+    refusals: Mutex<BTreeMap<&'static str, u64>>,
+}
+
+impl Pools {
+    pub(crate) fn new(limits: &Limits) -> Pools {
+        let waiters = limits.waiters as u64;
+        let refusals = ["job_rate", "share", "write_rate", "other"].map(|reason| (reason, 0));
+        Pools {
+            waits: Pool::new("waiting_calls", (waiters, waiters)),
+            lists: Pool::new("lists_and_searches", limits::LISTS),
+            followers: Pool::new("journal_followers", limits::FOLLOWERS),
+            downloads: Pool::new("file_downloads", limits::DOWNLOADS),
+            uploads: Pool::new("request_bodies", limits::UPLOADS),
+            live_pages: Pool::new("live_pages", limits::LIVE_PAGES),
+            model_calls: Pool::new("model_calls", limits::MODEL_CALLS),
+            model_bytes: Pool::new("model_call_bytes", limits::MODEL_BYTES),
+            paces: Mutex::default(),
+            refusals: Mutex::new(refusals.into()),
+        }
+    }
+
+    pub(crate) fn all(&self) -> [&Pool; 8] {
+        [
+            &self.waits,
+            &self.lists,
+            &self.followers,
+            &self.downloads,
+            &self.uploads,
+            &self.live_pages,
+            &self.model_calls,
+            &self.model_bytes,
+        ]
+    }
+
+    /// The pool that a call holds a place in while it lasts, by the name of the method that answers it.
+    pub(crate) fn of_call(&self, method: &str) -> Option<&Arc<Pool>> {
+        match method {
+            // It has to answer a caller that has used up its share of lists.
+            "list_limits" => None,
+            "tail" => Some(&self.followers),
+            "get_artifact" => Some(&self.downloads),
+            "logs" | "run_logs" | "watch_revocation" | "get_nodes" | "call_model" => Some(&self.waits),
+            "search_record" | "verify_journal" | "explain_policy" => Some(&self.lists),
+            _ if method.starts_with("wait_") => Some(&self.waits),
+            _ if method.starts_with("list_") => Some(&self.lists),
+            _ => None,
+        }
+    }
+
+    fn with_paces<T>(&self, holder: &Holder, now_ms: u64, change: impl FnOnce(&mut Paces) -> T) -> T {
+        let mut paces = lock(&self.paces);
+        if paces.len() >= PACES_KEPT {
+            paces.retain(|_, it| {
+                it.buckets
+                    .iter()
+                    .any(|(_, full_at_us)| *full_at_us > now_ms * 1_000)
+            });
+        }
+        change(paces.entry(holder.clone()).or_default())
+    }
+
+    /// Counts one write, or returns the milliseconds until the holder may make it. A new rate starts a full bucket.
+    pub(crate) fn pace(&self, holder: &Holder, write: Write, rate: Rate, now_ms: u64) -> Result<(), u64> {
+        self.with_paces(holder, now_ms, |paces| {
+            let bucket = &mut paces.buckets[write as usize];
+            let full_at_us = if bucket.0 == rate { bucket.1 } else { 0 };
+            *bucket = (rate, rate.take(full_at_us, now_ms)?);
+            Ok(())
+        })
+    }
+
+    pub(crate) fn note_refused(&self, holder: &Holder, now_ms: u64) {
+        self.with_paces(holder, now_ms, |paces| {
+            paces.check_until = now_ms + CHECK_AFTER_REFUSAL
+        });
+    }
+
+    pub(crate) fn was_refused_lately(&self, holder: &Holder, now_ms: u64) -> bool {
+        lock(&self.paces)
+            .get(holder)
+            .is_some_and(|paces| now_ms < paces.check_until)
+    }
+
+    pub(crate) fn count_refusal(&self, reason: &'static str) {
+        *lock(&self.refusals).entry(reason).or_default() += 1;
+    }
+
+    /// Refusals since the start, by reason.
+    pub(crate) fn refusals(&self) -> BTreeMap<&'static str, u64> {
+        let mut counts = lock(&self.refusals).clone();
+        counts.insert(
+            "replica_share",
+            self.all().iter().map(|pool| lock(&pool.taken).refusals).sum(),
+        );
+        counts
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_permit_grows_up_to_the_share_and_is_given_back() {
+        let pool = Pool::new("bytes", (1_000, 900));
+        let (mut ann, mut bob) = (
+            pool.permit(Holder::other("ann")),
+            pool.permit(Holder::other("bob")),
+        );
+        assert!(ann.grow_to(751).is_err() && ann.grow_to(1).is_ok() && ann.grow_to(750).is_ok());
+        assert!(pool.take(Holder::other("ann")).is_err());
+        assert!(bob.grow_to(189).is_err() && bob.grow_to(188).is_ok());
+        drop(ann);
+        assert_eq!((pool.used(), bob.grow_to(750)), (188, Ok(())));
+        drop(bob);
+        assert!(lock(&pool.taken).by_holder.is_empty());
+    }
+}

@@ -1,0 +1,50 @@
+//! Credentials that are not their operator in person: API tokens, sessions with a lower role, and whatever they make.
+//!
+//! From feature level 5 on, the tokens and sessions that delegates make are counted apart from their operator's own,
+//! so that a viewer's token cannot use up its owner's tokens.
+
+use super::{operator, token};
+use crate::ids::Fingerprint;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::{cluster, limits, shares};
+
+/// The name of the first delegate in the chain of credentials that ends with `shown`.
+fn first_delegate(r: &dyn Read, owner: &str, shown: Fingerprint) -> Option<String> {
+    let last = token(r, shown)?;
+    let role = operator(r, owner)?.role();
+    let chain = std::iter::successors(Some(last), |it| token(r, it.parent?)).take(limits::TOKEN_CHAIN);
+    let first = chain.filter(|it| !it.is_browser() || it.role() < role).last();
+    first.map(|it| it.name)
+}
+
+/// Whether a credential of this operator is a delegate, or was made by one.
+#[must_use]
+pub fn is_delegated(r: &dyn Read, owner: &str, shown: Fingerprint) -> bool {
+    first_delegate(r, owner, shown).is_some()
+}
+
+/// The delegate that a token counts towards when `parent` made it; nothing when it counts towards its operator.
+pub(super) fn delegate(r: &dyn Read, owner: &str, parent: Option<Fingerprint>) -> Option<String> {
+    let parent = parent.filter(|parent| super::is_token_key(*parent) && cluster::has_level_5(r))?;
+    first_delegate(r, owner, parent)
+}
+
+/// Refuses another token or session to a delegate that has made its share. `makers` has the [`delegate`] of each
+/// existing one.
+pub(super) fn check_delegated(
+    owner: &str,
+    maker: &str,
+    makers: &[Option<String>],
+    noun: &str,
+) -> Result<(), Reject> {
+    let held = makers.iter().flatten().filter(|name| *name == maker).count();
+    let free = limits::TOKENS.saturating_sub(makers.iter().flatten().count() - held);
+    if (held as u64) < shares::percent_of(free as u64, limits::SHARE_PERCENT) {
+        return Ok(());
+    }
+    Err(Reject::new(
+        Code::TooManyChildTokens,
+        [&owner, &maker, &held, &noun],
+    ))
+}

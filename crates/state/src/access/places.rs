@@ -1,0 +1,139 @@
+//! The bounds on operators, and how a removed person's place is freed.
+//!
+//! From feature level 5 on, people of the company sign-in and operators with certificates have [`limits::OPERATORS`]
+//! places each, so neither can lock the other out, and `palyrad admin-recover` needs no place. Invariant: a forgotten
+//! person stays locked out and keeps the name, which policies and projects may still mention.
+
+use super::{CompanyIdentity, Operator, OperatorStatus, operator, operators};
+use crate::ids::Digest;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::reply::Reply;
+use crate::tables::{FORGOTTEN, FORGOTTEN_TOTAL, LOCKOUTS, OPERATORS};
+use crate::txn::Txn;
+use crate::{check, cluster, limits, shares};
+
+/// Frees the place of a removed person of the company sign-in, who stays locked out. Actor: admin. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ForgetOperator {
+    /// The name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+}
+
+/// Finds a forgotten person by issuer and subject.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Lockout {
+    /// The person's name as an operator.
+    #[prost(string, tag = "1")]
+    pub name: String,
+}
+
+/// The places that are taken, by removed operators too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Places {
+    /// People of the company sign-in.
+    pub people: usize,
+    /// Operators with certificates.
+    pub with_certificates: usize,
+}
+
+/// The places that are taken.
+#[must_use]
+pub fn places(r: &dyn Read) -> Places {
+    let all = operators(r);
+    let people = all.iter().filter(|operator| operator.company.is_some()).count();
+    Places {
+        people,
+        with_certificates: all.len() - people,
+    }
+}
+
+/// How a new operator is admitted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Admission {
+    Company,
+    Certificate,
+    Recovery,
+}
+
+/// Refuses a new operator for whom no place is left.
+pub(super) fn check_room(r: &dyn Read, admission: Admission) -> Result<(), Reject> {
+    let Places {
+        people,
+        with_certificates,
+    } = places(r);
+    let taken = match admission {
+        _ if !cluster::has_level_5(r) => people + with_certificates,
+        Admission::Company => people,
+        Admission::Certificate => with_certificates,
+        Admission::Recovery => return Ok(()),
+    };
+    if taken >= limits::OPERATORS {
+        return Err(Reject::new(Code::TooManyOperators, [&limits::OPERATORS]));
+    }
+    Ok(())
+}
+
+/// The record that has this name, also when it was forgotten.
+pub(super) fn name_holder(r: &dyn Read, name: &str) -> Option<Operator> {
+    operator(r, name).or_else(|| FORGOTTEN.get(r, name))
+}
+
+fn identity_key(person: &CompanyIdentity) -> Digest {
+    Digest::of(format!("{}\n{}", person.issuer, person.subject).as_bytes())
+}
+
+/// Refuses a person who was removed and then forgotten.
+pub(super) fn check_lockout(r: &dyn Read, person: &CompanyIdentity) -> Result<(), Reject> {
+    match LOCKOUTS.get(r, identity_key(person)) {
+        Some(lockout) => Err(Reject::new(Code::LockedOut, [&lockout.name])),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn forget(txn: &mut Txn<'_>, command: &ForgetOperator) -> Result<Reply, Reject> {
+    let name = command.name.as_str();
+    if FORGOTTEN.has(txn, name) {
+        return Ok(Reply::done());
+    }
+    let (person, record) = operator(txn, name)
+        .and_then(|record| Some((record.company.clone()?, record)))
+        .ok_or_else(|| Reject::new(Code::NoCompanyOperator, [&check::quoted(name)]))?;
+    if record.status() != OperatorStatus::Removed {
+        return Err(Reject::new(Code::OperatorNotRemoved, [&name]));
+    }
+    let total = count(txn, 1);
+    check::count("the list of forgotten people", total as usize, limits::FORGOTTEN)?;
+    txn.delete(&OPERATORS, name);
+    txn.put(&FORGOTTEN, name, &record);
+    txn.put(&LOCKOUTS, identity_key(&person), &Lockout { name: record.name });
+    shares::forget_usage(txn, name);
+    txn.emit("access.operator_forgotten", name, []);
+    Ok(Reply::done())
+}
+
+/// Gives a forgotten person a place again, still as a removed operator. Does nothing for any other name.
+pub(super) fn recall(txn: &mut Txn<'_>, name: &str) -> Result<(), Reject> {
+    let Some(record) = FORGOTTEN.get(txn, name) else {
+        return Ok(());
+    };
+    check_room(txn, Admission::Company)?;
+    count(txn, -1);
+    txn.delete(&FORGOTTEN, name);
+    if let Some(person) = &record.company {
+        txn.delete(&LOCKOUTS, identity_key(person));
+    }
+    txn.put(&OPERATORS, name, &record);
+    Ok(())
+}
+
+/// Changes the number of forgotten people, and returns it.
+fn count(txn: &mut Txn<'_>, change: i64) -> u64 {
+    let total = FORGOTTEN_TOTAL
+        .get(txn, ())
+        .unwrap_or_default()
+        .saturating_add_signed(change);
+    txn.put(&FORGOTTEN_TOTAL, (), &total);
+    total
+}

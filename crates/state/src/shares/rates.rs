@@ -1,0 +1,263 @@
+//! The limits that an admin sets for operators and tokens, and the rate limit on jobs and runs.
+//!
+//! The rate limit is decided in apply, so it is exact however many replicas a caller uses, and it covers the jobs and
+//! runs that schedules and tasks start.
+
+use std::fmt;
+
+use crate::policy::Principal;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::reply::Reply;
+use crate::tables::{LIMITS, RATE_USAGE, Text};
+use crate::txn::Txn;
+use crate::{access, check, limits};
+
+/// The principal of the limit that holds for each operator without a setting of its own.
+pub const EACH: &str = "*";
+
+/// So many in a period, which may all come at once.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Rate {
+    /// How many; at least 1.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// The period: a second to a day.
+    #[prost(uint64, tag = "2")]
+    pub per_ms: u64,
+}
+
+impl Rate {
+    /// Takes one from a token bucket that is full again at `full_at_us`, and returns the new value of that time.
+    ///
+    /// # Errors
+    /// The milliseconds until the bucket has a token, when it is empty.
+    pub fn take(self, full_at_us: u64, now_ms: u64) -> Result<u64, u64> {
+        let (now, count) = (now_ms * 1_000, u64::from(self.count.max(1)));
+        let interval = self.per_ms * 1_000 / count;
+        let next = full_at_us.max(now) + interval;
+        match (next - now).saturating_sub(interval * count) {
+            0 => Ok(next),
+            early => Err(early.div_ceil(1_000)),
+        }
+    }
+}
+
+impl fmt::Display for Rate {
+    /// As it is typed: `100/s`, `120/20m`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let units = [
+            (limits::DAY, "d"),
+            (limits::HOUR, "h"),
+            (limits::MINUTE, "m"),
+            (limits::SECOND, "s"),
+        ];
+        let whole = units.into_iter().find(|(ms, _)| self.per_ms.is_multiple_of(*ms));
+        let (ms, unit) = whole.unwrap_or((1, "ms"));
+        match self.per_ms / ms {
+            1 => write!(f, "{}/{unit}", self.count),
+            several => write!(f, "{}/{several}{unit}", self.count),
+        }
+    }
+}
+
+/// The settings for one principal. One that is absent falls back to [`EACH`], and then to the default.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Limit {
+    /// [`EACH`], an operator, or `OPERATOR/TOKEN`. A token's limit has only `jobs`, and applies in addition to its
+    /// operator's.
+    #[prost(string, tag = "1")]
+    pub principal: String,
+    /// Jobs and runs started.
+    #[prost(message, optional, tag = "2")]
+    pub jobs: Option<Rate>,
+    /// The share of each pool, 1 to 100.
+    #[prost(uint32, optional, tag = "3")]
+    pub share_percent: Option<u32>,
+    /// Tokens, sessions and operator certificates created. Each replica enforces it for itself.
+    #[prost(message, optional, tag = "4")]
+    pub credentials: Option<Rate>,
+    /// Other changes that the journal keeps for audit. Each replica enforces it for itself.
+    #[prost(message, optional, tag = "5")]
+    pub changes: Option<Rate>,
+}
+
+/// All limits that were set.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Limits {
+    /// Sorted by principal.
+    #[prost(message, repeated, tag = "1")]
+    pub limits: Vec<Limit>,
+}
+
+impl Limits {
+    fn of(&self, principal: &str) -> Option<&Limit> {
+        self.limits.iter().find(|limit| limit.principal == principal)
+    }
+
+    /// An operator's own setting or else that for [`EACH`], with the principal that it was set for.
+    pub fn setting<T>(&self, operator: &str, pick: impl Fn(&Limit) -> Option<T>) -> Option<(&str, T)> {
+        let mut found = [operator, EACH]
+            .into_iter()
+            .filter_map(|principal| self.of(principal));
+        found.find_map(|limit| Some((limit.principal.as_str(), pick(limit)?)))
+    }
+}
+
+/// The token bucket of one principal under one limit.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct RateUsage {
+    /// Log time in microseconds at which the bucket is full again.
+    #[prost(uint64, tag = "1")]
+    pub full_at_us: u64,
+}
+
+/// Replaces the settings of a principal; a limit without any is removed. Actor: admin. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SetLimit {
+    /// The principal and its settings.
+    #[prost(message, required, tag = "1")]
+    pub limit: Limit,
+}
+
+/// The limits that were set.
+#[must_use]
+pub fn limits_in_force(r: &dyn Read) -> Limits {
+    LIMITS.get(r, ()).unwrap_or_default()
+}
+
+/// Counts one job or run against the rates of the acting operator and of its token.
+pub(crate) fn charge_job(txn: &mut Txn<'_>) -> Result<(), Reject> {
+    let Some(all) = LIMITS.get(txn, ()) else {
+        return Ok(());
+    };
+    let Some(who) = Principal::of(txn, txn.actor) else {
+        return Ok(());
+    };
+    let token = who.to_string();
+    let of_token = all.of(&token).filter(|_| !who.token.is_empty());
+    let of_token = of_token.and_then(|limit| Some((limit.principal.as_str(), limit.jobs?)));
+    let of_operator = all.setting(&who.operator, |limit| limit.jobs);
+    for (holder, setting) in [(&token, of_token), (&who.operator, of_operator)] {
+        let Some((set_for, rate)) = setting else { continue };
+        let key = (Text(set_for), holder.as_str());
+        let usage = RATE_USAGE.get(txn, key).unwrap_or_default();
+        let full_at_us = rate
+            .take(usage.full_at_us, txn.now)
+            .map_err(|wait| Reject::new(Code::JobRateExceeded, [holder, &rate, &wait]))?;
+        txn.put(&RATE_USAGE, key, &RateUsage { full_at_us });
+    }
+    Ok(())
+}
+
+/// Deletes an operator's bucket under the limit for [`EACH`].
+pub(crate) fn forget_usage(txn: &mut Txn<'_>, operator: &str) {
+    txn.delete(&RATE_USAGE, (Text(EACH), operator));
+}
+
+pub(crate) fn set_limit(txn: &mut Txn<'_>, command: &SetLimit) -> Result<Reply, Reject> {
+    let new = &command.limit;
+    let mut all = limits_in_force(txn);
+    let old = all.of(&new.principal).cloned();
+    let is_removal = [new.jobs, new.credentials, new.changes] == [None; 3] && new.share_percent.is_none();
+    if is_removal && old.is_none() {
+        let cause = format_args!(
+            "{} has no limit; see `palyra limit ls`",
+            check::quoted(&new.principal)
+        );
+        return Err(check::invalid("the principal", &cause));
+    }
+    if old.as_ref() == Some(new) {
+        return Ok(Reply::done());
+    }
+    all.limits.retain(|limit| limit.principal != new.principal);
+    if !is_removal {
+        check_limit(txn, new)?;
+        all.limits.push(new.clone());
+        all.limits.sort_by(|a, b| a.principal.cmp(&b.principal));
+        check::count("the list of limits", all.limits.len(), limits::PRINCIPAL_LIMITS)?;
+    }
+    if all.limits.is_empty() {
+        txn.delete(&LIMITS, ());
+    } else {
+        txn.put(&LIMITS, (), &all);
+    }
+    if old.and_then(|old| old.jobs) != new.jobs {
+        for holder in RATE_USAGE.suffixes(txn, Text(&new.principal), usize::MAX) {
+            txn.delete(
+                &RATE_USAGE,
+                (Text(&new.principal), &*String::from_utf8_lossy(&holder)),
+            );
+        }
+    }
+    let shown = |rate: Option<Rate>| rate.map_or_else(String::new, |rate| rate.to_string());
+    let share = new
+        .share_percent
+        .map_or_else(String::new, |percent| format!("{percent}%"));
+    let detail = [
+        ("jobs", shown(new.jobs)),
+        ("share", share),
+        ("credentials", shown(new.credentials)),
+        ("changes", shown(new.changes)),
+    ];
+    let action = if is_removal {
+        "access.limit_removed"
+    } else {
+        "access.limit_set"
+    };
+    txn.emit(action, &new.principal, detail);
+    Ok(Reply::done())
+}
+
+fn check_limit(r: &dyn Read, limit: &Limit) -> Result<(), Reject> {
+    for rate in [limit.jobs, limit.credentials, limit.changes]
+        .into_iter()
+        .flatten()
+    {
+        let is_valid = (1..=limits::RATE_COUNT_MAX).contains(&rate.count)
+            && (limits::SECOND..=limits::DAY).contains(&rate.per_ms);
+        if !is_valid {
+            let most = limits::RATE_COUNT_MAX;
+            let cause = format_args!("{rate} is not 1 to {most} in a period of 1s to 1d");
+            return Err(check::invalid("the rate", &cause));
+        }
+    }
+    if let Some(percent) = limit.share_percent.filter(|percent| !(1..=100).contains(percent)) {
+        return Err(check::invalid(
+            "the share",
+            &format_args!("{percent}% is not between 1% and 100%"),
+        ));
+    }
+    let (operator, token) = match limit.principal.split_once('/') {
+        None if limit.principal == EACH => return Ok(()),
+        None => (limit.principal.as_str(), None),
+        Some((operator, token)) => (operator, Some(token)),
+    };
+    if !check::is_short_name(operator) {
+        return Err(Reject::new(Code::BadOperatorName, [&check::quoted(operator)]));
+    }
+    access::active(r, operator)?;
+    let Some(token) = token else { return Ok(()) };
+    if limit.share_percent.is_some() || limit.credentials.is_some() || limit.changes.is_some() {
+        let cause = format_args!("a token has only a rate of jobs; set the rest for {operator}");
+        return Err(check::invalid("the limit", &cause));
+    }
+    let tokens = access::tokens(r, Some(operator));
+    let Some((fingerprint, _)) = tokens.iter().find(|(_, it)| it.name == token && !it.is_browser()) else {
+        return Err(Reject::new(
+            Code::NoSuchToken,
+            [&check::quoted(token), &check::quoted(operator)],
+        ));
+    };
+    let actor = crate::Actor::Operator {
+        name: operator.to_owned(),
+        fingerprint: *fingerprint,
+    };
+    match Principal::of(r, &actor).filter(|first| first.token != token) {
+        Some(first) => {
+            let cause = format_args!("{token} was made by another token and counts as {first}");
+            Err(check::invalid("the principal", &cause))
+        }
+        None => Ok(()),
+    }
+}
