@@ -3,6 +3,7 @@
 //! What never lives here: a clock. The state machine never calls this, because zone data differs between releases.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod explain;
 #[cfg(test)]
 mod tests;
 
@@ -10,6 +11,8 @@ use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
+
+pub use explain::notes;
 
 /// Milliseconds that `@every` may name: ten seconds to a year.
 const EVERY: std::ops::RangeInclusive<u128> = 10_000..=366 * 86_400_000;
@@ -29,7 +32,7 @@ pub fn zone(name: &str) -> Result<TimeZone, String> {
             .get(&name.replace(' ', "_"))
             .ok()
             .filter(|zone| !zone.is_unknown())
-            .ok_or_else(|| "the time zone is unknown: write UTC, or one like Europe/Prague".to_owned()),
+            .ok_or_else(|| explain::refused_zone(name)),
     }
 }
 
@@ -57,41 +60,47 @@ impl Rhythm {
         if text.len() > TEXT_MAX {
             return Err(format!("the rhythm has more than {TEXT_MAX} bytes"));
         }
-        let text = text.trim_start_matches('\u{feff}').to_lowercase();
-        let (mut words, mut own): (Vec<_>, _) = (text.split_whitespace().collect(), zone(zone_name)?);
-        if let Some(("cron_tz" | "tz", name)) = words.first().and_then(|word| word.split_once('=')) {
+        let typed = text.trim_start_matches('\u{feff}');
+        let (mut typed, mut own): (Vec<_>, _) = (typed.split_whitespace().collect(), zone(zone_name)?);
+        if let Some((key, name)) = typed.first().and_then(|word| word.split_once('='))
+            && ["cron_tz", "tz"].contains(&key.to_lowercase().as_str())
+        {
             let named = zone(name)?;
             if !zone_name.trim().is_empty() && named.iana_name() != own.iana_name() {
-                return Err("two time zones are named".to_owned());
-            }
-            own = named;
-            words.remove(0);
-        }
-        let kind = match words.as_slice() {
-            ["@every" | "every", span @ ..] => {
-                match palyra_host::duration::parse(&span.concat())?.as_millis() {
-                    ms if EVERY.contains(&ms) => Kind::Every(ms as u64),
-                    _ => return Err("an interval lies between 10s and 366d".to_owned()),
-                }
-            }
-            [word] if word.starts_with('@') => cron(word)?,
-            [_, _, _, _, _] => cron(&words.join(" "))?,
-            _ => {
                 return Err(format!(
-                    "cron has five fields (minute, hour, day, month, weekday), not {}",
-                    words.len()
+                    "two time zones are named, {name} and {zone_name}: keep one"
                 ));
             }
+            own = named;
+            typed.remove(0);
+        }
+        let text = typed.join(" ").to_lowercase();
+        let kind = match text.split(' ').collect::<Vec<_>>()[..] {
+            ["@every" | "every", ref span @ ..] => {
+                let span = span.concat();
+                match palyra_host::duration::parse(&span)?.as_millis() {
+                    ms if EVERY.contains(&ms) => Kind::Every(ms as u64),
+                    _ => return Err(format!("the interval `{span}` is out of range: use 10s to 366d")),
+                }
+            }
+            _ if !text.is_ascii() => {
+                return Err("cron is written in ASCII: look for a typographic dash or quote".to_owned());
+            }
+            [word] if word.starts_with('@') => cron(word).ok_or_else(|| explain::refused_shape(&typed))?,
+            [first, _, _, _, _] if !first.starts_with('@') => {
+                cron(&text).ok_or_else(|| explain::refused_fields(&typed))?
+            }
+            _ => return Err(explain::refused_shape(&typed)),
         };
         let rhythm = Rhythm {
-            text: words.join(" "),
+            text,
             zone: own,
             kind,
         };
-        rhythm
-            .next_after(0)
-            .map(|_| rhythm)
-            .ok_or_else(|| "no day ever matches it".to_owned())
+        rhythm.next_after(0).map(|_| rhythm).ok_or_else(|| {
+            let dates = typed.get(2..).unwrap_or_default().join(" ");
+            format!("no day ever matches the day, month and weekday `{dates}`: for the last day of a month write L")
+        })
     }
 
     /// The expression, in lower case and without a zone.
@@ -184,21 +193,14 @@ impl Rhythm {
     }
 }
 
-fn cron(text: &str) -> Result<Kind, String> {
-    if !text.is_ascii() {
-        return Err("cron is written in ASCII: look for a typographic dash or quote".to_owned());
-    }
+fn cron(text: &str) -> Option<Kind> {
     // The default rule would run `0 1,13 * * *` twice in the night that repeats an hour.
     let parser = CronParser::builder()
         .seconds(Seconds::Disallowed)
         .year(Year::Disallowed)
         .sloppy_ranges(true)
         .fixed_time_rule(FixedTimeRule::NoWildcard);
-    parser
-        .build()
-        .parse(text)
-        .map(|cron| Kind::Cron(Box::new(cron)))
-        .map_err(|error| error.to_string())
+    Some(Kind::Cron(Box::new(parser.build().parse(text).ok()?)))
 }
 
 fn millis(at: &ZonedDateTime) -> Option<u64> {

@@ -84,3 +84,119 @@ fn other_spellings_mean_the_same_and_mistakes_are_named() {
         assert!(Rhythm::parse(text, zone).unwrap_err().contains(cause), "{text}");
     }
 }
+
+#[test]
+fn refusal_names_the_field_the_value_and_a_remedy() {
+    #[rustfmt::skip]
+    let rows = [
+        ("0 24 * * *", "the hour field `24`: it is out of range: use 0 to 23 (midnight is 0)"),
+        ("5,60 * * * *", "the minute field `60`: it is out of range: use 0 to 59"),
+        ("0 0 0 * *", "the day field `0`: it is out of range: use 1 to 31"),
+        ("0 0 1 1-13 *", "the month field `1-13`: it is out of range: use 1 to 12, or jan to dec"),
+        ("0 0 * * 8", "the weekday field `8`: it is out of range: use 0 to 7"),
+        ("0 22-2 * * *", "the hour field `22-2`: a range cannot wrap around: write 22-23,0-2"),
+        ("0 0 * * Fri-Mon", "the weekday field `Fri-Mon`: a range cannot wrap around: write 5-6,0-1"),
+        ("0 0 1 nov-feb *", "write 11-12,1-2"),
+        ("*/0 * * * *", "the minute field `*/0`: the step"),
+        ("1,,2 * * * *", "the minute field `1,,2`: its list has an empty entry"),
+        ("H/15 * * * *", "the minute field `H/15`: the H of Jenkins"),
+        ("0 H(0-7) * * *", "the hour field `H(0-7)`: the H of Jenkins"),
+        ("0~30 * * * *", "random values"),
+        ("0 ? * * *", "the hour field `?`: ? is valid only"),
+        ("0 0 * * mon#6", "such as mon#2"),
+        ("0 0 * * Monday", "the weekday field `Monday`: use 0 to 7, or sun to sat"),
+        ("0 15 10 ? * MON-FRI", "Quartz or Spring, and write `15 10 ? * MON-FRI`"),
+        ("0 0 12 * * ? 2030", "write `0 12 * * ?`"),
+        ("0 18 ? * MON-FRI *", "leave out the year, and write `0 18 ? * MON-FRI`"),
+        ("0 2 * * * /usr/bin/backup", "leave out the command, and write `0 2 * * *`"),
+        ("daily", "write @daily"),
+        ("10m", "--every 10m"),
+        ("@reboot", "`@reboot` is not supported"),
+        ("@nightly", "`@nightly` is unknown"),
+        ("@every 400d", "`400d` is out of range"),
+        ("0 0 31 4 *", "`31 4 *`"),
+        ("CRON_TZ=Prague @daily", "`Prague` is unknown: write Europe/Prague"),
+        ("CRON_TZ=UTC+2 @daily", "offsets are not supported"),
+    ];
+    for (text, wanted) in rows {
+        let cause = Rhythm::parse(text, "").unwrap_err();
+        assert!(cause.contains(wanted), "{text}: {cause}");
+    }
+    let cause = crate::zone("W. Europe Standard Time").unwrap_err();
+    assert!(cause.contains("Windows"), "{cause}");
+}
+
+#[test]
+fn misleading_expression_gets_a_note() {
+    #[rustfmt::skip]
+    let rows = [
+        ("*/90 * * * *", "", "matches only minute 0. For equal intervals use --every 90m"),
+        ("0 */36 * * *", "", "matches only hour 0. For equal intervals use --every 36h"),
+        ("10-20/30 * * * *", "", "matches only minute 10"),
+        ("0 0 */45 * *", "", "matches only day 1"),
+        ("0 0 1 */18 *", "", "matches only month 1"),
+        ("*/45 * * * *", "", "starts again at minute 0 in each hour"),
+        ("0 1-23/5 * * *", "", "starts again at hour 1 in each day"),
+        ("0 0 */2 * *", "", "--every 2d"),
+        ("0 0 * * */2", "", "in each week"),
+        ("0 4 1-7 * */7", "", "write the weekday as `+*/7`"),
+        ("0 0 */1 * 1", "", "write the weekday as `+1`"),
+        ("@every 1d", "Asia/Tokyo", "Asia/Tokyo has no effect"),
+        ("CRON_TZ=Asia/Tokyo every 1d", "", "--cron @daily"),
+    ];
+    let notes = |text, zone| {
+        let rhythm = Rhythm::parse(text, zone).unwrap();
+        crate::notes(rhythm.text(), rhythm.zone_name())
+    };
+    for (text, zone, wanted) in rows {
+        let found = notes(text, zone);
+        assert!(found.len() == 1 && found[0].contains(wanted), "{text}: {found:?}");
+    }
+    #[rustfmt::skip]
+    let plain = [
+        "*/15 */6 * */3 *", "*/60 */24 * * *", "5/10 9-17/3 * * mon-fri", "0 0 1,15 * 1", "0 4 1-7 * +*/7",
+        "0 0 */1 * ?", "@daily", "@every 90m",
+    ];
+    for text in plain {
+        assert_eq!(notes(text, "utc"), [""; 0], "{text}");
+    }
+}
+
+#[test]
+fn noted_expression_keeps_its_occurrences_and_the_remedy_changes_them() {
+    let next = |text| {
+        Rhythm::parse(text, "")
+            .unwrap()
+            .next_after(ms("2027-01-01T05:00Z"))
+    };
+    assert_eq!(next("*/90 * * * *"), Some(ms("2027-01-01T06:00Z")));
+    assert_eq!(next("0 4 1-7 * */7"), Some(ms("2027-01-02T04:00Z")));
+    assert_eq!(next("0 4 1-7 * +*/7"), Some(ms("2027-01-03T04:00Z")));
+}
+
+#[test]
+fn random_field_is_accepted_or_named_in_the_refusal() {
+    #[rustfmt::skip]
+    let pieces = ["*", "/", "-", ",", "0", "1", "7", "24", "99999", "mon", "dec", "L", "W", "#", "?", "+", "H"];
+    let mut seed = 1_u64;
+    let mut below = |bound: usize| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (seed >> 33) as usize % bound
+    };
+    for _ in 0..2_000 {
+        let field: String = (0..=below(5)).map(|_| pieces[below(pieces.len())]).collect();
+        let (mut fields, at) = (["*"; 5], below(5));
+        fields[at] = &field;
+        let text = fields.join(" ");
+        if crate::cron(&text).is_some() {
+            assert!(crate::notes(&text.to_lowercase(), "UTC").len() <= 1, "{text}");
+        } else {
+            let cause = Rhythm::parse(&text, "").unwrap_err();
+            let name = ["minute", "hour", "day", "month", "weekday"][at];
+            assert!(
+                cause.starts_with(&format!("the {name} field `")),
+                "{text}: {cause}"
+            );
+        }
+    }
+}
