@@ -1,5 +1,6 @@
 //! `palyra cluster`: birth, health and membership.
 
+pub(crate) mod fleet;
 pub(crate) mod init;
 mod quorum;
 mod replace;

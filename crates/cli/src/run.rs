@@ -6,7 +6,7 @@ pub(crate) mod files;
 mod grants;
 pub(crate) mod start;
 pub(crate) mod terms;
-mod view;
+pub(crate) mod view;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -29,7 +29,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra schedule ls --state paused"
     )]
     Ls {
-        /// Only those that are active, paused, unapproved, overdue or ahead
+        /// Only those that are active, blocked, failing, paused, unapproved, overdue or ahead
         #[arg(long, visible_alias = "status")]
         state: Option<String>,
         #[command(flatten)]
@@ -197,6 +197,10 @@ async fn list(global: &Global, client: &Client, state: String, limit: Limit) -> 
             answer.read.into(),
         ))
     };
-    let (items, source) = limit.all(fetch).await?;
-    global.out().list(&items, source)
+    let (items, source): (Vec<ScheduleView>, _) = limit.all(fetch).await?;
+    global.out().list(&items, source)?;
+    if global.output.is_table() {
+        items.iter().for_each(ScheduleView::print_problem);
+    }
+    Ok(())
 }

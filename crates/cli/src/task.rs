@@ -86,6 +86,16 @@ struct TaskView {
     ended_at: Moment,
     entries: u32,
     hash: String,
+    #[serde(skip_serializing_if = "Option::is_none", flatten)]
+    settings: Option<SettingsView>,
+}
+
+/// The settings of a task, which lists leave out.
+#[derive(Serialize)]
+struct SettingsView {
+    project: String,
+    max_turns: u32,
+    tools: Vec<String>,
 }
 
 impl From<wire::TaskInfo> for TaskView {
@@ -102,6 +112,11 @@ impl From<wire::TaskInfo> for TaskView {
             ended_at: Moment(it.ended_at_ms),
             entries: it.entries,
             hash: it.hash,
+            settings: (it.max_turns > 0).then_some(SettingsView {
+                project: it.project,
+                max_turns: it.max_turns,
+                tools: it.tools,
+            }),
         }
     }
 }
@@ -143,11 +158,15 @@ fn show(global: &Global, task: Option<wire::TaskInfo>, source: Source) -> Result
     } else {
         ("ended", it.ended_at)
     };
+    let setting = |text: fn(&SettingsView) -> String| it.settings.as_ref().map(text).unwrap_or_default();
     let facts = [
         ("task", it.id.clone()),
         ("state", it.state.clone()),
         ("step", it.step.clone()),
         ("model", format!("{}, as {}", it.model, it.owner)),
+        ("project", setting(|it| it.project.clone())),
+        ("tools", setting(|it| it.tools.join(", "))),
+        ("max turns", setting(|it| it.max_turns.to_string())),
         ("driver", it.driver.clone()),
         (end, at.told(wall_ms())),
         ("hash", it.hash.clone()),

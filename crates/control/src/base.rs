@@ -7,5 +7,6 @@ pub(crate) mod json;
 pub mod limits;
 pub(crate) mod pace;
 pub(crate) mod pages;
+pub(crate) mod refusals;
 pub(crate) mod selector;
 pub(crate) mod viewer;

@@ -10,7 +10,7 @@ use palyra_pki::PeerIdentity;
 use palyra_platform as platform;
 use palyra_proto::cluster::v1 as wire;
 use palyra_state::cluster::{self, Replica as Record, ReplicaStatus};
-use palyra_state::{Read, access, dispatch, identity, nodes, pairing};
+use palyra_state::{Read, access, approvals, dispatch, identity, nodes, pairing};
 
 use crate::base::caller::Caller;
 use crate::base::convert::millis;
@@ -50,6 +50,8 @@ impl Control {
             .ok_or(Error::Unavailable { leader_hint: None })?
             .feature_level;
         let replicas = self.replica_statuses(cluster::replicas(&view)).await;
+        let control = self.clone();
+        let work = platform::blocking(move || control.work_report()).await;
         let status = self.replica().status();
         let voters: Vec<&wire::ReplicaStatus> = replicas.iter().filter(is_voter).collect();
         let present = voters.iter().filter(|replica| takes_part(replica)).count();
@@ -69,6 +71,7 @@ impl Control {
             failures_tolerated: count(present.saturating_sub(majority)),
             removed: removed(&view),
             fleet: Some(fleet(&view)),
+            work: Some(work.status),
             warnings: self
                 .staleness_warning(&view)
                 .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
@@ -76,6 +79,7 @@ impl Control {
                 .chain(crate::backup::warning(&view, self.now_ms(&view)))
                 .chain(self.kek_warning(&view))
                 .chain(self.schedule_warnings())
+                .chain(work.warnings)
                 .chain(crate::shares::place_warnings(&view))
                 .chain(admin_warning(&view, self.now_ms(&view)))
                 .chain(replicas.iter().flat_map(condition_warnings))
@@ -326,7 +330,8 @@ pub(crate) fn fleet(view: &dyn Read) -> wire::FleetCounts {
         online: totals.online,
         suspect: totals.suspect,
         gone: totals.gone,
-        pending_approvals: pairing::pending(view, platform::wall_ms()).len() as u64,
+        pending_approvals: approvals::totals(view).pending,
+        pending_pairings: pairing::pending(view, platform::wall_ms()).len() as u64,
         open_dispatches: dispatch::totals(view).open,
     }
 }

@@ -30,5 +30,6 @@ pub(crate) mod seat;
 pub(crate) mod token_uses;
 pub(crate) mod vault;
 pub(crate) mod waiters;
+pub(crate) mod work;
 pub(crate) mod worker_messages;
 pub(crate) mod workers;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use palyra_pki::seal::Purpose;
 use palyra_platform as platform;
 use palyra_proto::cluster::v1::FleetCounts;
-use palyra_state::{approvals, cluster};
+use palyra_state::cluster;
 
 use crate::base::convert::millis;
 use crate::control::Control;
@@ -57,10 +57,7 @@ impl Control {
             enrol_addr: own.addresses.enrol,
             has_quorum: self.hears_quorum(),
             others: others.map(|other| (other.id, other.addresses.http)).collect(),
-            fleet: FleetCounts {
-                pending_approvals: approvals::totals(&view).pending,
-                ..crate::cluster::fleet(&view)
-            },
+            fleet: crate::cluster::fleet(&view),
             now_ms: self.now_ms(&view),
         }
     }

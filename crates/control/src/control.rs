@@ -46,6 +46,7 @@ use crate::components::registry::Registry;
 use crate::components::token_uses::TokenUses;
 use crate::components::vault::{Authorities, Vault};
 use crate::components::waiters::Waiters;
+use crate::components::work::Work;
 use crate::components::workers::Workers;
 
 /// What a control plane is made with.
@@ -106,6 +107,7 @@ struct Inner {
     model_calls: ModelCalls,
     token_uses: TokenUses,
     outputs: Outputs,
+    work: Work,
     workers: Workers,
     policies: Policies,
     exchanges: Exchanges,
@@ -180,6 +182,7 @@ impl Control {
                 token_uses: TokenUses::default(),
                 readers: Readers::new(limits.readers, limits.readers_per_identity),
                 outputs: Outputs::default(),
+                work: Work::default(),
                 workers: Workers::new(),
                 policies: Policies::new(),
                 exchanges: Exchanges::new(limits.exchanges, limits.exchanges_per_source),
@@ -331,6 +334,10 @@ impl Control {
 
     pub(crate) fn policies(&self) -> &Policies {
         &self.inner.policies
+    }
+
+    pub(crate) fn work(&self) -> &Work {
+        &self.inner.work
     }
 
     pub(crate) fn workers(&self) -> &Workers {

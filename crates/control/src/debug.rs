@@ -186,7 +186,8 @@ impl Control {
             ..wire::ReplicaReport::default()
         };
         if ask.metrics {
-            report.metrics = process.metrics();
+            let process = process.clone();
+            report.metrics = platform::blocking(move || process.metrics()).await;
         }
         if ask.log {
             (report.log, report.settings) = (process.log(), process.settings());

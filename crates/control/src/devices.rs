@@ -121,6 +121,7 @@ impl Control {
             write: revoked.write,
             index: revoked.index,
             device_id: revoked.device_id,
+            stopped_schedules: revoked.stopped_schedules,
         })
     }
 
@@ -132,6 +133,8 @@ impl Control {
         command: impl Into<palyra_state::Command>,
         wait_ms: u32,
     ) -> Result<wire::RevokeDeviceResponse, Error> {
+        // The revocation takes a worker's tools away, so the schedules that need them are found in an earlier view.
+        let before = self.replica().view();
         let written = self.propose(request_id, caller.actor(), command).await?;
         let Reply::Revoked(revoked) = written.reply else {
             return Err(self.odd_reply("a revocation"));
@@ -146,6 +149,7 @@ impl Control {
             enforced,
             pending,
             write: Some(written.info),
+            stopped_schedules: self.schedules_that_need(before, device_id).await,
         })
     }
 

@@ -62,6 +62,7 @@ mod sign_in;
 mod tasks;
 mod tokens;
 mod vault;
+mod work;
 mod workers;
 
 pub use access::Recovered;
@@ -87,6 +88,7 @@ pub use components::registry::Transport;
 pub use components::renewals::RenewalCounts;
 pub use components::searcher::{Search, Searcher};
 pub use components::vault::{Installed, MemoryVault, Vault};
+pub use components::work::{Finished as FinishedWork, Outcomes, WorkReport};
 pub use components::worker_messages::{
     Answer as WorkerAnswer, AttestAnswer, Challenge, Chunk, CleanedUp, Finished, FromWorker, HeldLease,
     LeaseName, Offer, Renewed as LeaseRenewed, Statement, ToWorker,

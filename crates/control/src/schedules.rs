@@ -1,5 +1,6 @@
 //! The calls about schedules. `loops/schedules.rs` starts their slots.
 
+pub(crate) mod health;
 mod info;
 
 use std::collections::BTreeSet;
@@ -34,6 +35,13 @@ fn known(view: &dyn Read, typed: &str) -> Result<Schedule, Error> {
 
 /// The search for a day that never comes takes long, so it has a thread of its own.
 async fn rhythm_of(text: String, zone: String) -> Result<Rhythm, Error> {
+    palyra_calendar::zone(&zone).map_err(|cause| {
+        Error::invalid(
+            "zone",
+            cause,
+            "try it: palyra schedule next @daily --zone Europe/Prague",
+        )
+    })?;
     let parsed = platform::blocking(move || Rhythm::parse(&text, &zone)).await;
     parsed.map_err(|cause| {
         Error::invalid(
@@ -45,11 +53,11 @@ async fn rhythm_of(text: String, zone: String) -> Result<Rhythm, Error> {
 }
 
 impl Control {
-    pub(crate) async fn create_schedule(
-        &self,
-        caller: &Caller,
-        request: wire::CreateScheduleRequest,
-    ) -> Change {
+    /// Creates a schedule that acts as the caller, or replaces one.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad expression, zone or target, and what the state machine refuses.
+    pub async fn create_schedule(&self, caller: &Caller, request: wire::CreateScheduleRequest) -> Change {
         let request_id = self.request_id(&request.request_id)?;
         let rhythm = rhythm_of(request.rhythm, request.zone).await?;
         let overlap = match request
@@ -126,8 +134,9 @@ impl Control {
     async fn schedule_after(&self, name: &str, written: Written) -> Change {
         self.applied(written.receipt).await?;
         let view = self.replica().view();
+        let found = Vec::from_iter(known(&view, name).ok());
         Ok(wire::ScheduleChange {
-            schedule: known(&view, name).ok().map(|it| self.schedule_info(&view, it)),
+            schedule: self.schedule_infos(view, found).await.pop(),
             write: Some(written.info),
         })
     }
@@ -232,42 +241,52 @@ impl Control {
             .await
     }
 
-    pub(crate) async fn get_schedule(
+    /// One schedule with its state and its last occurrences.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] when there is no such schedule, and the errors of a read.
+    pub async fn get_schedule(
         &self,
         _: &Caller,
         request: wire::GetScheduleRequest,
     ) -> Result<wire::GetScheduleResponse, Error> {
         let (view, read) = self.read(request.read).await?;
+        let found = vec![known(&view, &request.name)?];
         Ok(wire::GetScheduleResponse {
-            schedule: Some(self.schedule_info(&view, known(&view, &request.name)?)),
+            schedule: self.schedule_infos(view, found).await.pop(),
             read: Some(read),
         })
     }
 
     /// A page holds those of its schedules that are in the state, so it may be short and have a successor.
-    pub(crate) async fn list_schedules(
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for an unknown state, and the errors of a read.
+    pub async fn list_schedules(
         &self,
         _: &Caller,
         request: wire::ListSchedulesRequest,
     ) -> Result<wire::ListSchedulesResponse, Error> {
         let state = name_of(&request.state);
-        if !["", "active", "paused", "unapproved", "overdue", "ahead"].contains(&state.as_str()) {
+        if !state.is_empty() && !health::STATES.contains(&state.as_str()) {
             return Err(Error::invalid(
                 "state",
                 "it is unknown",
-                "use active, paused, unapproved, overdue or ahead",
+                format!("use one of {}", health::STATES.join(", ")),
             ));
         }
         let ((view, read), limit) = (self.read(request.read).await?, page_size(request.page.as_ref()));
         let mut found = schedules::schedules(&view, &request.page.unwrap_or_default().after, limit + 1);
         let next = next_page(&mut found, limit, |it| it.name.clone());
-        let brief = found.into_iter().map(|mut it| {
-            it.history = it.history.pop().into_iter().collect();
-            wire::ScheduleInfo {
+        let brief = self
+            .schedule_infos(view, found)
+            .await
+            .into_iter()
+            .map(|mut it| wire::ScheduleInfo {
                 input: String::new(),
-                ..self.schedule_info(&view, it)
-            }
-        });
+                slots: it.slots.pop().into_iter().collect(),
+                ..it
+            });
         Ok(wire::ListSchedulesResponse {
             schedules: brief.filter(|it| state.is_empty() || it.state == state).collect(),
             page: Some(PageInfo {

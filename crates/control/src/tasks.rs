@@ -50,6 +50,18 @@ fn info_of(view: &dyn Read, it: Task) -> wire::TaskInfo {
         ended_at_ms: it.ended_at,
         entries: it.entries,
         hash: it.head.to_string(),
+        ..wire::TaskInfo::default()
+    }
+}
+
+/// [`info_of`] with the task's settings.
+fn details_of(view: &dyn Read, it: Task) -> wire::TaskInfo {
+    let spec = tasks::spec(view, it.id);
+    wire::TaskInfo {
+        project: spec.project,
+        max_turns: spec.max_turns,
+        tools: spec.tools.into_iter().map(|tool| tool.name).collect(),
+        ..info_of(view, it)
     }
 }
 
@@ -187,7 +199,7 @@ impl Control {
         self.applied(written.receipt).await?;
         let view = self.replica().view();
         Ok(wire::TaskChange {
-            task: Some(info_of(&view, known(&view, id)?)),
+            task: Some(details_of(&view, known(&view, id)?)),
             write: Some(written.info),
         })
     }
@@ -216,7 +228,7 @@ impl Control {
         let (view, read) = self.read(request.read).await?;
         let it = known(&view, selector::task_id(&view, &request.id)?)?;
         Ok(wire::GetTaskResponse {
-            task: Some(info_of(&view, it)),
+            task: Some(details_of(&view, it)),
             read: Some(read),
         })
     }

@@ -63,9 +63,10 @@ pub(crate) async fn serve(
         .route(
             "/metrics",
             get(async move || {
+                let process = Arc::clone(&process);
                 (
                     [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
-                    process.metrics(),
+                    palyra_platform::blocking(move || process.metrics()).await,
                 )
             }),
         )

@@ -10,6 +10,7 @@ mod pools;
 mod process;
 mod settings;
 mod traces;
+mod work;
 
 use std::fmt::{Display, Write as _};
 use std::sync::Arc;
@@ -209,6 +210,7 @@ impl Process for Observer {
             self.replica.log_ms(),
             &self.config.replica.data_dir,
         );
+        work::write(&mut page, &self.control, &self.replica);
         calls::write(&mut page);
         pools::write(&mut page, &self.control);
         traces::write(&mut page);

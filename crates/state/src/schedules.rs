@@ -5,10 +5,12 @@
 //! was due has started, waits, or was skipped with a reason; a schedule has at most one job or run under way.
 
 mod fire;
+mod health;
 mod rules;
 mod store;
 
 pub(crate) use fire::{on_end, on_restore};
+pub use health::count;
 pub(crate) use rules::apply;
 pub use store::{ahead, due, next_due, overdue, schedule, schedules};
 

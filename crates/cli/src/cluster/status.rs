@@ -8,6 +8,7 @@ use palyra_client::wall_ms;
 use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 use serde::Serialize;
 
+use super::fleet::{FleetView, WorkView};
 use super::quorum::advice;
 use crate::backup::schedule;
 use crate::failure::Result;
@@ -38,33 +39,13 @@ struct StatusView {
     voters: u32,
     failures_tolerated: u32,
     fleet: FleetView,
+    work: Option<WorkView>,
     replicas: Vec<ReplicaView>,
     warnings: Vec<String>,
     backups: Option<serde_json::Value>,
     journal: Option<RetentionView>,
     #[serde(skip)]
     backup_ages: String,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-struct FleetView {
-    nodes: u64,
-    online: u64,
-    suspect: u64,
-    gone: u64,
-    pending_approvals: u64,
-    open_dispatches: u64,
-}
-
-impl FleetView {
-    /// Those that people look for when something is wrong; nothing when there are none.
-    fn others(&self) -> String {
-        let told = |count: u64, what| (count > 0).then(|| format!(", {count} {what}"));
-        [told(self.suspect, "suspect"), told(self.gone, "gone")]
-            .into_iter()
-            .flatten()
-            .collect()
-    }
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -143,7 +124,6 @@ impl From<ReplicaStatus> for ReplicaView {
 
 impl From<StatusResponse> for StatusView {
     fn from(answer: StatusResponse) -> StatusView {
-        let fleet = answer.fleet.unwrap_or_default();
         let mut replicas: Vec<ReplicaView> = answer.replicas.into_iter().map(ReplicaView::from).collect();
         let head = replicas
             .iter()
@@ -166,14 +146,8 @@ impl From<StatusResponse> for StatusView {
             feature_level: answer.feature_level,
             voters: answer.voters,
             failures_tolerated: answer.failures_tolerated,
-            fleet: FleetView {
-                nodes: fleet.nodes,
-                online: fleet.online,
-                suspect: fleet.suspect,
-                gone: fleet.gone,
-                pending_approvals: fleet.pending_approvals,
-                open_dispatches: fleet.open_dispatches,
-            },
+            fleet: answer.fleet.unwrap_or_default().into(),
+            work: answer.work.map(WorkView::from),
             replicas,
             warnings: answer.warnings,
         }
@@ -269,6 +243,7 @@ impl StatusView {
             self.term,
             self.voters,
             self.fleet.clone(),
+            self.work.as_ref().map(|work| (work.schedules(), work.failures())),
             replicas,
         )
     }
@@ -282,7 +257,7 @@ impl StatusView {
             1 => "1 more failure is tolerated".to_owned(),
             count => format!("{count} more failures are tolerated"),
         };
-        let fleet = &self.fleet;
+        let work = self.work.clone().unwrap_or_default();
         let head = facts(&[
             ("cluster", format!("{} ({})", self.cluster_id, self.trust_domain)),
             ("leader", leader),
@@ -300,17 +275,10 @@ impl StatusView {
                 self.journal.iter().map(RetentionView::summary).collect(),
             ),
             ("backup", self.backup_ages.clone()),
-            (
-                "fleet",
-                format!(
-                    "{} of {} nodes online{}, {} waiting for approval, {} open jobs",
-                    fleet.online,
-                    fleet.nodes,
-                    fleet.others(),
-                    fleet.pending_approvals,
-                    fleet.open_dispatches
-                ),
-            ),
+            ("fleet", self.fleet.line()),
+            ("mediation", work.mediation()),
+            ("schedules", work.schedules()),
+            ("failures", work.failures()),
         ]);
         let rows: Vec<Vec<String>> = self.shown().map(|replica| replica.cells(wall_ms())).collect();
         format!("{head}\n{}", draw(ReplicaView::COLUMNS, &rows, style, true))

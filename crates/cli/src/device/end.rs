@@ -106,6 +106,7 @@ pub(crate) async fn revoke(global: &Global, client: &Client, revoke: Revoke) -> 
         did: "revoked",
         device,
         index: answer.index,
+        stopped_schedules: answer.stopped_schedules,
         source: answer.write.into(),
     };
     end.follow(global, client, &revoke.waiting).await
@@ -123,6 +124,7 @@ pub(crate) async fn revocation(global: &Global, client: &Client, ask: Revocation
         did: "revoked",
         device: answer.device.unwrap_or_default(),
         index: 0,
+        stopped_schedules: Vec::new(),
         source: answer.read.into(),
     };
     end.follow(global, client, &ask.waiting).await
@@ -146,6 +148,7 @@ pub(crate) async fn remove(global: &Global, client: &Client, remove: Remove) -> 
         did: "removed",
         device,
         index: answer.index,
+        stopped_schedules: answer.stopped_schedules,
         source: answer.write.into(),
     };
     end.follow(global, client, &remove.waiting).await
@@ -209,6 +212,7 @@ struct End {
     did: &'static str,
     device: DeviceInfo,
     index: u64,
+    stopped_schedules: Vec<String>,
     source: Source,
 }
 
@@ -272,7 +276,9 @@ impl End {
             enforced: &enforced,
             pending: &pending,
             replicas: last.replicas.iter().map(ReplicaView::from).collect(),
+            stopped_schedules: &self.stopped_schedules,
         };
+        let stopped = ("stopped schedules", self.stopped_schedules.join(", "));
         let state = if last.complete {
             "no replica lets it in any more".to_owned()
         } else {
@@ -285,7 +291,7 @@ impl End {
             let (id, name) = (&self.device.id, &self.device.name);
             return global
                 .out()
-                .write(&facts(&[(self.did, format!("{name} ({id}): {state}"))]));
+                .write(&facts(&[(self.did, format!("{name} ({id}): {state}")), stopped]));
         }
         let facts = [
             (self.did, self.device.id.clone()),
@@ -293,6 +299,7 @@ impl End {
             ("state", state),
             ("enforced by", replicas(&enforced)),
             ("pending at", replicas(&pending)),
+            stopped,
         ];
         global.out().one(&view, self.source, &facts)?;
         if last.complete || no_wait {
@@ -358,6 +365,7 @@ struct Ended<'a> {
     enforced: &'a [u64],
     pending: &'a [u64],
     replicas: Vec<ReplicaView>,
+    stopped_schedules: &'a [String],
 }
 
 #[derive(Serialize)]

@@ -1,5 +1,7 @@
 //! The checks of `palyra doctor`: pure functions of [`Facts`]. A new check is a function and a row in [`CHECKS`].
 
+mod work;
+
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -17,6 +19,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("quorum", quorum),
     ("replicas", replicas),
     ("status", status),
+    ("work", work::check),
     ("versions", versions),
     ("network", network),
     ("clock", clock),

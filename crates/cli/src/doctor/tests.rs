@@ -46,6 +46,8 @@ fn healthy() -> Facts {
     Facts {
         status: StatusResponse {
             leader_id: 1,
+            fleet: Some(Default::default()),
+            work: Some(Default::default()),
             backups: backups(NOW, NOW),
             voters: 3,
             failures_tolerated: 1,
@@ -153,6 +155,18 @@ fn defects_of_the_group_are_found() {
     finds("warning network r2", |f| {
         f.reports[1].links[1].round_trip_us = 200_000
     });
+}
+
+#[test]
+fn waiting_and_failed_work_is_reported() {
+    finds("info work", |f| {
+        f.status.fleet.as_mut().unwrap().pending_approvals = 2
+    });
+    finds("info work", |f| {
+        f.status.work.as_mut().unwrap().jobs_awaiting_mediation = 1
+    });
+    finds("info work", |f| f.status.work.as_mut().unwrap().failed_tasks = 1);
+    finds("skipped work", |f| f.status.work = None);
 }
 
 #[test]

@@ -196,6 +196,14 @@ impl JobView {
         )
     }
 
+    /// `web-1 (ID)`; the id alone once the device is removed.
+    fn node_with_id(&self) -> String {
+        match self.device_name.as_str() {
+            "" => self.device_id.clone(),
+            name => format!("{name} ({})", self.device_id),
+        }
+    }
+
     /// All of it, for people.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
@@ -221,7 +229,7 @@ impl JobView {
         };
         vec![
             ("job", self.id.clone()),
-            ("node", self.device_id.clone()),
+            ("node", self.node_with_id()),
             ("capability", format!("{} ({})", self.capability, self.effect)),
             ("state", self.state.clone()),
             ("priority", self.told_priority()),

@@ -33,6 +33,7 @@ pub(crate) struct Invoke {
     /// Its input: JSON, @FILE, or - for standard input; without it `{}`
     #[arg(
         long,
+        visible_aliases = ["params", "payload"],
         value_name = "JSON",
         conflicts_with = "input_file",
         allow_hyphen_values = true

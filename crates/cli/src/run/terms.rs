@@ -22,7 +22,12 @@ const PARAMS_MAX: u64 = 16 * 1024 * 1024;
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct Terms {
     /// The tool's parameters: JSON, @FILE, or - for standard input. Default: {}
-    #[arg(long, value_name = "JSON", allow_hyphen_values = true)]
+    #[arg(
+        long,
+        visible_alias = "payload",
+        value_name = "JSON",
+        allow_hyphen_values = true
+    )]
     params: Option<String>,
     /// An input file or directory, and optionally its name below the run's `in`. Can be repeated. A path that exists
     /// is used as it is, even if it contains =

@@ -70,8 +70,9 @@ struct FileView {
     executable: bool,
 }
 
+/// The resources that a run may use.
 #[derive(Debug, Clone, Serialize)]
-struct LimitsView {
+pub(crate) struct LimitsView {
     memory_bytes: u64,
     processes: u32,
     disk_bytes: u64,
@@ -128,6 +129,26 @@ impl From<Limits> for LimitsView {
             open_files: limits.open_files,
             network: limits.network,
         }
+    }
+}
+
+impl LimitsView {
+    /// In words.
+    pub(crate) fn told(&self) -> String {
+        let numbers = [
+            (self.memory_bytes, "bytes of memory"),
+            (self.processes.into(), "processes"),
+            (self.disk_bytes, "bytes on disk"),
+            (self.cpu_percent.into(), "% of a core"),
+            (self.open_files.into(), "open files"),
+        ];
+        let mut told: Vec<String> = numbers
+            .iter()
+            .filter(|(number, _)| *number > 0)
+            .map(|(number, unit)| format!("{number} {unit}"))
+            .collect();
+        told.push(if self.network { "network" } else { "no network" }.to_owned());
+        told.join(", ")
     }
 }
 
@@ -298,26 +319,6 @@ impl RunView {
         format!("{} on {}, fence {}", self.lease_id, self.worker(), self.fence)
     }
 
-    fn told_limits(&self) -> String {
-        let Some(limits) = &self.limits else {
-            return String::new();
-        };
-        let numbers = [
-            (limits.memory_bytes, "bytes of memory"),
-            (limits.processes.into(), "processes"),
-            (limits.disk_bytes, "bytes on disk"),
-            (limits.cpu_percent.into(), "% of a core"),
-            (limits.open_files.into(), "open files"),
-        ];
-        let mut told: Vec<String> = numbers
-            .iter()
-            .filter(|(number, _)| *number > 0)
-            .map(|(number, unit)| format!("{number} {unit}"))
-            .collect();
-        told.push(if limits.network { "network" } else { "no network" }.to_owned());
-        told.join(", ")
-    }
-
     /// All of it, for people.
     pub(crate) fn facts(&self) -> Vec<(&'static str, String)> {
         let now = wall_ms();
@@ -362,7 +363,10 @@ impl RunView {
                 "scope",
                 self.scope.as_ref().map(ScopeView::told).unwrap_or_default(),
             ),
-            ("limits", self.told_limits()),
+            (
+                "limits",
+                self.limits.as_ref().map(LimitsView::told).unwrap_or_default(),
+            ),
             ("evidence", self.min_evidence.clone()),
             ("labels", pairs(&self.labels)),
             ("usage", usage.join(", ")),

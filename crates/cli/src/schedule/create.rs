@@ -49,7 +49,7 @@ pub(crate) struct Create {
     /// What the program gets: JSON, @FILE, or - for standard input; without it `{}`
     #[arg(
         long,
-        visible_alias = "input",
+        visible_aliases = ["input", "payload"],
         value_name = "JSON",
         allow_hyphen_values = true
     )]

@@ -84,7 +84,7 @@ pub(super) fn show(global: &Global, options: &Next, schedule: Option<ScheduleInf
         rhythm: options.name.clone(),
         ..Default::default()
     });
-    if ["paused", "unapproved"].contains(&it.state.as_str()) {
+    if ["paused", "unapproved", "blocked"].contains(&it.state.as_str()) {
         note(&format!(
             "{} is {}, and starts none of these until that ends",
             it.name, it.state
@@ -95,6 +95,9 @@ pub(super) fn show(global: &Global, options: &Next, schedule: Option<ScheduleInf
         &zone_name(options.zone.as_deref().or(Some(&it.zone)))?,
     )
     .map_err(mistaken)?;
+    for text in palyra_calendar::notes(rhythm.text(), rhythm.zone_name()) {
+        note(&format!("warning: {text}"));
+    }
     let after = options.after.as_ref().map_or(Ok(Moment(wall_ms())), |text| {
         clock::parse_in_zone(text, rhythm.zone())
     });

@@ -1,13 +1,17 @@
 //! Schedules as they are printed.
 
+use std::collections::BTreeMap;
+
 use palyra_client::wall_ms;
 use palyra_proto::schedule::v1::ScheduleInfo;
 use serde::Serialize;
 
 use crate::failure::Result;
+use crate::lease::view::ScopeView;
 use crate::output::table::{Column, column, text, wide};
 use crate::output::time::{Moment, span};
-use crate::output::{Record, Source, clock};
+use crate::output::{Record, Source, clock, note};
+use crate::run::view::LimitsView;
 use crate::session::Global;
 
 #[derive(Serialize)]
@@ -32,6 +36,24 @@ pub(super) struct ScheduleView {
     waiting: u32,
     failures: u32,
     slots: Vec<SlotView>,
+    problem: String,
+    fix: String,
+    notes: Vec<String>,
+    token: String,
+    token_expires_at: Moment,
+    timeout_ms: u64,
+    max_attempts: u32,
+    device_id: String,
+    device_name: String,
+    capability: String,
+    priority: String,
+    tool: String,
+    scope: Option<ScopeView>,
+    limits: Option<LimitsView>,
+    effect: String,
+    ttl_ms: u64,
+    min_evidence: String,
+    labels: BTreeMap<String, String>,
 }
 
 #[derive(Serialize)]
@@ -51,6 +73,7 @@ impl From<ScheduleInfo> for ScheduleView {
             reason: slot.reason,
         });
         ScheduleView {
+            notes: palyra_calendar::notes(&it.rhythm, &it.zone),
             name: it.name,
             state: it.state,
             rhythm: it.rhythm,
@@ -71,6 +94,23 @@ impl From<ScheduleInfo> for ScheduleView {
             waiting: it.waiting,
             failures: it.failures,
             slots: slots.collect(),
+            problem: it.problem,
+            fix: it.fix,
+            token: it.token,
+            token_expires_at: Moment(it.token_expires_at_ms),
+            timeout_ms: it.timeout_ms,
+            max_attempts: it.max_attempts,
+            device_id: it.device_id,
+            device_name: it.device_name,
+            capability: it.capability,
+            priority: it.priority,
+            tool: it.tool,
+            scope: it.scope.map(ScopeView::from),
+            limits: it.limits.map(LimitsView::from),
+            effect: it.effect,
+            ttl_ms: it.ttl_ms,
+            min_evidence: it.min_evidence,
+            labels: it.labels,
         }
     }
 }
@@ -128,6 +168,51 @@ impl Record for SlotView {
 }
 
 impl ScheduleView {
+    /// Prints why it needs attention to standard error, for lists.
+    pub(super) fn print_problem(&self) {
+        if !self.problem.is_empty() {
+            note(&format!("{}: {}; {}", self.name, self.problem, self.fix));
+        }
+    }
+
+    /// The settings of its job or run. Those with default values are empty.
+    fn settings(&self) -> [(&'static str, String); 9] {
+        let unless = |default: &str, text: String| if text == default { String::new() } else { text };
+        let duration = |ms: u64| if ms == 0 { String::new() } else { span(ms) };
+        let labels = self.labels.iter().map(|(name, value)| format!("{name}={value}"));
+        [
+            ("deadline", duration(self.timeout_ms)),
+            ("priority", unless("normal", self.priority.clone())),
+            ("attempts", unless("0", self.max_attempts.to_string())),
+            ("effect", unless("once", self.effect.clone())),
+            ("lease ttl", duration(self.ttl_ms)),
+            ("evidence", self.min_evidence.clone()),
+            ("labels", labels.collect::<Vec<_>>().join(",")),
+            (
+                "scope",
+                self.scope.as_ref().map(ScopeView::told).unwrap_or_default(),
+            ),
+            (
+                "limits",
+                self.limits.as_ref().map(LimitsView::told).unwrap_or_default(),
+            ),
+        ]
+    }
+
+    fn print_warnings(&self) {
+        for text in &self.notes {
+            note(&format!("warning: {text}"));
+        }
+        if let Some(at) = clock::rfc3339(self.token_expires_at) {
+            note(&format!(
+                "warning: the schedule stops when the token {} expires at {at} ({}). To keep it running, create it \
+                 with --replace and an operator certificate, or with a newer token before then",
+                self.token,
+                self.token_expires_at.told(wall_ms())
+            ));
+        }
+    }
+
     pub(super) fn show(&self, global: &Global, source: Source) -> Result {
         let ScheduleView {
             due,
@@ -138,7 +223,10 @@ impl ScheduleView {
         } = self;
         let mut facts = vec![
             ("schedule", format!("{}, {}", self.name, self.state)),
-            ("paused", self.pause_reason.clone()),
+            match self.state.as_str() {
+                "paused" => ("paused", self.pause_reason.clone()),
+                _ => ("problem", self.problem.clone()),
+            },
             (
                 "rhythm",
                 format!(
@@ -150,13 +238,16 @@ impl ScheduleView {
             ),
             (&self.kind, format!("{}, as {}", self.target, self.owner)),
             ("input", self.input.clone()),
+        ];
+        facts.extend(self.settings());
+        facts.extend([
             ("overlap", self.overlap.clone()),
             ("approval", self.approval_id.clone()),
             (
                 "slots",
                 format!("{due} due: {started} started, {skipped} skipped, {waiting} waiting"),
             ),
-        ];
+        ]);
         facts.extend((self.pause_after > 0).then(|| {
             (
                 "failures",
@@ -167,14 +258,17 @@ impl ScheduleView {
             clock::rfc3339(self.next_at)
                 .map(|at| ("next slot", format!("{at} ({})", self.next_at.told(wall_ms())))),
         );
-        facts.extend(
-            (self.state == "unapproved")
-                .then(|| ("next", format!("palyra approval describe {}", self.approval_id))),
-        );
-        if self.state == "ahead" {
-            facts.push(("next", format!("palyra schedule resume {} --rewind", self.name)));
-        }
-        global.out().one(self, source, &facts)
+        // Replicas of the previous release send no remedy.
+        let next = match self.state.as_str() {
+            _ if !self.fix.is_empty() => self.fix.clone(),
+            "unapproved" => format!("palyra approval describe {}", self.approval_id),
+            "ahead" => format!("palyra schedule resume {} --rewind", self.name),
+            _ => String::new(),
+        };
+        facts.push(("next", next));
+        global.out().one(self, source, &facts)?;
+        self.print_warnings();
+        Ok(())
     }
 
     pub(super) fn describe(&self, global: &Global, source: Source) -> Result {

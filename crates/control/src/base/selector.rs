@@ -346,3 +346,23 @@ pub(crate) fn device_name(view: &dyn Read, id: Id) -> String {
         .map(|device| device.name)
         .unwrap_or_default()
 }
+
+/// The name of a device for messages, also after it was removed; its id once it is purged.
+pub(crate) fn device_label(view: &dyn Read, id: Id) -> String {
+    let name = identity::device(view, id).map(|device| device.name);
+    name.or_else(|| identity::ban(view, id).map(|ban| ban.name))
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| id.to_string())
+}
+
+/// The text with the device's name in place of its id, if the name selects this device when pasted into a shell.
+pub(crate) fn with_device_name(view: &dyn Read, id: Id, text: &str) -> String {
+    let name = device_label(view, id);
+    let is_plain = name
+        .chars()
+        .all(|one| one.is_alphanumeric() || "._-".contains(one));
+    if is_plain && node(view, &name) == Ok(id) {
+        return text.replace(&id.to_string(), &name);
+    }
+    text.to_owned()
+}

@@ -50,6 +50,7 @@ impl Control {
         let view = self.replica().view();
         self.on_workers(concerned(rows));
         for row in rows {
+            self.work().note(row);
             let id = Id::parse(&row.subject);
             let (domain, _) = row.action.split_once('.').unwrap_or((row.action.as_str(), ""));
             match (domain, id) {

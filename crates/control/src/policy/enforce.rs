@@ -13,6 +13,7 @@ use palyra_state::policy::{self, Permit, Principal, Resource, Verdict};
 use palyra_state::{Actor, Code, Command, Id, Read, approvals, fleet, limits, schedules, tasks};
 
 use crate::base::error::Error;
+use crate::base::refusals::with_names;
 use crate::components::evaluator::{Evaluator, Usage};
 use crate::control::{Control, Written};
 
@@ -144,6 +145,7 @@ impl Control {
             }
             match self.propose(request_id, actor.clone(), command).await {
                 Err(Error::Rejected(reject)) if reject.kind() == Code::VerdictStale => self.barrier().await?,
+                Err(Error::Rejected(reject)) => return Err(with_names(&self.replica().view(), reject).into()),
                 outcome => return outcome,
             }
         }

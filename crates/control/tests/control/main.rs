@@ -27,6 +27,7 @@ mod pairing;
 mod policy;
 mod requests;
 mod revocation;
+mod schedules;
 mod sessions;
 mod shares;
 mod support;

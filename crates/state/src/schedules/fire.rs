@@ -11,7 +11,10 @@ use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
 use crate::{Command, approvals, check, limits, tables};
 
-const REPLACED: &str = "a later slot has replaced it";
+pub(super) const REPLACED: &str = "a later slot has replaced it";
+pub(super) const TOO_LATE: &str = "it was too late";
+pub(super) const BUSY: &str = "earlier work was under way";
+pub(super) const QUEUE_TAKEN: &str = "an earlier slot was waiting";
 const RESTORED: &str = "it lies before a restore, and may have run";
 /// A stale verdict takes a change of policy, role or node during its firing. After so many the cause is a lasting one.
 const DEFERRALS: u32 = 3;
@@ -118,9 +121,9 @@ fn take_slot(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, civil_at: u6
     let is_busy = it.current.is_some() || !it.waiting.is_empty();
     let refusal = match it.spec.overlap() {
         _ if at <= it.restored_at => Some(RESTORED),
-        _ if civil_at - at > it.spec.start_within => Some("it was too late"),
-        Overlap::Forbid if is_busy => Some("earlier work was under way"),
-        Overlap::QueueOne if it.waiting.iter().any(|one| !one.by_hand) => Some("an earlier slot was waiting"),
+        _ if civil_at - at > it.spec.start_within => Some(TOO_LATE),
+        Overlap::Forbid if is_busy => Some(BUSY),
+        Overlap::QueueOne if it.waiting.iter().any(|one| !one.by_hand) => Some(QUEUE_TAKEN),
         _ => None,
     };
     (it.settled_at, it.next_at) = (at, firing.next_at);

@@ -1,0 +1,33 @@
+//! The metrics about schedules, approvals and failed work. They are separate from the figures of `health`, because
+//! gathering them may block and a readiness probe does not need them.
+
+use palyra_control::Control;
+use palyra_replica::Replica;
+
+use super::Page;
+
+pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
+    let work = control.work_report().status;
+    let pending = palyra_state::approvals::totals(&replica.view()).pending;
+    #[rustfmt::skip]
+    let gauges = [
+        ("schedules", "Schedules, including paused ones.", work.schedules),
+        ("schedules_blocked", "Schedules whose next occurrence cannot start.", work.schedules_blocked),
+        ("schedules_failing", "Schedules that keep failing or being skipped.", work.schedules_failing),
+        ("schedules_auto_paused", "Schedules that the cluster has paused.", work.schedules_auto_paused),
+        ("schedules_unapproved", "Schedules without a valid approval.", work.schedules_unapproved),
+        ("nodes_gone_expected", "Gone nodes that are revoked or cordoned.", work.nodes_gone_expected),
+        ("approvals_pending", "Approvals of pairings, grants and schedules that wait.", pending),
+        ("approval_oldest_age_seconds", "Age of the oldest waiting approval.", work.oldest_approval_age_ms / 1000),
+        ("jobs_awaiting_mediation", "Jobs that wait for consent at their node.", work.jobs_awaiting_mediation),
+    ];
+    for (name, help, value) in gauges {
+        page.gauge(&format!("palyra_{name}"), help, value);
+    }
+    for (kind, counts) in ["jobs", "runs", "tasks"].into_iter().zip(control.finished_work()) {
+        let help = format!("The cluster's {kind} that finished since this replica started.");
+        page.counter(&format!("palyra_{kind}_finished_total"), &help, counts.finished);
+        let help = format!("Finished {kind} that neither succeeded nor were cancelled.");
+        page.counter(&format!("palyra_{kind}_failed_total"), &help, counts.failed);
+    }
+}
