@@ -115,12 +115,63 @@ groups:
           summary: Replica {{ $labels.instance }} says that the last certificate of an admin ends within 7 days.
           runbook: docs/alerts/PalyraAdminAccessEnding.md
       - alert: PalyraNodesOffline
-        expr: palyra_nodes_offline / (palyra_nodes_offline + palyra_nodes_online) > 0.25
+        expr: (palyra_nodes_offline + palyra_nodes_gone) / (palyra_nodes_offline + palyra_nodes_gone + palyra_nodes_online) > 0.25
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: Replica {{ $labels.instance }} sees more than a quarter of the nodes offline.
           runbook: docs/alerts/PalyraNodesOffline.md
+      - alert: PalyraNodesGone
+        expr: palyra_nodes_gone > 0 unless palyra_nodes_gone <= palyra_nodes_gone_expected
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees nodes that are gone.
+          runbook: docs/alerts/PalyraNodesGone.md
+      - alert: PalyraSchedulesBlocked
+        expr: palyra_schedules_blocked + palyra_schedules_auto_paused + palyra_schedules_unapproved > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees schedules that cannot start.
+          runbook: docs/alerts/PalyraSchedulesBlocked.md
+      - alert: PalyraSchedulesFailing
+        expr: palyra_schedules_failing > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees schedules that keep failing or being skipped.
+          runbook: docs/alerts/PalyraSchedulesFailing.md
+      - alert: PalyraSchedulesLate
+        expr: palyra_schedules_overdue + palyra_schedules_ahead > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees schedules that are overdue or ahead.
+          runbook: docs/alerts/PalyraSchedulesLate.md
+      - alert: PalyraApprovalsWaiting
+        expr: palyra_approval_oldest_age_seconds > 900
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees an approval that has waited for 15 minutes.
+          runbook: docs/alerts/PalyraApprovalsWaiting.md
+      - alert: PalyraMediationWaiting
+        expr: palyra_jobs_awaiting_mediation > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees jobs that wait for consent at their node.
+          runbook: docs/alerts/PalyraMediationWaiting.md
+      - alert: PalyraWorkFailing
+        expr: |
+          increase(palyra_jobs_failed_total[1h]) / increase(palyra_jobs_finished_total[1h]) > 0.25
+          or increase(palyra_runs_failed_total[1h]) / increase(palyra_runs_finished_total[1h]) > 0.25
+          or increase(palyra_tasks_failed_total[1h]) / increase(palyra_tasks_finished_total[1h]) > 0.25
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} sees more than a quarter of the jobs, runs or tasks fail.
+          runbook: docs/alerts/PalyraWorkFailing.md
       - alert: PalyraBackupFailing
         expr: palyra_backup_failing == 1
         for: 30m

@@ -239,8 +239,10 @@ tests:
               runbook: docs/alerts/PalyraAdminAccessEnding.md
   - interval: 1m
     input_series:
-      - {series: 'palyra_nodes_offline{job="palyra",instance="bad"}', values: 30+0x90}
+      - {series: 'palyra_nodes_offline{job="palyra",instance="bad"}', values: 10+0x90}
       - {series: 'palyra_nodes_offline{job="palyra",instance="good"}', values: 0+0x90}
+      - {series: 'palyra_nodes_gone{job="palyra",instance="bad"}', values: 20+0x90}
+      - {series: 'palyra_nodes_gone{job="palyra",instance="good"}', values: 0+0x90}
       - {series: 'palyra_nodes_online{job="palyra",instance="bad"}', values: 70+0x90}
       - {series: 'palyra_nodes_online{job="palyra",instance="good"}', values: 0+0x90}
     alert_rule_test:
@@ -251,6 +253,104 @@ tests:
             exp_annotations:
               summary: Replica bad sees more than a quarter of the nodes offline.
               runbook: docs/alerts/PalyraNodesOffline.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_nodes_gone{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_nodes_gone{job="palyra",instance="good"}', values: 2+0x90}
+      - {series: 'palyra_nodes_gone_expected{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'palyra_nodes_gone_expected{job="palyra",instance="good"}', values: 2+0x90}
+    alert_rule_test:
+      - alertname: PalyraNodesGone
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees nodes that are gone.
+              runbook: docs/alerts/PalyraNodesGone.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_schedules_blocked{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_schedules_blocked{job="palyra",instance="good"}', values: 0+0x90}
+      - {series: 'palyra_schedules_auto_paused{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'palyra_schedules_auto_paused{job="palyra",instance="good"}', values: 0+0x90}
+      - {series: 'palyra_schedules_unapproved{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'palyra_schedules_unapproved{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraSchedulesBlocked
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees schedules that cannot start.
+              runbook: docs/alerts/PalyraSchedulesBlocked.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_schedules_failing{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_schedules_failing{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraSchedulesFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees schedules that keep failing or being skipped.
+              runbook: docs/alerts/PalyraSchedulesFailing.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_schedules_overdue{job="palyra",instance="bad"}', values: 0+0x90}
+      - {series: 'palyra_schedules_overdue{job="palyra",instance="good"}', values: 0+0x90}
+      - {series: 'palyra_schedules_ahead{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_schedules_ahead{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraSchedulesLate
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees schedules that are overdue or ahead.
+              runbook: docs/alerts/PalyraSchedulesLate.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_approval_oldest_age_seconds{job="palyra",instance="bad"}', values: 0+60x90}
+      - {series: 'palyra_approval_oldest_age_seconds{job="palyra",instance="good"}', values: 60+0x90}
+    alert_rule_test:
+      - alertname: PalyraApprovalsWaiting
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees an approval that has waited for 15 minutes.
+              runbook: docs/alerts/PalyraApprovalsWaiting.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_jobs_awaiting_mediation{job="palyra",instance="bad"}', values: 1+0x90}
+      - {series: 'palyra_jobs_awaiting_mediation{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraMediationWaiting
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees jobs that wait for consent at their node.
+              runbook: docs/alerts/PalyraMediationWaiting.md
+  - interval: 1m
+    input_series:
+      - {series: 'palyra_jobs_failed_total{job="palyra",instance="bad"}', values: 0+1x90}
+      - {series: 'palyra_jobs_failed_total{job="palyra",instance="good"}', values: 0+1x90}
+      - {series: 'palyra_jobs_finished_total{job="palyra",instance="bad"}', values: 0+10x90}
+      - {series: 'palyra_jobs_finished_total{job="palyra",instance="good"}', values: 0+10x90}
+      - {series: 'palyra_runs_failed_total{job="palyra",instance="bad"}', values: 0+1x90}
+      - {series: 'palyra_runs_failed_total{job="palyra",instance="good"}', values: 0+0x90}
+      - {series: 'palyra_runs_finished_total{job="palyra",instance="bad"}', values: 0+2x90}
+      - {series: 'palyra_runs_finished_total{job="palyra",instance="good"}', values: 0+0x90}
+    alert_rule_test:
+      - alertname: PalyraWorkFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad}
+            exp_annotations:
+              summary: Replica bad sees more than a quarter of the jobs, runs or tasks fail.
+              runbook: docs/alerts/PalyraWorkFailing.md
   - interval: 1m
     input_series:
       - {series: 'palyra_backup_last_success_timestamp_seconds{job="palyra",instance="bad"}', values: 0+0x90}
