@@ -31,7 +31,7 @@ pub(crate) enum Verb {
         /// The session's id
         id: String,
     },
-    /// Ends a session, and the tokens that were made in it
+    /// Revokes a session and the tokens made in it, and stops their work
     #[command(after_help = "Example:\n  palyra session revoke 3J5K7M9A --reason \"laptop lost\"")]
     Revoke {
         /// The session's id
@@ -103,10 +103,12 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 reason,
             };
             let answer = client.revoke_session(request).await?;
-            out.one(
-                &serde_json::json!({ "revoked": id }),
-                answer.write.into(),
-                &[("revoked", id)],
+            crate::stopped::print(
+                out,
+                ("revoked", &id),
+                answer.write,
+                &answer.stopped,
+                answer.stopped_count,
             )?;
         }
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod fleet;
 pub(crate) mod init;
+mod join_tokens;
 mod quorum;
 mod replace;
 mod status;
@@ -49,13 +50,18 @@ pub(crate) enum Verb {
         #[arg(short, long)]
         watch: bool,
     },
-    /// Makes a token that lets one replica join
-    #[command(after_help = "Example:\n  palyra cluster join-token --name r2\n  \
-                      palyra cluster join-token --name r2 -o json")]
+    /// Makes a token that lets one replica join; lists or revokes such tokens
+    #[command(
+        subcommand_negates_reqs = true,
+        after_help = "Example:\n  palyra cluster join-token --name r2\n  palyra cluster join-token ls\n  \
+                      palyra cluster join-token revoke r2"
+    )]
     JoinToken {
+        #[command(subcommand)]
+        verb: Option<join_tokens::Verb>,
         /// What the replica will be called; the token is good for no other
-        #[arg(long)]
-        name: String,
+        #[arg(long, required = true)]
+        name: Option<String>,
         /// How long it is good: 30s to 24h; without it one hour
         #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
         ttl: Option<Duration>,
@@ -130,7 +136,16 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
         Verb::Ls => status::list(global, &session).await?,
         Verb::Status { watch: true } => status::watch(global, &session).await?,
         Verb::Init(_) | Verb::Recover(_) | Verb::Status { .. } => status::once(global, &session).await?,
-        Verb::JoinToken { name, ttl } => join_token(global, &session, name, ttl).await?,
+        Verb::JoinToken { verb, name, ttl } => match verb {
+            None => join_token(global, &session, name.unwrap_or_default(), ttl).await?,
+            Some(verb) if name.is_none() && ttl.is_none() => {
+                join_tokens::run(global, &session.client, verb).await?
+            }
+            Some(_) => {
+                let message = "--name and --ttl make a new token, and cannot be used with ls or revoke";
+                return Err(Failure::usage(message, "palyra cluster join-token --help"));
+            }
+        },
         Verb::TransferLeader { to } => transfer_leader(global, &session.client, to.as_deref()).await?,
         Verb::RemoveReplica { replica, force } => {
             remove_replica(global, &session.client, &replica, force).await?
@@ -179,7 +194,7 @@ async fn mint(
         return Err(Failure::local(
             Class::Unknown,
             message,
-            "let it lapse, and make another",
+            format!("palyra cluster join-token revoke {name}, and make another"),
         ));
     }
     Ok(answer)

@@ -209,7 +209,7 @@ pub(crate) async fn logout(global: &Global) -> Result {
                 request_id: global.request_id(),
                 name: client.whoami().await?.token.unwrap_or_default().name,
                 operator: String::new(),
-                reason: "logged out".to_owned(),
+                reason: palyra_state::access::LOGGED_OUT.to_owned(),
             };
             client.revoke_token(request).await
         };

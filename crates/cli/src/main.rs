@@ -46,6 +46,7 @@ mod session;
 mod settings;
 mod short;
 mod signals;
+mod stopped;
 mod task;
 mod token;
 mod top;

@@ -55,12 +55,12 @@ pub(crate) enum Verb {
     /// third of its life, unless the credential came as a file (`palyra context add`)
     #[command(after_help = "Example:\n  palyra operator renew\n  palyra operator renew --ttl 90d")]
     Renew(certificates::Renew),
-    /// Revokes one certificate of an operator; the others go on working
+    /// Revokes one certificate of an operator, and stops the work made with it or with those that it replaced
     #[command(
         after_help = "Example:\n  palyra operator revoke-certificate 0f3a9c1e77 --reason \"laptop stolen\""
     )]
     RevokeCertificate(certificates::Revoke),
-    /// Shuts an operator out; its certificates work no more
+    /// Removes an operator, revokes its credentials, and stops the work that it left behind
     #[command(after_help = "Example:\n  palyra operator remove anna --reason \"left the team\"")]
     Remove {
         /// The operator's name
@@ -162,10 +162,12 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 reason,
             };
             let answer = session.client.remove_operator(request).await?;
-            global.out().one(
-                &Removed { removed: &name },
-                answer.write.into(),
-                &[("removed", name.clone())],
+            crate::stopped::print(
+                global.out(),
+                ("removed", &name),
+                answer.write,
+                &answer.stopped,
+                answer.stopped_count,
             )?;
         }
     }
@@ -300,11 +302,6 @@ struct Added<'a> {
     name: &'a str,
     role: &'a str,
     credential: &'a std::path::Path,
-}
-
-#[derive(Serialize)]
-struct Removed<'a> {
-    removed: &'a str,
 }
 
 /// An operator as it is printed.

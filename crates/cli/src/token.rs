@@ -37,7 +37,7 @@ pub(crate) enum Verb {
         /// The token's name
         name: String,
     },
-    /// Ends a token, and the tokens that were made with it
+    /// Revokes a token and the tokens made with it, and stops their work
     #[command(visible_alias = "remove", after_help = "Example:\n  palyra token revoke ci")]
     Revoke(Revoke),
 }
@@ -159,10 +159,13 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 reason: revoke.reason,
             };
             let answer = client.revoke_token(request).await?;
-            let ended = Ended {
-                revoked: &revoke.name,
-            };
-            out.one(&ended, answer.write.into(), &[("revoked", revoke.name.clone())])?;
+            crate::stopped::print(
+                out,
+                ("revoked", &revoke.name),
+                answer.write,
+                &answer.stopped,
+                answer.stopped_count,
+            )?;
         }
     }
     session.close().await;
@@ -202,11 +205,6 @@ struct Created {
     token: String,
     #[serde(flatten)]
     about: TokenView,
-}
-
-#[derive(Serialize)]
-struct Ended<'a> {
-    revoked: &'a str,
 }
 
 /// A token as it is printed.

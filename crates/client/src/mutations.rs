@@ -4,7 +4,7 @@ use palyra_proto::access::v1::{
     AddOperatorRequest, ConfirmCertificateRequest, RemoveOperatorRequest, RenewCertificateRequest,
     RevokeCertificateRequest,
 };
-use palyra_proto::cluster::v1::{MintJoinTokenRequest, RemoveReplicaRequest};
+use palyra_proto::cluster::v1::{MintJoinTokenRequest, RemoveReplicaRequest, RevokeJoinTokenRequest};
 use palyra_proto::dispatch::v1::{CancelRequest, InvokeRequest};
 use palyra_proto::node::v1::{
     ClearCloneRequest, PurgeDeviceRequest, RemoveDeviceRequest, RenameDeviceRequest, RevokeDeviceRequest,
@@ -17,6 +17,12 @@ use palyra_proto::pairing::v1::{
 use crate::client::Mutation;
 
 impl Mutation for MintJoinTokenRequest {
+    fn request_id(&mut self) -> &mut String {
+        &mut self.request_id
+    }
+}
+
+impl Mutation for RevokeJoinTokenRequest {
     fn request_id(&mut self) -> &mut String {
         &mut self.request_id
     }

@@ -1,4 +1,4 @@
-//! Calls about API tokens, browser sessions and signing in.
+//! Calls about API tokens, join tokens, browser sessions and signing in.
 
 use std::time::Duration;
 
@@ -11,6 +11,10 @@ use palyra_proto::access::v1::{
     ListSessionsResponse, ListTokensRequest, ListTokensResponse, PollLoginRequest, PollLoginResponse,
     RestoreOperatorRequest, RestoreOperatorResponse, RevokeSessionRequest, RevokeSessionResponse,
     RevokeTokenRequest, RevokeTokenResponse,
+};
+use palyra_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
+use palyra_proto::cluster::v1::{
+    ListJoinTokensRequest, ListJoinTokensResponse, RevokeJoinTokenRequest, RevokeJoinTokenResponse,
 };
 
 use crate::client::{Client, Mutation};
@@ -47,6 +51,31 @@ impl Mutation for RestoreOperatorRequest {
 }
 
 impl Client {
+    /// The join tokens, without their secrets.
+    pub async fn list_join_tokens(
+        &self,
+        request: ListJoinTokensRequest,
+    ) -> Result<ListJoinTokensResponse, Error> {
+        let request = ListJoinTokensRequest {
+            read: request.read.or(Some(self.read_options())),
+        };
+        self.read(|channel| async move { ClusterServiceClient::new(channel).list_join_tokens(request).await })
+            .await
+    }
+
+    /// Revokes a join token.
+    pub async fn revoke_join_token(
+        &self,
+        request: RevokeJoinTokenRequest,
+    ) -> Result<RevokeJoinTokenResponse, Error> {
+        self.mutate(request, Duration::ZERO, |channel, request| async move {
+            ClusterServiceClient::new(channel)
+                .revoke_join_token(request)
+                .await
+        })
+        .await
+    }
+
     /// Whether this client's token was approved in a browser. The client learns the other replicas from the answer.
     pub async fn poll_login(&self) -> Result<PollLoginResponse, Error> {
         let poll = |channel| async move {

@@ -4,14 +4,14 @@ use palyra_pki::{PeerIdentity, Role as CertificateRole, TrustBundle};
 use palyra_proto::access::v1 as wire;
 use palyra_state::access::{self, AddOperator, Operator, RecoverAdmin, RemoveOperator};
 use palyra_state::identity::{self, CertificateKind};
-use palyra_state::{Fingerprint, cluster};
+use palyra_state::{Fingerprint, Reply, cluster};
 
 use crate::base::caller::Caller;
 use crate::base::convert;
 use crate::base::convert::millis;
 use crate::base::error::Error;
 use crate::base::limits::{ENFORCE_WAIT, OPERATOR_TTL_MAX_MS};
-use crate::control::{Control, Receipt};
+use crate::control::{Control, Receipt, Written};
 use crate::pairing::requests::chain_of;
 
 /// What the credential of a recovered admin is made of, besides its key.
@@ -203,9 +203,27 @@ impl Control {
                 );
             }
         }
+        let (stopped, stopped_count) = self.stopped(&written);
         Ok(wire::RemoveOperatorResponse {
             write: Some(written.info),
+            stopped,
+            stopped_count,
         })
+    }
+
+    /// The records that a removal or revocation has stopped, and their number. There is no number below feature level
+    /// 5, so that a client can distinguish "nothing was open" from "nothing is stopped at this level".
+    pub(crate) fn stopped(&self, written: &Written) -> (Vec<wire::StoppedRecord>, Option<u32>) {
+        let Reply::Stopped(stopped) = &written.reply else {
+            return (Vec::new(), self.replica().look(cluster::has_level_5).then_some(0));
+        };
+        let records = stopped.records.iter().map(|one| wire::StoppedRecord {
+            kind: one.kind().as_str().to_owned(),
+            id: one.id.clone(),
+            outcome: one.kind().outcome().to_owned(),
+            detail: one.detail.clone(),
+        });
+        (records.collect(), Some(stopped.count))
     }
 }
 

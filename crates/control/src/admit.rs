@@ -132,7 +132,8 @@ impl Control {
         let role = access::role_with(state, operator.role(), shown);
         if role < needed {
             let who = format!("operator/{}", operator.name);
-            return Err(Reject::new(Code::RoleTooLow, [&who, &role.as_str(), &needed.as_str()]).into());
+            let refusal = Reject::new(Code::RoleTooLow, [&who, &role.as_str(), &needed.as_str()]);
+            return Err(refusal.naming_credential(state, shown).into());
         }
         Ok(Caller::Operator {
             name: operator.name,

@@ -195,6 +195,8 @@ calls! {
     "palyra.cluster.v1.ClusterService" {
         Status                Viewer   local  cluster_status;
         MintJoinToken         Admin    unary  mint_join_token;
+        ListJoinTokens        Admin    unary  list_join_tokens;
+        RevokeJoinToken       Admin    unary  revoke_join_token;
         TransferLeader        Admin    unary  transfer_leader;
         RemoveReplica         Admin    unary  remove_replica;
         TriggerSnapshot       Admin    unary  trigger_snapshot;

@@ -447,7 +447,10 @@ impl Control {
             reason: request.reason,
         };
         let written = self.propose(request_id, caller.actor(), command).await?;
+        let (stopped, stopped_count) = self.stopped(&written);
         Ok(operators::RevokeCertificateResponse {
+            stopped,
+            stopped_count,
             write: Some(written.info),
         })
     }

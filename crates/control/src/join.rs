@@ -19,7 +19,7 @@ use palyra_state::{Code, Id, Read, Reject, Reply, ca, identity};
 use crate::base::caller::{Caller, EnrolSource};
 use crate::base::error::{Error, Refusal};
 use crate::base::limits::REPLICA_TTL_MS;
-use crate::base::selector::parse_exact_id;
+use crate::base::selector::{self, parse_exact_id};
 use crate::control::Control;
 use crate::pairing::requests::new_certificate;
 
@@ -122,6 +122,61 @@ impl Control {
             expires_at_ms: minted.expires_at,
             write: Some(written.info),
         })
+    }
+
+    /// The join tokens that are kept, oldest first. The caller is an admin.
+    ///
+    /// # Errors
+    /// What a read can say.
+    pub async fn list_join_tokens(
+        &self,
+        _caller: &Caller,
+        request: wire::ListJoinTokensRequest,
+    ) -> Result<wire::ListJoinTokensResponse, Error> {
+        let (view, read) = self.read(request.read).await?;
+        let tokens = cluster::join_tokens(&view).into_iter();
+        Ok(wire::ListJoinTokensResponse {
+            tokens: tokens.map(|token| self.join_token_info(&view, token)).collect(),
+            read: Some(read),
+        })
+    }
+
+    /// Revokes a join token. The caller is an admin.
+    ///
+    /// # Errors
+    /// [`Code::NoSuchJoinToken`]; [`Refusal::Ambiguous`] when several usable tokens match.
+    pub async fn revoke_join_token(
+        &self,
+        caller: &Caller,
+        request: wire::RevokeJoinTokenRequest,
+    ) -> Result<wire::RevokeJoinTokenResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        self.barrier().await?;
+        let find = |state: &dyn Read| selector::join_token(state, self.now_ms(state), request.id.trim());
+        let token_id = find(&self.replica().view())?;
+        let command = cluster::RevokeJoinToken {
+            token_id,
+            reason: request.reason,
+        };
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        self.applied(written.receipt).await?;
+        let view = self.replica().view();
+        Ok(wire::RevokeJoinTokenResponse {
+            token: cluster::join_token(&view, token_id).map(|token| self.join_token_info(&view, token)),
+            write: Some(written.info),
+        })
+    }
+
+    fn join_token_info(&self, view: &dyn Read, token: cluster::JoinToken) -> wire::JoinTokenInfo {
+        wire::JoinTokenInfo {
+            id: token.id.to_string(),
+            state: token.state(view, self.now_ms(view)).to_owned(),
+            name: token.name,
+            created_by: token.issued_by,
+            created_at_ms: token.created_at,
+            expires_at_ms: token.expires_at,
+            replica_id: token.used_by,
+        }
     }
 
     /// Lets a replica in: checks its proof, gives it an id, signs its authority and certificate, and admits
@@ -294,6 +349,8 @@ impl Control {
     fn token_secret(&self, token_id: Id) -> Result<ticket::Secret, Error> {
         let token = cluster::join_token(&self.replica().view(), token_id)
             .ok_or_else(|| Reject::new(Code::NoSuchJoinToken, [&token_id]))?;
+        // Apply refuses it too, but the retry of a finished join proposes nothing and would return the KEK.
+        token.check_not_revoked()?;
         let context = token_id.to_string();
         let opened = self.open_sealed(Purpose::JoinSecret, context.as_bytes(), &token.secret_key_sealed)?;
         ticket::Secret::from_bytes(&opened).map_err(|error| Error::Internal(error.to_string()))

@@ -255,7 +255,8 @@ fn asked_principal(view: &dyn Read, actor: &Actor, text: &str) -> Result<Princip
         Some((owner, _)) if owner != own.operator && own.role() < Role::Admin => Err(Reject::new(
             Code::RoleTooLow,
             [actor, &own.role().as_str(), &Role::Admin.as_str()],
-        )),
+        )
+        .naming_credential(view, actor.credential())),
         _ if text.is_empty() => Ok(own),
         _ => find_principal(view, text),
     }

@@ -16,6 +16,7 @@ use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::pages::{next_page, page_size};
 use crate::control::{Control, Written};
+use crate::policy::enforce::Governed;
 use crate::workers::runs::start_of;
 
 type Change = Result<wire::ScheduleChange, Error>;
@@ -154,6 +155,19 @@ impl Control {
         self.schedule_after(name, written).await
     }
 
+    /// [`Control::change_schedule`] for a command that makes work start.
+    async fn start_schedule(
+        &self,
+        caller: &Caller,
+        request_id: &str,
+        name: &str,
+        command: impl Governed,
+    ) -> Change {
+        let request_id = self.request_id(request_id)?;
+        let written = Box::pin(self.propose_governed(request_id, caller.actor(), command)).await?;
+        self.schedule_after(name, written).await
+    }
+
     async fn with_rhythm(&self, name: &str) -> Result<(Schedule, Rhythm), Error> {
         self.barrier().await?;
         let it = known(&self.replica().view(), name)?;
@@ -161,17 +175,26 @@ impl Control {
         Ok((it, rhythm))
     }
 
-    pub(crate) async fn run_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+    /// Starts the work of a schedule once, now.
+    ///
+    /// # Errors
+    /// What the state machine refuses.
+    pub async fn run_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
         let command = schedules::Trigger {
             name: name_of(&request.name),
             reason: request.reason,
             civil_at: self.measure_civil_time().await?,
+            verdict: None,
         };
-        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+        self.start_schedule(caller, &request.request_id, &request.name, command)
             .await
     }
 
-    pub(crate) async fn pause_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+    /// Pauses a schedule.
+    ///
+    /// # Errors
+    /// What the state machine refuses.
+    pub async fn pause_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
         let command = schedules::Pause {
             name: name_of(&request.name),
             reason: request.reason,
@@ -189,11 +212,11 @@ impl Control {
             .await
     }
 
-    pub(crate) async fn resume_schedule(
-        &self,
-        caller: &Caller,
-        request: wire::ResumeScheduleRequest,
-    ) -> Change {
+    /// Resumes a paused schedule.
+    ///
+    /// # Errors
+    /// What the state machine refuses.
+    pub async fn resume_schedule(&self, caller: &Caller, request: wire::ResumeScheduleRequest) -> Change {
         let (it, rhythm) = self.with_rhythm(&request.name).await?;
         let civil_at = self.measure_civil_time().await?;
         let command = schedules::Resume {
@@ -203,16 +226,17 @@ impl Control {
             reason: request.reason,
             civil_at,
             next_at: rhythm.next_after(civil_at).unwrap_or(0),
+            verdict: None,
         };
-        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+        self.start_schedule(caller, &request.request_id, &request.name, command)
             .await
     }
 
-    pub(crate) async fn backfill_schedule(
-        &self,
-        caller: &Caller,
-        request: wire::BackfillScheduleRequest,
-    ) -> Change {
+    /// Starts the occurrences that were skipped in a span of time.
+    ///
+    /// # Errors
+    /// What the state machine refuses.
+    pub async fn backfill_schedule(&self, caller: &Caller, request: wire::BackfillScheduleRequest) -> Change {
         let (it, rhythm) = self.with_rhythm(&request.name).await?;
         let (from, to) = (
             request.from_at_ms,
@@ -236,8 +260,9 @@ impl Control {
             revision: it.revision,
             civil_at: self.measure_civil_time().await?,
             include_restored: request.include_restored,
+            verdict: None,
         };
-        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+        self.start_schedule(caller, &request.request_id, &request.name, command)
             .await
     }
 

@@ -18,7 +18,7 @@ use crate::base::caller::Caller;
 use crate::base::error::{Error, Refusal};
 use crate::base::selector::parse_id;
 use crate::components::peer_messages::{Answer, AskLastUses, Call, Enforce};
-use crate::control::Control;
+use crate::control::{Control, Written};
 
 /// A token lives for an hour unless more is asked for: one job of a pipeline.
 const TOKEN_TTL_MS: u64 = 3_600_000;
@@ -194,7 +194,7 @@ impl Control {
         let command = RevokeToken {
             operator: record.operator,
             name: record.name,
-            reason: "signed out".to_owned(),
+            reason: access::SIGNED_OUT.to_owned(),
             browser: true,
         };
         self.end_token(&caller, "", command).await.map(drop)
@@ -277,8 +277,13 @@ impl Control {
             reason: request.reason,
             browser: false,
         };
-        let write = self.end_token(caller, &request.request_id, command).await?;
-        Ok(wire::RevokeTokenResponse { write: Some(write) })
+        let written = self.end_token(caller, &request.request_id, command).await?;
+        let (stopped, stopped_count) = self.stopped(&written);
+        Ok(wire::RevokeTokenResponse {
+            write: Some(written.info),
+            stopped,
+            stopped_count,
+        })
     }
 
     /// Ends a session, or the sign-in secret that would open it.
@@ -307,8 +312,13 @@ impl Control {
             reason: request.reason,
             browser: true,
         };
-        let write = self.end_token(caller, &request.request_id, command).await?;
-        Ok(wire::RevokeSessionResponse { write: Some(write) })
+        let written = self.end_token(caller, &request.request_id, command).await?;
+        let (stopped, stopped_count) = self.stopped(&written);
+        Ok(wire::RevokeSessionResponse {
+            write: Some(written.info),
+            stopped,
+            stopped_count,
+        })
     }
 
     /// Commits a revocation, and waits until the replicas in reach have applied it.
@@ -317,7 +327,7 @@ impl Control {
         caller: &Caller,
         request_id: &str,
         command: RevokeToken,
-    ) -> Result<WriteInfo, Error> {
+    ) -> Result<Written, Error> {
         let written = self
             .propose(self.request_id(request_id)?, caller.actor(), command)
             .await?;
@@ -329,7 +339,7 @@ impl Control {
             wait_ms: PEER_WAIT_MS,
         };
         self.ask_members(Call::Enforce(enforce)).await;
-        Ok(written.info)
+        Ok(written)
     }
 
     /// The answers of those other members that answer in time.

@@ -37,6 +37,7 @@ fn prepared(name: &str) -> &'static Case {
 #[library_benchmark(setup = prepared)]
 #[bench::cluster_genesis("cluster.genesis")]
 #[bench::cluster_mint_join_token("cluster.mint_join_token")]
+#[bench::cluster_revoke_join_token("cluster.revoke_join_token")]
 #[bench::cluster_allocate_replica("cluster.allocate_replica")]
 #[bench::cluster_admit_replica("cluster.admit_replica")]
 #[bench::cluster_set_replica_status("cluster.set_replica_status")]

@@ -2,8 +2,8 @@
 //!
 //! What never lives here: nodes and replicas, which have no role but their kind.
 //! Invariants: one operator per name; there is always an active admin, and no entry takes the last one's last
-//! certificate; a removed operator's certificates are revoked in the same entry, and so are the grants and standing
-//! decisions of one that is removed or loses the role.
+//! certificate; a removed operator's certificates are revoked in the same entry. [`crate::rights`] stops the work
+//! of an operator who is removed or demoted.
 
 mod company;
 mod delegates;
@@ -18,8 +18,8 @@ pub use places::{ForgetOperator, Lockout, Places, places};
 pub use rules::last_admin_certificate;
 pub(crate) use rules::{active, admit, apply, is_last_admin};
 pub use tokens::{
-    CreateToken, OpenSession, RevokeToken, Token, TokenKey, TokenKind, check_token, is_token_key,
-    login_digits, role_with, token, token_key, tokens,
+    CreateToken, LOGGED_OUT, OpenSession, RevokeToken, SIGNED_OUT, Token, TokenKey, TokenKind, check_token,
+    is_token_key, login_digits, role_with, token, token_key, tokens,
 };
 pub(crate) use tokens::{check_issuer, revoke_children};
 
@@ -146,7 +146,7 @@ pub struct RecoverAdmin {
     pub asked_by: String,
 }
 
-/// Shuts an operator out and revokes its certificates. Actor: admin. Reply: `Done`.
+/// Shuts an operator out and revokes its certificates. Actor: admin. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RemoveOperator {
     /// The name.
@@ -157,7 +157,7 @@ pub struct RemoveOperator {
     pub reason: String,
 }
 
-/// Changes an operator's role. Actor: admin. Reply: `Done`.
+/// Changes an operator's role. Actor: admin. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetRole {
     /// The name.

@@ -40,6 +40,15 @@ pub enum Actor {
 }
 
 impl Actor {
+    /// The certificate or token that an operator has shown; zero for other actors.
+    #[must_use]
+    pub fn credential(&self) -> Fingerprint {
+        match self {
+            Actor::Operator { fingerprint, .. } => *fingerprint,
+            _ => Fingerprint::ZERO,
+        }
+    }
+
     /// The key under which requests of this actor are deduplicated. A renewed certificate does not change it.
     pub(crate) fn dedup_key(&self) -> Id {
         let name = match self {

@@ -6,7 +6,7 @@
 
 mod rules;
 
-pub(crate) use rules::{apply, refound};
+pub(crate) use rules::{apply, refound, revoke_token};
 
 use bytes::Bytes;
 
@@ -176,6 +176,52 @@ pub struct JoinToken {
     /// When it was minted.
     #[prost(uint64, tag = "7")]
     pub created_at: u64,
+    /// When it was revoked; 0 when it was not.
+    #[prost(uint64, tag = "8")]
+    pub revoked_at: u64,
+}
+
+impl JoinToken {
+    /// `open`, `joining` (its replica has an id and is not admitted yet), `used`, `expired` or `revoked`.
+    #[must_use]
+    pub fn state(&self, r: &dyn Read, now: u64) -> &'static str {
+        match replica(r, self.used_by) {
+            Some(admitted) if !admitted.certificate.is_zero() => "used",
+            _ if self.revoked_at != 0 => "revoked",
+            Some(replica) if replica.status() == ReplicaStatus::Allocated => "joining",
+            Some(_) => "used",
+            None if now >= self.expires_at => "expired",
+            None => "open",
+        }
+    }
+
+    /// Whether it can still admit a replica.
+    #[must_use]
+    pub fn can_admit(&self, r: &dyn Read, now: u64) -> bool {
+        matches!(self.state(r, now), "open" | "joining")
+    }
+
+    /// Refuses a revoked token.
+    ///
+    /// # Errors
+    /// [`Code::JoinTokenRevoked`].
+    pub fn check_not_revoked(&self) -> Result<(), Reject> {
+        match self.revoked_at {
+            0 => Ok(()),
+            at => Err(Reject::new(Code::JoinTokenRevoked, [&self.id, &at])),
+        }
+    }
+}
+
+/// Revokes a join token, and removes a replica that it has not admitted yet. Actor: admin. Reply: `Done`.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RevokeJoinToken {
+    /// The token's id.
+    #[prost(message, required, tag = "1")]
+    pub token_id: Id,
+    /// Why; may be empty.
+    #[prost(string, tag = "2")]
+    pub reason: String,
 }
 
 /// Says which certificate a replica shows now. Actor: that replica. Reply: `Done`.

@@ -122,7 +122,11 @@ impl Command {
     /// brought the command.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        if backup::needs_level_5(self) || models::has_settings(self) || self.binds_or_limits_approvals() {
+        if crate::schedules::has_caller_verdict(self)
+            || backup::needs_level_5(self)
+            || models::has_settings(self)
+            || self.binds_or_limits_approvals()
+        {
             return 5;
         }
         if policy::has_verdict(self) {

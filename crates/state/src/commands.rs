@@ -137,6 +137,7 @@ commands! {
         6 UpdateReplicaAddresses(_) "cluster.update_replica_addresses" 3 Always, Need::ReplicaOr(Role::Admin);
         7 RemoveReplica(_) "cluster.remove_replica" 3 Always, Need::Role(Role::Admin);
         8 RaiseFeatureLevel(_) "cluster.raise_feature_level" 3 Always, Need::ReplicaOr(Role::Admin);
+        9 RevokeJoinToken(_) "cluster.revoke_join_token" 5 Always, Need::Role(Role::Admin);
         20 AnnounceCertificate(_) "cluster.announce_certificate" 3 Always, Need::Replica;
     }
     11 Access access {

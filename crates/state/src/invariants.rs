@@ -10,6 +10,7 @@ mod fleet;
 mod leases;
 mod models;
 mod people;
+mod rights;
 mod schedules;
 mod shares;
 mod steps;
@@ -80,6 +81,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     tables_are_known(r, &mut findings);
     requests_are_counted(r, &mut findings);
     people::check(r, &mut findings);
+    rights::check(r, &mut findings);
     trust::check(r, &mut findings);
     fleet::check(r, &mut findings);
     authorities::check(r, &mut findings);

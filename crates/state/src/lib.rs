@@ -38,6 +38,7 @@ pub mod policy;
 mod read;
 mod reject;
 pub mod reply;
+pub mod rights;
 pub mod schedules;
 pub mod shares;
 pub mod tables;

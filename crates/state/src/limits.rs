@@ -166,6 +166,8 @@ pub const TOKEN_TTL_MAX: u64 = 366 * DAY;
 pub const SIGN_IN_TTL: u64 = 60 * SECOND;
 /// Longest life of a browser session.
 pub const BROWSER_SESSION_TTL_MAX: u64 = 30 * DAY;
+/// Stopped records that a removal or revocation lists; it counts the rest. The reply is stored for retries.
+pub const STOPPED_LISTED: usize = 1_000;
 /// Bytes of an access policy.
 pub const POLICY_TEXT: usize = 64 * 1024;
 /// Versions of the access policy that are kept.

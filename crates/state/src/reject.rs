@@ -15,7 +15,9 @@ use time::OffsetDateTime;
 use time::macros::format_description;
 
 use crate::check::cut;
-use crate::limits;
+use crate::ids::Fingerprint;
+use crate::read::Read;
+use crate::{access, limits};
 
 /// A deterministic refusal.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -125,8 +127,39 @@ impl Reject {
         format!("{}: {message}; {next}", self.code()).replace("policy set -f FILE", "policy set")
     }
 
+    /// Makes [`Code::RoleTooLow`] name the token or session that lowers the caller's role, if the operator's own role
+    /// would have been enough. Apply never calls this, so stored refusals keep their arguments.
+    #[must_use]
+    pub fn naming_credential(mut self, r: &dyn Read, shown: Fingerprint) -> Reject {
+        let (Code::RoleTooLow, [_, _, needed]) = (self.kind(), self.args.as_slice()) else {
+            return self;
+        };
+        let needed = access::Role::parse(needed);
+        let is_the_limit = |token: &access::Token| {
+            access::operator(r, &token.operator).is_some_and(|owner| Some(owner.role()) >= needed)
+        };
+        if let Some(token) = access::token(r, shown).filter(is_the_limit) {
+            let noun = if token.is_browser() { "session" } else { "token" };
+            self.args[0] = token.operator;
+            self.args.extend([noun.to_owned(), token.name]);
+        }
+        self
+    }
+
     fn text(&self) -> (Class, &'static str, &'static str) {
+        const LIMITED: &str = "the {3} {4} of {0} has the role {1}, and this needs {2}";
         match Code::try_from(self.number) {
+            Ok(Code::RoleTooLow) if self.args.get(3).is_some_and(|noun| noun == "session") => (
+                Class::Denied,
+                LIMITED,
+                "sign in again with that role: `palyra console --role {2}`",
+            ),
+            Ok(Code::RoleTooLow) if self.args.len() > 3 => (
+                Class::Denied,
+                LIMITED,
+                "if the token is in PALYRA_TOKEN, run `unset PALYRA_TOKEN` to act with your own role; \
+                 otherwise use a token made with `--role {2}`",
+            ),
             Ok(code) => code.text(),
             Err(_) => (
                 Class::Precondition,

@@ -83,6 +83,9 @@ pub enum Reply {
     /// A task was accepted.
     #[prost(message, tag = "41")]
     TaskStarted(TaskStarted),
+    /// A right has ended, and records have stopped with it. Without such records the reply is `Done`.
+    #[prost(message, tag = "45")]
+    Stopped(crate::rights::Stopped),
 }
 
 impl Reply {

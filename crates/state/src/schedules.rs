@@ -6,11 +6,13 @@
 
 mod fire;
 mod health;
+mod rights;
 mod rules;
 mod store;
 
 pub(crate) use fire::{on_end, on_restore};
 pub use health::count;
+pub(crate) use rights::{drop_occurrence, occurrence_id, requested, suspend};
 pub(crate) use rules::apply;
 pub use store::{ahead, due, next_due, overdue, schedule, schedules};
 
@@ -307,6 +309,9 @@ pub struct Resume {
     /// Whether a schedule that is ahead goes back to the civil time.
     #[prost(bool, tag = "6")]
     pub rewind: bool,
+    /// The access policy's verdict on the caller, while one is in force; from feature level 5.
+    #[prost(message, optional, boxed, tag = "7")]
+    pub verdict: Option<Box<Verdict>>,
 }
 
 /// Asks for the work outside of the rhythm. Actor: the owner or an admin. Reply: `Done`.
@@ -321,6 +326,9 @@ pub struct Trigger {
     /// The civil time.
     #[prost(uint64, tag = "3")]
     pub civil_at: u64,
+    /// The access policy's verdict on the caller, while one is in force; from feature level 5.
+    #[prost(message, optional, boxed, tag = "4")]
+    pub verdict: Option<Box<Verdict>>,
 }
 
 /// Asks for slots that did not start. Actor: the owner or an admin. Reply: `Done`.
@@ -341,6 +349,22 @@ pub struct Backfill {
     /// Whether slots from before a restore may be among them.
     #[prost(bool, tag = "5")]
     pub include_restored: bool,
+    /// The access policy's verdict on the caller, while one is in force; from feature level 5.
+    #[prost(message, optional, boxed, tag = "6")]
+    pub verdict: Option<Box<Verdict>>,
+}
+
+/// Whether a command carries a verdict on its caller, which a replica below feature level 5 would ignore.
+pub(crate) fn has_caller_verdict(command: &crate::Command) -> bool {
+    let crate::Command::Schedules(Command { action: Some(action) }) = command else {
+        return false;
+    };
+    match action {
+        Action::Resume(Resume { verdict, .. })
+        | Action::Trigger(Trigger { verdict, .. })
+        | Action::Backfill(Backfill { verdict, .. }) => verdict.is_some(),
+        _ => false,
+    }
 }
 
 /// Deletes a schedule. Actor: the owner or an admin. Reply: `Done`.

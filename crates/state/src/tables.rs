@@ -265,6 +265,10 @@ tables! {
     0xAC TASKS_ENDED "tasks_ended": Present;
     /// Number and size of the tasks.
     0xAD TASK_TOTALS "task_totals": tasks::Totals;
+    /// The operator and credential that made each open record, by (kind, id).
+    0xB0 ORIGINS "origins": crate::rights::Origin;
+    /// The same records by (operator, kind, id).
+    0xB1 ORIGINS_OF "origins_of": Present;
     /// The run that an approval is about, by approval id.
     0xB8 APPROVAL_RUNS "approval_runs": leases::StartRun;
     /// Sizes of the large runs among them, by (requester, approval id).

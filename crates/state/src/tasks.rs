@@ -8,7 +8,7 @@ mod steps;
 mod tape;
 
 pub use crate::commands::tasks::{Action, Command};
-pub(crate) use rules::{apply, as_owner, on_restore};
+pub(crate) use rules::{apply, as_owner, fail, on_restore};
 pub use tape::{Entry, Kind, link, tape};
 
 use crate::actor::Actor;
@@ -237,6 +237,13 @@ impl Task {
         }
     }
 
+    fn has_open_work(&self, r: &dyn Read) -> bool {
+        self.work.is_some_and(|id| {
+            crate::dispatch::dispatch(r, id).is_some_and(|job| !job.state().is_terminal())
+                || crate::leases::run(r, id).is_some_and(|run| !run.state().is_terminal())
+        })
+    }
+
     /// The last entry of a task that may take no further step.
     #[must_use]
     pub fn lapse(&self, r: &dyn Read, now: u64) -> Option<(Kind, &'static str)> {
@@ -246,7 +253,10 @@ impl Task {
         let is_full = self.entries + 1 >= limits::TAPE_ENTRIES
             || self.bytes + 2 * limits::TAPE_TEXT as u64 > limits::TAPE_BYTES;
         let cause = access::owner::loss_of_rights(r, &self.owner, self.token, self.created_at, now);
+        // A revocation ends the task in its own entry. Expiry lets the job or run under way finish first.
+        let waits = || crate::cluster::has_level_5(r) && self.has_open_work(r);
         cause
+            .filter(|cause| *cause != access::owner::TOKEN_ENDED || !waits())
             .or(is_full.then_some("its tape is full"))
             .map(|cause| (Kind::Failed, cause))
     }

@@ -39,6 +39,8 @@ pub(crate) struct Txn<'a> {
     pub(crate) actor: &'a Actor,
     /// The request.
     pub(crate) request_id: Id,
+    /// The origin that new records inherit; see [`crate::rights::act_for`].
+    pub(crate) origin: Option<crate::rights::Origin>,
 }
 
 impl<'a> Txn<'a> {
@@ -51,6 +53,7 @@ impl<'a> Txn<'a> {
             index,
             actor,
             request_id,
+            origin: None,
         }
     }
 
@@ -96,6 +99,7 @@ impl<'a> Txn<'a> {
         body: impl FnOnce(&mut Txn<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
         let mut inner = Txn::new(self, self.index, self.now, actor, self.request_id);
+        inner.origin.clone_from(&self.origin);
         let done = body(&mut inner)?;
         let Txn { writes, drafts, .. } = inner;
         self.writes.extend(writes);

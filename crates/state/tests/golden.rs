@@ -32,6 +32,8 @@ mod records;
 mod replies;
 #[path = "golden/retention.rs"]
 mod retention;
+#[path = "golden/rights.rs"]
+mod rights;
 #[path = "golden/schedules.rs"]
 mod schedules;
 #[path = "golden/shares.rs"]
@@ -96,6 +98,7 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::commands(&mut all);
     approvals::shapes(&mut all);
     backup::samples(&mut all);
+    rights::samples(&mut all);
     schedules::samples(&mut all);
     retention::samples(&mut all);
     models::samples(&mut all);

@@ -26,6 +26,7 @@ mod limits;
 mod models;
 mod props;
 mod requests;
+mod rights;
 mod schedules;
 mod scripts;
 mod shares;

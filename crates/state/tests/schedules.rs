@@ -35,6 +35,7 @@ fn backfill(it: &schedules::Schedule, minutes: &[u64]) -> Backfill {
         revision: it.revision,
         civil_at: it.settled_at,
         include_restored: false,
+        verdict: None,
     }
 }
 
@@ -46,6 +47,7 @@ fn resume(world: &World, minute: u64, rewind: bool) -> Resume {
         next_at: (minute + 1) * MINUTE,
         revision: tick(world).revision,
         rewind,
+        verdict: None,
     }
 }
 

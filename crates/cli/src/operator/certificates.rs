@@ -182,11 +182,6 @@ pub(crate) async fn renew_if_due(session: &Session) -> bool {
     false
 }
 
-#[derive(Serialize)]
-struct Revoked<'a> {
-    revoked: &'a str,
-}
-
 /// Revokes one certificate of an operator.
 pub(crate) async fn revoke(global: &Global, client: &Client, revoke: Revoke) -> Result {
     let answer = client
@@ -196,11 +191,13 @@ pub(crate) async fn revoke(global: &Global, client: &Client, revoke: Revoke) -> 
             reason: revoke.reason,
         })
         .await?;
-    let view = Revoked {
-        revoked: &revoke.fingerprint,
-    };
-    let facts = [("revoked", revoke.fingerprint.clone())];
-    global.out().one(&view, answer.write.into(), &facts)
+    crate::stopped::print(
+        global.out(),
+        ("revoked", &revoke.fingerprint),
+        answer.write,
+        &answer.stopped,
+        answer.stopped_count,
+    )
 }
 
 #[derive(Serialize)]

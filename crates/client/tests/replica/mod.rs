@@ -311,7 +311,10 @@ impl AccessService for Service {
             served_by: self.id,
             duplicate: false,
         };
-        Ok(Response::new(RemoveOperatorResponse { write: Some(write) }))
+        Ok(Response::new(RemoveOperatorResponse {
+            write: Some(write),
+            ..Default::default()
+        }))
     }
 }
 

@@ -1,7 +1,7 @@
 //! What is shown when an action was carried out.
 
 use bytes::Bytes;
-use palyra_proto::access::v1::CreateTokenResponse;
+use palyra_proto::access::v1::{CreateTokenResponse, RemoveOperatorResponse, StoppedRecord};
 use palyra_proto::bulk::v1::{BulkResponse, BulkResult};
 use palyra_proto::dispatch::v1::InvokeResponse;
 use palyra_proto::pairing::v1::{CodeInfo, MintPinResponse, MintTicketResponse};
@@ -11,7 +11,7 @@ use crate::charts::Qr;
 use crate::params::Params;
 use crate::view::{Body, Page, Section, Span, item, link, mono, quiet, row, state, text, time, tone};
 use crate::visit::{Result, Visit, decode};
-use crate::words::{count, grouped, quoted, short};
+use crate::words::{count, grouped, quoted, short, spaced};
 
 pub(super) enum Then {
     Back,
@@ -21,6 +21,8 @@ pub(super) enum Then {
     Pin,
     Ticket,
     Token,
+    /// The work that a removal or revocation has stopped; as `Back` if there was none.
+    Stopped,
     /// The outcome for each target of a selection.
     Results,
 }
@@ -73,6 +75,14 @@ impl Then {
                 ];
                 vec![Section::new("Token", Body::Secret(made.secret, None)).aside(ends)]
             }
+            Then::Stopped => {
+                // The responses of all removals and revocations have the same fields.
+                let done: RemoveOperatorResponse = decode(answer)?;
+                if done.stopped.is_empty() {
+                    return back(&action.back(given));
+                }
+                vec![stopped(&done)]
+            }
             Then::Results => {
                 let done: BulkResponse = decode(answer)?;
                 match done.results.as_slice() {
@@ -85,6 +95,17 @@ impl Then {
             Page::new(action.area(), action.label, Vec::new(), sections).still(),
         ))
     }
+}
+
+fn stopped(answer: &RemoveOperatorResponse) -> Section {
+    let row = |one: &StoppedRecord| {
+        let kind = text(spaced(&one.kind));
+        row![one.id; [kind], [mono(&one.id)], [text(&one.detail)], [state(&one.outcome)]]
+    };
+    let rows = answer.stopped.iter().map(row).collect();
+    let total = count(answer.stopped_count().into(), "record");
+    Section::table("Stopped", &["Kind", "Id", "Detail~", "Outcome"], rows)
+        .aside(vec![text(total), link("security", "Back to Security")])
 }
 
 fn pairing(secret: Section, code: &CodeInfo, command: &str) -> Vec<Section> {

@@ -185,8 +185,8 @@ actions! {
         "palyra cluster snapshot" => Back "cluster";
     REMOVE_OPERATOR "remove-operator" "Remove" "AccessService/RemoveOperator",
         Target::Named("name"), Lasting, [REASON],
-        "The operator's certificates, tokens and sessions end on every replica."
-        "palyra operator remove {name} --reason {reason}" => Back "security";
+        "The operator's certificates, tokens and sessions end on every replica, and its work stops."
+        "palyra operator remove {name} --reason {reason}" => Stopped "security";
     RESTORE_OPERATOR "restore-operator" "Restore" "AccessService/RestoreOperator",
         Target::Named("name"), None, [REASON],
         "The person can sign in again, with the role that their groups give."
@@ -205,12 +205,16 @@ actions! {
         "palyra token create --name {name} --role {role} --ttl {ttl_ms}ms" => Token "security";
     REVOKE_TOKEN "revoke-token" "Revoke token" "TokenService/RevokeToken",
         Target::Named("name"), Some, [Input::Given("operator"), REASON],
-        "Programs that use the token are refused from now on."
-        "palyra token revoke {name} --operator {operator} --reason {reason}" => Back "security";
+        "Programs that use the token are refused from now on, and the work made with it stops."
+        "palyra token revoke {name} --operator {operator} --reason {reason}" => Stopped "security";
     REVOKE_SESSION "revoke-session" "End session" "SessionService/RevokeSession",
         Target::Named("id"), Some, [REASON],
-        "The browser is signed out, and the tokens that it made end."
-        "palyra session revoke {id} --reason {reason}" => Back "security";
+        "The browser is signed out, the tokens that it made end, and its work stops."
+        "palyra session revoke {id} --reason {reason}" => Stopped "security";
+    REVOKE_JOIN_TOKEN "revoke-join-token" "Revoke join token" "ClusterService/RevokeJoinToken",
+        Target::Named("id"), Some, [REASON],
+        "No replica can join with the token, and a join that has begun with it fails."
+        "palyra cluster join-token revoke {id} --reason {reason}" => Back "security";
     ROTATE_AUTHORITY "rotate-authority" "Rotate authority" "CaService/RotateAuthority",
         Target::Replica("replica_id"), None, [REASON],
         "The replica signs with a new key. Certificates that it has issued stay good."

@@ -4,6 +4,7 @@ use palyra_proto::access::v1::{
     ListOperatorsResponse, ListSessionsResponse, ListTokensResponse, SessionInfo, WhoAmIResponse,
 };
 use palyra_proto::ca::v1::StatusResponse;
+use palyra_proto::cluster::v1::ListJoinTokensResponse;
 use palyra_proto::vault::v1::ListSecretsResponse;
 use palyra_state::access::Role;
 
@@ -24,7 +25,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         .session
         .unwrap_or_default();
     let ca: StatusResponse = visit.get("CaService/Status").await?;
-    let sections = vec![
+    let mut sections = vec![
         operators(visit, &own).await?,
         tokens(visit).await?,
         sessions(visit, &own).await?,
@@ -33,6 +34,9 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         rotation(visit, &ca, &own),
         authorities(visit, &ca),
     ];
+    if visit.role == Role::Admin {
+        sections.extend(join_tokens(visit).await?);
+    }
     Ok(Page::new(
         "security",
         "Security",
@@ -137,6 +141,26 @@ async fn sessions(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
         rows.collect(),
     )
     .command("palyra session ls"))
+}
+
+/// The join tokens that can still admit a replica, if there are any.
+async fn join_tokens(visit: &Visit<'_>) -> Result<Option<Section>> {
+    let mut found: ListJoinTokensResponse = visit.get("ClusterService/ListJoinTokens").await?;
+    found
+        .tokens
+        .retain(|token| ["open", "joining"].contains(&token.state.as_str()));
+    let rows = found.tokens.iter().map(|token| {
+        row![token.id;
+            [strong(&token.name)],
+            [state(&token.state)],
+            [actor(&token.created_by)],
+            [time(token.expires_at_ms)],
+            [action::REVOKE_JOIN_TOKEN.button(visit, &token.id)],
+        ]
+    });
+    let columns = &["Replica", "State", "Created by~", "Expires~", "Action"];
+    let section = Section::table("Join tokens", columns, rows.collect());
+    Ok((!found.tokens.is_empty()).then(|| section.command("palyra cluster join-token ls")))
 }
 
 async fn secrets(visit: &Visit<'_>) -> Result<Section> {

@@ -4,7 +4,9 @@
 //! device asks for [`device`], which never chooses between two that are trusted.
 
 use palyra_state::nodes::NodeStatus;
-use palyra_state::{Id, Read, approvals, dispatch, fleet, identity, leases, limits, nodes, pairing};
+use palyra_state::{
+    Code, Id, Read, Reject, approvals, cluster, dispatch, fleet, identity, leases, limits, nodes, pairing,
+};
 
 use crate::base::error::{Error, Refusal};
 
@@ -300,6 +302,26 @@ pub(crate) fn task_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
         let found = palyra_state::tables::TASKS.between(view, first, last, SHOWN + 1);
         found.iter().map(|task| task.id).collect()
     })
+}
+
+/// A join token by its id, the beginning or end of that, or its replica's name. Usable tokens are preferred.
+pub(crate) fn join_token(view: &dyn Read, now: u64, selector: &str) -> Result<Id, Error> {
+    let mut found = cluster::join_tokens(view);
+    let part = selector.to_ascii_uppercase();
+    let is_part = |id: String| part.len() >= 6 && (id.starts_with(&part) || id.ends_with(&part));
+    found.retain(|token| token.name == selector || is_part(token.id.to_string()));
+    let Some(newest) = found.last().map(|token| token.id) else {
+        return Err(Reject::new(Code::NoSuchJoinToken, [&selector]).into());
+    };
+    found.retain(|token| token.can_admit(view, now));
+    match found.as_slice() {
+        [] => Ok(newest),
+        usable => one(
+            "join token",
+            selector,
+            usable.iter().map(|token| token.id).collect(),
+        ),
+    }
 }
 
 fn by_prefix(

@@ -108,7 +108,9 @@ impl Control {
             self.pools()
                 .note_refused(&self.holder_of_actor(actor), self.replica().log_ms());
         }
-        reject.into()
+        let named =
+            |state: &dyn palyra_state::Read| reject.clone().naming_credential(state, actor.credential());
+        self.replica().look(named).into()
     }
 
     /// The index of a fresh view, and what the command would do as the next entry.

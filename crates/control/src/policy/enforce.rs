@@ -10,7 +10,7 @@ use palyra_policy::{Action, Decision};
 use palyra_state::dispatch::Submit;
 use palyra_state::leases::{self, StartRun};
 use palyra_state::policy::{self, Permit, Principal, Resource, Verdict};
-use palyra_state::{Actor, Code, Command, Id, Read, approvals, fleet, limits, schedules, tasks};
+use palyra_state::{Actor, Code, Command, Id, Read, approvals, cluster, fleet, limits, schedules, tasks};
 
 use crate::base::error::Error;
 use crate::base::refusals::with_names;
@@ -69,6 +69,22 @@ impl Governed for schedules::Set {
         }
     }
 }
+
+/// The caller of these commands starts work in the name of the schedule's owner, so the policy judges the caller too.
+macro_rules! governed_by_schedule {
+    ($($command:ty),*) => {$(
+        impl Governed for $command {
+            fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+                let found = schedules::schedule(view, &self.name).filter(|_| cluster::has_level_5(view));
+                self.verdict = found.and_then(|it| it.spec.target).and_then(|mut target| {
+                    judge_target(&mut target, view, evaluator, principal);
+                    target.verdict().take()
+                });
+            }
+        }
+    )*};
+}
+governed_by_schedule!(schedules::Trigger, schedules::Backfill, schedules::Resume);
 
 impl Governed for tasks::Start {
     fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {

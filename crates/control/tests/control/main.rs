@@ -27,6 +27,7 @@ mod pairing;
 mod policy;
 mod requests;
 mod revocation;
+mod rights;
 mod schedules;
 mod sessions;
 mod shares;

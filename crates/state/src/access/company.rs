@@ -29,7 +29,7 @@ pub struct CompanyIdentity {
     pub login: String,
 }
 
-/// Records a sign-in that the replica has verified, and opens its session. Actor: replica. Reply: `Done`.
+/// Records a sign-in that the replica has verified, and opens its session. Actor: replica. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CompanySignIn {
     /// The person.
@@ -94,12 +94,12 @@ pub(super) fn sign_in(txn: &mut Txn<'_>, command: &CompanySignIn) -> Result<Repl
     record.company = Some(person.clone());
     let name = record.name.clone();
     txn.put(&tables::OPERATORS, name.as_str(), &record);
-    rules::change_role(txn, record, command.role())?;
+    let reply = rules::change_role(txn, record, command.role())?;
     match command.role {
         Some(_) => tokens::open_company_session(txn, &name, command)?,
         None => tokens::revoke_all(txn, &name, "no group of its operator has a role any more"),
     }
-    Ok(Reply::done())
+    Ok(reply)
 }
 
 fn first_sign_in(txn: &mut Txn<'_>, command: &CompanySignIn) -> Result<Operator, Reject> {

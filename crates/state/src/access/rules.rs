@@ -9,6 +9,7 @@ use crate::identity::{self, Certificate, CertificateKind};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
+use crate::rights::{self, Loss};
 use crate::txn::Txn;
 use crate::{approvals, ca, check, limits, tables};
 
@@ -154,6 +155,10 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
             ("certificates", certificates.to_string()),
         ],
     );
+    if crate::cluster::has_level_5(txn) {
+        let reason = format!("operator {name} was removed");
+        return Ok(rights::end(txn, name, Loss::Removal, &reason));
+    }
     approvals::operator_gone(txn, name, "its operator was removed");
     Ok(Reply::done())
 }
@@ -182,6 +187,10 @@ pub(super) fn change_role(txn: &mut Txn<'_>, mut operator: Operator, after: Role
             ("to", after.as_str().to_owned()),
         ],
     );
+    if after < before && crate::cluster::has_level_5(txn) {
+        let reason = format!("operator {name} was demoted to {}", after.as_str());
+        return Ok(rights::end(txn, name, Loss::Demotion(after), &reason));
+    }
     if after < Role::Operator {
         approvals::operator_gone(txn, name, "its operator lost the role");
     }

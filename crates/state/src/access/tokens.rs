@@ -12,12 +12,18 @@ use crate::ids::{Digest, Fingerprint, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
+use crate::rights::{self, Loss};
 use crate::tables::{TOKENS, TOKENS_OF, Text};
 use crate::txn::Txn;
 use crate::{check, limits};
 
 /// Begins every token's key, so that a key alone says whether it is a token's or a certificate's.
 const MARK: [u8; 8] = *b"\0token\0\0";
+
+/// The reason with which a session revokes itself to sign out. Signing out stops no work.
+pub const SIGNED_OUT: &str = "signed out";
+/// The same for the token of `palyra login`. Released clients send this text, so it cannot change.
+pub const LOGGED_OUT: &str = "logged out";
 
 /// What a secret is good for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
@@ -133,7 +139,8 @@ pub struct OpenSession {
     pub source: String,
 }
 
-/// Ends a token and those made with it. Actor: its operator, itself, its parent, or an admin. Reply: `Done`.
+/// Ends a token, those made with it, and their work. Actor: its operator, itself, its parent, or an admin. Reply:
+/// `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeToken {
     /// Whose it is.
@@ -208,6 +215,8 @@ pub fn check_token(r: &dyn Read, key: Fingerprint, operator: &str, now: u64) -> 
 pub fn role_with(r: &dyn Read, operator_role: Role, shown: Fingerprint) -> Role {
     if is_token_key(shown) {
         token(r, shown).map_or(Role::Viewer, |token| operator_role.min(token.role()))
+    } else if shown == super::owner::operator_role_only() {
+        operator_role.min(Role::Operator)
     } else {
         operator_role
     }
@@ -437,7 +446,18 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
     }
     end(txn, key, &found, &command.reason);
     revoke_children(txn, owner, key);
-    Ok(Reply::done())
+    let (noun, is_sign_out) = match found.is_browser() {
+        true => ("session", command.reason == SIGNED_OUT),
+        false => (
+            "token",
+            command.reason == LOGGED_OUT && name.starts_with("login-"),
+        ),
+    };
+    if is_sign_out && key == shown {
+        return Ok(Reply::done());
+    }
+    let reason = format!("{noun} {name} of {owner} was revoked");
+    Ok(rights::end(txn, owner, Loss::Token(key), &reason))
 }
 
 /// Ends the tokens that were made with a revoked certificate or token, and their children in turn.

@@ -276,6 +276,26 @@ pub(super) fn take_back(txn: &mut Txn<'_>, found: Approval, reason: &str) {
     }
 }
 
+/// Begins the reason of an approval, and of its grants, whose approver has lost the right.
+pub(super) const VOID: &str = "the decision is void: ";
+
+/// Withdraws a decision whose approver has lost the right. Returns its tool, unless it could start nothing any more.
+pub(crate) fn void(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
+    let found = approval(txn, id).filter(|found| txn.now < found.over_at)?;
+    let (tool, reason) = (found.tool.clone(), format!("{VOID}{reason}"));
+    if found.valid_until != 0 {
+        take_back(txn, found, &reason);
+        return Some(tool);
+    }
+    // At most one grant rests on it, so the requester's other grants need not be read.
+    let only = grant(txn, found.subject_id).filter(|it| it.state() == GrantState::Active);
+    end(txn, found, ApprovalState::Withdrawn, &reason);
+    if let Some(only) = only {
+        grants::end(txn, only, GrantState::Revoked, &reason);
+    }
+    Some(tool)
+}
+
 /// Ends what the clock has ended of an approval; says whether it had anything.
 pub(super) fn expire(txn: &mut Txn<'_>, id: Id) -> bool {
     let Some(found) = approval(txn, id) else {

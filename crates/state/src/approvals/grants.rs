@@ -290,6 +290,7 @@ fn let_go_of_approval(txn: &mut Txn<'_>, over: &Grant) {
 fn refusal(txn: &Txn<'_>, found: &Grant, status: GrantState) -> Reject {
     let id = found.id;
     let resting_on = approval(txn, found.approval_id);
+    let is_void = found.reason.starts_with(decide::VOID) && crate::cluster::has_level_5(txn);
     match status {
         GrantState::Pending | GrantState::Active => {
             Reject::new(Code::GrantPending, [&id, &found.approval_id])
@@ -302,7 +303,7 @@ fn refusal(txn: &Txn<'_>, found: &Grant, status: GrantState) -> Reject {
         }
         GrantState::Used => Reject::new(Code::GrantUsed, [&id, &found.run_id]),
         GrantState::Denied => Reject::new(Code::GrantDenied, [&id, &found.ended_by, &worded(found)]),
-        GrantState::Revoked if is_live(found) => {
+        GrantState::Revoked if is_live(found) || is_void => {
             if resting_on
                 .as_ref()
                 .is_some_and(|known| is_forbidden(txn, found, known))
@@ -401,14 +402,14 @@ pub(super) fn expire(txn: &mut Txn<'_>, id: Id) -> bool {
 }
 
 /// The operator was removed, or lost the role: what it asked for and did not use is taken back, and nothing
-/// stands for it any more. What it decided for others loses its force by that alone (see `grant_status`).
-pub(crate) fn operator_gone(txn: &mut Txn<'_>, name: &str, reason: &str) {
+/// stands for it any more. Returns the decisions that stood.
+pub(crate) fn operator_gone(txn: &mut Txn<'_>, name: &str, reason: &str) -> Vec<Approval> {
     for found in live_of(txn, name) {
         end_approval_of(txn, &found, ApprovalState::Withdrawn, reason);
         end(txn, found, GrantState::Revoked, reason);
     }
-    let asker = format!("operator/{name}");
-    for known in standing_of(txn, &asker) {
-        decide::end(txn, known, ApprovalState::Withdrawn, reason);
-    }
+    let standing = standing_of(txn, &format!("operator/{name}")).into_iter();
+    standing
+        .map(|known| decide::end(txn, known, ApprovalState::Withdrawn, reason))
+        .collect()
 }

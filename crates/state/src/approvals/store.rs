@@ -11,6 +11,7 @@ use super::{
 use crate::ids::Id;
 use crate::limits;
 use crate::read::Read;
+use crate::rights::{self, Kind};
 use crate::tables::{self, Key, Present, Table, Text};
 use crate::txn::Txn;
 
@@ -36,6 +37,15 @@ pub(super) fn put_approval(txn: &mut Txn<'_>, before: Option<&Approval>, after: 
         before.and_then(standing_key),
         standing_key(after),
     );
+    let allows = |it: &Approval| it.state() == ApprovalState::Allowed;
+    match (
+        before.is_some_and(allows),
+        allows(after) && txn.now < after.over_at,
+    ) {
+        (false, true) => rights::record(txn, Kind::Decision, after.id),
+        (true, false) => rights::release(txn, Kind::Decision, after.id),
+        _ => {}
+    }
     let waits = |it: &Approval| u64::from(it.state() == ApprovalState::Pending);
     let (waited, waits) = (before.map_or(0, waits), waits(after));
     if waited > waits {
@@ -64,6 +74,11 @@ pub(super) fn put_grant(txn: &mut Txn<'_>, before: Option<&Grant>, after: &Grant
     );
     let ended = |it: &Grant| (it.ended_at != 0).then_some((it.ended_at, it.id));
     txn.reindex(&tables::GRANTS_ENDED, before.and_then(ended), ended(after));
+    match (before.is_some_and(is_live), is_live(after)) {
+        (false, true) => rights::record(txn, Kind::Grant, after.id),
+        (true, false) => rights::release(txn, Kind::Grant, after.id),
+        _ => {}
+    }
     if before.is_none() {
         txn.put(
             &tables::GRANTS_OF_RUNS,
@@ -209,6 +224,7 @@ fn forget_approval(txn: &mut Txn<'_>, old: &Approval) {
     if old.binding.is_some() {
         txn.delete(&tables::APPROVAL_RUNS, old.id);
     }
+    rights::release(txn, Kind::Decision, old.id);
     txn.delete(&tables::APPROVALS_BY_STATE, (old.state as u32, old.id));
     txn.delete(&tables::APPROVALS_ENDED, (old.over_at, old.id));
     if let Some(due) = approval_due(old) {

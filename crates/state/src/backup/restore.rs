@@ -256,6 +256,7 @@ fn end_single_uses(txn: &mut Txn<'_>) -> Result<(), Reject> {
         .filter(|token| token.used_by == 0)
     {
         txn.delete(&tables::JOIN_TOKENS, token.id);
+        crate::rights::release(txn, crate::rights::Kind::JoinToken, token.id);
     }
     for code in pairing::open_codes(txn, txn.now) {
         Command::from(pairing::RevokeCode {

@@ -2,8 +2,9 @@
 
 use super::{
     Action, Addresses, AdmitReplica, AllocateReplica, AnnounceCertificate, Cluster, Genesis, JoinToken,
-    MintJoinToken, RaiseFeatureLevel, RemoveReplica, Replica, ReplicaStatus, SetReplicaStatus,
-    UpdateReplicaAddresses, cluster, join_token, join_tokens, next_feature_level, replica, replicas,
+    MintJoinToken, RaiseFeatureLevel, RemoveReplica, Replica, ReplicaStatus, RevokeJoinToken,
+    SetReplicaStatus, UpdateReplicaAddresses, cluster, join_token, join_tokens, next_feature_level, replica,
+    replicas,
 };
 use crate::access::{self, Role};
 use crate::actor::Actor;
@@ -13,6 +14,7 @@ use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{ReplicaAllocated, Reply, TokenMinted};
+use crate::rights::{self, Kind};
 use crate::txn::Txn;
 use crate::{ca, check, limits, tables};
 
@@ -20,6 +22,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
     match action {
         Action::Genesis(command) => genesis(txn, command),
         Action::MintJoinToken(command) => mint_token(txn, command),
+        Action::RevokeJoinToken(command) => revoke(txn, command),
         Action::AllocateReplica(command) => allocate(txn, command),
         Action::AdmitReplica(command) => admit(txn, command),
         Action::SetReplicaStatus(command) => set_status(txn, command),
@@ -125,9 +128,12 @@ pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -
     }
     let id = born.next_replica_id;
     born.next_replica_id += 1;
-    born.feature_level = limits::FEATURE_LEVEL;
+    let before = std::mem::replace(&mut born.feature_level, limits::FEATURE_LEVEL);
     txn.put(&tables::CLUSTER, (), &born);
     crate::shares::count_existing(txn);
+    if before < 5 {
+        rights::adopt(txn);
+    }
     let new = Replica {
         id,
         name: restore.replica_name.clone(),
@@ -194,8 +200,10 @@ fn mint_token(txn: &mut Txn<'_>, command: &MintJoinToken) -> Result<Reply, Rejec
         used_by: 0,
         issued_by: txn.actor.to_string(),
         created_at: txn.now,
+        revoked_at: 0,
     };
     txn.put(&tables::JOIN_TOKENS, id, &token);
+    rights::record(txn, Kind::JoinToken, id);
     txn.emit(
         "cluster.join_token_minted",
         id,
@@ -210,7 +218,7 @@ fn mint_token(txn: &mut Txn<'_>, command: &MintJoinToken) -> Result<Reply, Rejec
     }))
 }
 
-/// Forgets the oldest used or expired token when there is no room for another.
+/// Forgets the oldest used, revoked or expired token when there is no room for another.
 fn make_token_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
     let tokens = join_tokens(txn);
     if tokens.len() < limits::JOIN_TOKENS {
@@ -218,12 +226,35 @@ fn make_token_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
     }
     let Some(old) = tokens
         .iter()
-        .find(|token| token.used_by != 0 || txn.now >= token.expires_at)
+        .find(|token| token.used_by != 0 || token.revoked_at != 0 || txn.now >= token.expires_at)
     else {
         return Err(Reject::new(Code::TooManyJoinTokens, [&tokens.len()]));
     };
     txn.delete(&tables::JOIN_TOKENS, old.id);
+    rights::release(txn, Kind::JoinToken, old.id);
     Ok(())
+}
+
+fn revoke(txn: &mut Txn<'_>, command: &RevokeJoinToken) -> Result<Reply, Reject> {
+    check::text("the reason", &command.reason, limits::REASON_MAX)?;
+    let id = command.token_id;
+    let token = join_token(txn, id).ok_or_else(|| Reject::new(Code::NoSuchJoinToken, [&id]))?;
+    if token.revoked_at == 0 {
+        revoke_token(txn, token, &command.reason);
+    }
+    Ok(Reply::done())
+}
+
+/// A used token is revoked too, because a retry of its join would return the KEK again.
+pub(crate) fn revoke_token(txn: &mut Txn<'_>, mut token: JoinToken, reason: &str) {
+    token.revoked_at = txn.now;
+    txn.put(&tables::JOIN_TOKENS, token.id, &token);
+    rights::release(txn, Kind::JoinToken, token.id);
+    let detail = [("name", token.name), ("reason", reason.to_owned())];
+    txn.emit("cluster.join_token_revoked", token.id, detail);
+    if let Some(mut half) = replica(txn, token.used_by).filter(|it| it.status() == ReplicaStatus::Allocated) {
+        set_removed(txn, &mut half);
+    }
 }
 
 fn allocate(txn: &mut Txn<'_>, command: &AllocateReplica) -> Result<Reply, Reject> {
@@ -284,6 +315,7 @@ fn allocate(txn: &mut Txn<'_>, command: &AllocateReplica) -> Result<Reply, Rejec
 
 fn usable_token(r: &Txn<'_>, id: Id, name: &str) -> Result<JoinToken, Reject> {
     let token = join_token(r, id).ok_or_else(|| Reject::new(Code::NoSuchJoinToken, [&id]))?;
+    token.check_not_revoked()?;
     if token.used_by != 0 {
         return Err(Reject::new(Code::JoinTokenUsed, [&id, &token.used_by]));
     }
@@ -488,14 +520,15 @@ fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, 
     }
     born.feature_level = after;
     txn.put(&tables::CLUSTER, (), &born);
-    if before < 5 && after >= 5 {
-        crate::shares::count_existing(txn);
-    }
     txn.emit(
         "cluster.feature_level",
         born.cluster_id,
         [("from", before.to_string()), ("to", after.to_string())],
     );
+    if before < 5 && after >= 5 {
+        crate::shares::count_existing(txn);
+        rights::adopt(txn);
+    }
     Ok(Reply::done())
 }
 

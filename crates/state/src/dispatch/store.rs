@@ -10,6 +10,7 @@ use super::{Dispatch, QueueLength, State, Totals, dispatch, totals};
 use crate::ids::Id;
 use crate::limits;
 use crate::read::Read;
+use crate::rights::{self, Kind};
 use crate::tables::{self, Blob, Key, Text};
 use crate::txn::Txn;
 
@@ -149,6 +150,7 @@ pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
     );
     txn.mark(&tables::QUEUES, (new.device_id, new.id));
     txn.mark(&tables::DEADLINES, (new.deadline_at, new.id));
+    rights::record(txn, Kind::Job, new.id);
     txn.mark(&tables::DISPATCHES_BY_STATE, (new.state as u32, new.id));
     txn.mark(&tables::DISPATCHES_OF, (new.device_id, new.id));
     enter(txn, new);
@@ -236,6 +238,7 @@ fn change_counts(txn: &mut Txn<'_>, found: &Dispatch, more: bool) {
 fn close(txn: &mut Txn<'_>, ended: &Dispatch) {
     txn.delete(&tables::QUEUES, (ended.device_id, ended.id));
     txn.delete(&tables::DEADLINES, (ended.deadline_at, ended.id));
+    rights::release(txn, Kind::Job, ended.id);
     txn.mark(&tables::FINISHED, (ended.ended_at, ended.id));
     let mut sums = totals(txn);
     sums.open = sums.open.saturating_sub(1);

@@ -11,6 +11,7 @@ use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Reply, Revoked};
+use crate::rights::{self, Loss};
 use crate::tables;
 use crate::txn::Txn;
 use crate::{ca, check, cluster, dispatch, fleet, limits, nodes, pairing};
@@ -476,5 +477,6 @@ fn revoke_operator_certificate(
         }
     }
     access::revoke_children(txn, &certificate.subject, certificate.fingerprint);
-    Ok(Reply::done())
+    let reason = format!("a certificate of {} was revoked", certificate.subject);
+    Ok(rights::end(txn, &certificate.subject, Loss::Certificate, &reason))
 }

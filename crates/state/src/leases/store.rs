@@ -7,6 +7,7 @@ use super::{Lease, LeaseRef, LeaseState, Run, RunState, Totals, artifacts, lease
 use crate::ids::{Digest, Id};
 use crate::limits;
 use crate::read::Read;
+use crate::rights::{self, Kind};
 use crate::tables::{self, Key, Text};
 use crate::txn::Txn;
 
@@ -103,6 +104,8 @@ pub(super) fn put_run(txn: &mut Txn<'_>, before: Option<&Run>, after: &Run) {
     if let Some(before) = before {
         count(&mut sums, before, |sum, by| *sum = sum.saturating_sub(by));
         unindex_run(txn, before, Some(after));
+    } else {
+        rights::record(txn, Kind::Run, after.id);
     }
     count(&mut sums, after, |sum, by| *sum += by);
     txn.put(&tables::LEASE_TOTALS, (), &sums);
@@ -132,6 +135,7 @@ fn unindex_run(txn: &mut Txn<'_>, before: &Run, after: Option<&Run>) {
     }
     if !before.state().is_terminal() && after.is_none_or(|after| after.state().is_terminal()) {
         txn.delete(&tables::RUNS_DUE, (before.deadline_at, before.id));
+        rights::release(txn, Kind::Run, before.id);
     }
 }
 

@@ -10,6 +10,7 @@ use crate::identity::{self, DeviceStatus};
 use crate::ids::Id;
 use crate::reject::{Code as Refusal, Reject};
 use crate::reply::{AttemptCounted, AttemptOutcome, Proved, Reply};
+use crate::rights::{self, Kind};
 use crate::txn::Txn;
 use crate::{approvals, check, limits, tables};
 
@@ -178,6 +179,8 @@ pub(super) fn prove(txn: &mut Txn<'_>, command: &Prove) -> Result<Reply, Reject>
     let new = new_request(txn, command, &found);
     let (number, minted_by) = (shown(&found), found.issued_by.clone());
     found.request_id = Some(new.id);
+    rights::act_for(txn, Kind::PairingCode, found.id);
+    rights::record(txn, Kind::PairingRequest, new.id);
     close(txn, found, CodeStatus::Used);
     decide::insert(txn, &new);
     let known_device = identity::device(txn, new.device_id).is_some();

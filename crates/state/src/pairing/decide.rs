@@ -10,6 +10,7 @@ use crate::identity::{self, CertificateKind, Device, DeviceStatus};
 use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::{Approved, Reply};
+use crate::rights::{self, Kind};
 use crate::txn::Txn;
 use crate::{ca, check, fleet, limits, nodes, tables};
 
@@ -41,6 +42,7 @@ fn decide(
     found.reason = reason.to_owned();
     txn.put(&tables::PAIRINGS, found.id, &found);
     txn.delete(&tables::PAIRINGS_PENDING, found.device_id);
+    rights::release(txn, Kind::PairingRequest, found.id);
     change_totals(txn, |sums| sums.pending = sums.pending.saturating_sub(1));
     approvals::close_pairing(txn, found.id, approval, reason);
     found

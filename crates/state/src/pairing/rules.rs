@@ -8,6 +8,7 @@ use super::{
 use crate::ids::Id;
 use crate::reject::{Code as Refusal, Reject};
 use crate::reply::{CodeMinted, Counted, Reply};
+use crate::rights::{self, Kind};
 use crate::shares::{self, Pool};
 use crate::txn::Txn;
 use crate::{check, limits, tables};
@@ -72,6 +73,7 @@ fn mint(txn: &mut Txn<'_>, command: &MintCode) -> Result<Reply, Reject> {
     };
     txn.put(&tables::CODES, id, &new);
     txn.mark(&tables::CODES_OPEN, id);
+    rights::record(txn, Kind::PairingCode, id);
     txn.emit(
         "pairing.code_minted",
         id,
@@ -173,6 +175,7 @@ pub(super) fn close(txn: &mut Txn<'_>, mut found: Code, status: CodeStatus) {
     found.set_status(status);
     found.closed_at = txn.now;
     txn.delete(&tables::CODES_OPEN, found.id);
+    rights::release(txn, Kind::PairingCode, found.id);
     txn.put(&tables::CODES, found.id, &found);
 }
 

@@ -37,6 +37,8 @@ pub enum Code {
     TooManyJoinTokens = 114,
     /// … needs the feature level …, and the cluster has ….
     FeatureMissing = 115,
+    /// Join token … was revoked at ….
+    JoinTokenRevoked = 116,
     /// There is no operator ….
     NoSuchOperator = 201,
     /// An operator named … exists already.

@@ -8,6 +8,7 @@ use crate::ids::Id;
 use crate::leases::{self, Run, StartRun};
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
+use crate::rights::{self, Kind};
 use crate::txn::Txn;
 use crate::{Command, approvals, check, limits, tables};
 
@@ -216,6 +217,7 @@ fn begin(txn: &mut Txn<'_>, it: &Schedule, id: Id, firing: &Firing) -> Result<()
         .clone()
         .ok_or_else(|| stopped(it, "it has no work"))?;
     target.verdict().clone_from(&firing.verdict);
+    rights::act_for(txn, Kind::Schedule, &it.name);
     if let Some(approval_id) = it.approval_id {
         approvals::grant_for_schedule(txn, approval_id, new_id(txn, it, "grant"), id, &it.owner)?;
     }
@@ -235,7 +237,9 @@ pub(super) fn stopped(it: &Schedule, cause: &str) -> Reject {
 
 /// Refuses a schedule whose owner could not start its work by hand any more.
 pub(super) fn check_owner(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
+    const SUSPENDED: &str = "the right that it was made with has ended, and only its owner can resume it";
     loss_of_rights(txn, &it.owner, it.token, it.set_at, txn.now)
+        .or_else(|| super::rights::is_suspended(txn, it).then_some(SUSPENDED))
         .map_or(Ok(()), |cause| Err(stopped(it, cause)))
 }
 
@@ -266,7 +270,7 @@ pub(super) fn add_gap(it: &mut Schedule, gap: Gap) {
     }
 }
 
-fn skip(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, reason: &str) {
+pub(super) fn skip(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, reason: &str) {
     if let Some(gap) = slot.gap {
         add_gap(it, gap);
     }

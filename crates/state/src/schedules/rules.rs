@@ -1,5 +1,6 @@
 //! What operators do with schedules.
 
+use super::rights::{check_caller, occurrence_id, reclaim};
 use super::store::{new_id, put};
 use super::{
     Action, Backfill, Gap, Pause, Remove, Resume, Schedule, Set, Spec, Target, Trigger, Waiting, fire,
@@ -9,6 +10,7 @@ use crate::access::Role;
 use crate::access::owner::caller;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
+use crate::rights::{self, Kind};
 use crate::shares::{self, Pool};
 use crate::tables::SCHEDULE_TOTALS;
 use crate::txn::Txn;
@@ -119,6 +121,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
         ("next_at", command.next_at.to_string()),
     ];
     txn.emit("schedule.set", name, detail);
+    rights::record(txn, Kind::Schedule, name);
     leave_spec(txn, &mut it, &spec, command);
     (it.spec, it.owner, it.token) = (spec, who.operator, token);
     (it.revision, it.set_at, it.failures) = (txn.index, txn.now, 0);
@@ -200,8 +203,10 @@ fn rewind(txn: &mut Txn<'_>, it: &mut Schedule, command: &Resume) {
 
 fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
     let mut it = owned(txn, &command.name, &command.reason)?;
+    reclaim(txn, &it)?;
     fire::check_owner(txn, &it)?;
     check_revision(&it, command.revision)?;
+    check_caller(txn, &it, command.verdict.as_deref())?;
     if command.rewind && it.is_ahead(command.civil_at) {
         rewind(txn, &mut it, command);
     }
@@ -231,13 +236,16 @@ fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
-fn enqueue(txn: &Txn<'_>, it: &mut Schedule, slots: &[Waiting]) -> Result<(), Reject> {
+fn enqueue(txn: &mut Txn<'_>, it: &mut Schedule, slots: &[Waiting]) -> Result<(), Reject> {
     fire::check_owner(txn, it)?;
     if let Some(id) = it
         .approval_id
         .filter(|id| approvals::allows_schedule(txn, *id, txn.now) != Some(true))
     {
         return Err(fire::stopped(it, &format!("its approval {id} is not allowed")));
+    }
+    for slot in slots.iter().take(limits::SLOTS_WAITING) {
+        rights::record(txn, Kind::Occurrence, occurrence_id(it, slot.at));
     }
     it.waiting.extend(slots);
     it.due += slots.len() as u64;
@@ -252,6 +260,7 @@ fn enqueue(txn: &Txn<'_>, it: &mut Schedule, slots: &[Waiting]) -> Result<(), Re
 
 fn trigger(txn: &mut Txn<'_>, command: &Trigger) -> Result<Schedule, Reject> {
     let mut it = owned(txn, &command.name, &command.reason)?;
+    check_caller(txn, &it, command.verdict.as_deref())?;
     if it.approval_id.is_some() && approvals::policy(txn).four_eyes {
         return Err(fire::stopped(
             &it,
@@ -305,6 +314,7 @@ fn check_reach(txn: &Txn<'_>, it: &Schedule, first: u64, command: &Backfill) -> 
 fn backfill(txn: &mut Txn<'_>, command: &Backfill) -> Result<Schedule, Reject> {
     let (mut it, slots) = (owned(txn, &command.name, "")?, &command.slots);
     check_revision(&it, command.revision)?;
+    check_caller(txn, &it, command.verdict.as_deref())?;
     // Each slot keeps its piece of the gap, so that the pieces join again when the backfill is cut short.
     let mut end = None;
     let piece = |&at: &u64| {

@@ -84,6 +84,9 @@ pub(super) fn put(txn: &mut Txn<'_>, name: &str, after: Option<&Schedule>) {
         before.as_ref().and_then(key),
         after.and_then(key),
     );
+    if let Some(before) = &before {
+        super::rights::release(txn, before, after);
+    }
     match after {
         Some(after) => txn.put(&SCHEDULES, name, after),
         None => txn.delete(&SCHEDULES, name),

@@ -10,7 +10,7 @@ use crate::reply::{Reply, TaskStarted};
 use crate::shares::{self, Pool};
 use crate::tables::{TASK_SPECS, TASKS_OPEN};
 use crate::txn::Txn;
-use crate::{access, check, cluster, limits, models};
+use crate::{access, check, cluster, limits, models, rights};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -106,6 +106,7 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
     forget(txn, totals);
     txn.put(&TASK_SPECS, it.id, &spec);
     txn.mark(&TASKS_OPEN, it.id);
+    rights::record(txn, rights::Kind::Task, it.id);
     let tools: Vec<_> = spec.tools.iter().map(|tool| tool.name.as_str()).collect();
     txn.emit(
         "task.accepted",
@@ -142,6 +143,14 @@ fn end(txn: &mut Txn<'_>, mut it: Task, kind: Kind, cause: &str) {
         steps::stop(txn, work);
     }
     record(txn, &mut it, kind, cause);
+}
+
+/// Fails an open task whose right has ended, and returns its model.
+pub(crate) fn fail(txn: &mut Txn<'_>, id: Id, cause: &str) -> Option<String> {
+    let it = open(txn, id).ok()?;
+    let model = it.model.clone();
+    end(txn, it, Kind::Failed, cause);
+    Some(model)
 }
 
 /// Cancels the open tasks, whose further steps the lost cluster may have taken.

@@ -9,7 +9,7 @@ use crate::leases::StartRun;
 use crate::reject::{Code, Reject};
 use crate::schedules::Target;
 use crate::txn::Txn;
-use crate::{Command, check, cluster, leases, limits};
+use crate::{Command, check, cluster, leases, limits, rights};
 
 /// Bytes of a function's name in the OpenAI API.
 const NAME_MAX: usize = 64;
@@ -98,6 +98,7 @@ pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Resul
 
 /// Returns the approval, job or run that the entry names.
 fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &Append) -> Result<Id, Reject> {
+    rights::act_for(txn, rights::Kind::Task, it.id);
     let (Kind::Approval, Target::Run(run)) = (command.kind(), &target) else {
         target.verdict().clone_from(&command.verdict);
         let started = match target {

@@ -169,6 +169,7 @@ pub(super) fn record_step(
     if let Some(state) = kind.end() {
         (it.state, it.ended_at) = (state.into(), txn.now);
         txn.delete(&TASKS_OPEN, it.id);
+        crate::rights::release(txn, crate::rights::Kind::Task, it.id);
         approvals::end_session(
             txn,
             &it.actor().to_string(),

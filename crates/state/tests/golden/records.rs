@@ -110,6 +110,7 @@ fn cluster_records(all: &mut BTreeMap<String, Vec<u8>>) {
         used_by: 2,
         issued_by: text("operator/root"),
         created_at: 5,
+        revoked_at: 0,
     };
     add(all, "record.join_token", &token);
     let operator = access::Operator {

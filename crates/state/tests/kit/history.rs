@@ -488,10 +488,14 @@ fn replica_command(world: &mut World, step: &Step) -> (Actor, Command) {
         4 | 5 => {
             let open = cluster::join_tokens(&world.state)
                 .into_iter()
-                .rfind(|token| token.used_by == 0);
+                .rfind(|token| token.used_by == 0 && token.revoked_at == 0);
             let Some(found) = open else {
                 return (root, commands::mint_token(world, &token, &replica_name).into());
             };
+            if step.two == 4 && cluster::has_level_5(&world.state) {
+                let (token_id, reason) = (found.id, "leaked".to_owned());
+                return (root, cluster::RevokeJoinToken { token_id, reason }.into());
+            }
             let addresses = commands::addresses(&found.name);
             let allocate = cluster::AllocateReplica {
                 token_id: found.id,

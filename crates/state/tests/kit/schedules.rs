@@ -72,12 +72,14 @@ pub fn command(world: &mut World, verb: &str, device: &str) -> Command {
             next_at: it.next_at + MINUTE,
             revision: it.revision,
             rewind: true,
+            verdict: None,
         }
         .into(),
         "trigger" => Trigger {
             name,
             reason,
             civil_at: it.settled_at + 1,
+            verdict: None,
         }
         .into(),
         "backfill" => Backfill {
@@ -86,6 +88,7 @@ pub fn command(world: &mut World, verb: &str, device: &str) -> Command {
             revision: it.revision,
             civil_at: it.next_at,
             include_restored: true,
+            verdict: None,
         }
         .into(),
         "remove" => Remove { name, reason }.into(),

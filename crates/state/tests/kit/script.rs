@@ -174,6 +174,11 @@ fn cluster_command(args: &mut Args<'_>, name: &str) -> Command {
             ..commands::mint_token(args.world, &args.text("token"), &args.text("name"))
         }
         .into(),
+        "cluster.revoke_join_token" => cluster::RevokeJoinToken {
+            token_id: args.id("token"),
+            reason: args.text("reason"),
+        }
+        .into(),
         "cluster.allocate_replica" => {
             commands::allocate(args.world, &args.text("token"), &args.text("name")).into()
         }

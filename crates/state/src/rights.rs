@@ -1,0 +1,243 @@
+//! The one rule for ending rights: work that a principal leaves behind stops when the right behind it ends.
+//!
+//! Each open record of a [`Kind`] has an [`Origin`]: the operator and the credential that made it. A domain calls
+//! `record` when it opens such a record and `release` when it closes one. Removal, demotion and revocation call `end`,
+//! which reads only that operator's origins. Expiry and signing out do not call it.
+//!
+//! Invariants: from feature level 5 on, every record that can still start something has an origin whose operator has
+//! the role for it; an origin is deleted when its right ends, so restoring the operator revives nothing.
+
+mod kinds;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+pub use kinds::Kind;
+pub(crate) use kinds::open;
+
+use crate::access::{self, Role};
+use crate::actor::Actor;
+use crate::identity::{self, CertificateKind, CertificateStatus};
+use crate::ids::Fingerprint;
+use crate::read::Read;
+use crate::reply::Reply;
+use crate::tables::{ORIGINS, ORIGINS_OF, Text};
+use crate::txn::Txn;
+use crate::{approvals, cluster, limits};
+
+/// The operator and the credential that made a record.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Origin {
+    /// The operator's name.
+    #[prost(string, tag = "1")]
+    pub operator: String,
+    /// The [`credential_id`] of the credential, then of the one that made it, and so on. The chain is copied because
+    /// expired tokens are deleted. It is empty if the record was made below feature level 5 and names no token.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub credentials: Vec<u64>,
+    /// The record stops when the operator's role falls below this one.
+    #[prost(enumeration = "Role", tag = "3")]
+    pub role: i32,
+}
+
+/// The records that a removal, demotion or revocation has stopped.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Stopped {
+    /// At most `limits::STOPPED_LISTED`, jobs and runs last.
+    #[prost(message, repeated, tag = "1")]
+    pub records: Vec<StoppedRecord>,
+    /// Their number, including those that are not listed.
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+}
+
+/// One stopped record.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct StoppedRecord {
+    /// Its kind.
+    #[prost(enumeration = "Kind", tag = "1")]
+    pub kind: i32,
+    /// Its id, or the name of a schedule.
+    #[prost(string, tag = "2")]
+    pub id: String,
+    /// A few words for people, such as the capability of a job. May be empty.
+    #[prost(string, tag = "3")]
+    pub detail: String,
+}
+
+/// How an operator loses a right.
+#[derive(Clone, Copy)]
+pub(crate) enum Loss {
+    /// The operator is removed.
+    Removal,
+    /// The operator has this lower role now.
+    Demotion(Role),
+    /// The token or session with this key is revoked.
+    Token(Fingerprint),
+    /// A certificate is revoked. This also covers the certificates that a renewal has replaced, because their keys
+    /// were on the same machine.
+    Certificate,
+}
+
+/// Distinguishes the credentials of one operator in eight bytes, so that a long chain of tokens stays small.
+#[must_use]
+pub fn credential_id(key: Fingerprint) -> u64 {
+    let [.., a, b, c, d, e, f, g, h] = key.to_bytes();
+    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+}
+
+/// The origin of an open record.
+#[must_use]
+pub fn origin(r: &dyn Read, kind: Kind, id: &str) -> Option<Origin> {
+    ORIGINS.get(r, (kind as u32, id))
+}
+
+fn chain(r: &dyn Read, shown: Option<Fingerprint>) -> Vec<u64> {
+    let parent = |key: &Fingerprint| access::is_token_key(*key).then(|| access::token(r, *key)?.parent)?;
+    // An operator has at most this many tokens and sessions, and one certificate above them.
+    let keys = std::iter::successors(shown, parent).take(2 * limits::TOKENS + 1);
+    keys.map(credential_id).collect()
+}
+
+fn store(txn: &mut Txn<'_>, kind: Kind, id: &str, origin: &Origin) {
+    txn.put(&ORIGINS, (kind as u32, id), origin);
+    txn.mark(&ORIGINS_OF, (Text(&origin.operator), kind as u32, id));
+}
+
+/// Notes who makes a record: the actor, or the origin that [`act_for`] has set.
+pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
+    if !cluster::has_level_5(txn) {
+        return;
+    }
+    let (operator, credentials) = match (&txn.origin, txn.actor) {
+        (Some(inherited), _) => (inherited.operator.clone(), inherited.credentials.clone()),
+        (None, Actor::Operator { name, fingerprint }) => (name.clone(), chain(txn, Some(*fingerprint))),
+        (None, _) => return,
+    };
+    let id = id.to_string();
+    if matches!(kind, Kind::Schedule | Kind::Occurrence) {
+        // Another operator may have made the record that this one replaces.
+        release(txn, kind, &id);
+    }
+    let origin = Origin {
+        role: kinds::role_needed(txn, kind, &id, &operator).into(),
+        operator,
+        credentials,
+    };
+    store(txn, kind, &id, &origin);
+}
+
+/// Gives the records that this transaction makes from now on the origin of an existing record.
+pub(crate) fn act_for(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
+    txn.origin = origin(txn, kind, &id.to_string());
+}
+
+/// Deletes the origin of a record that has closed.
+pub(crate) fn release(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
+    let id = id.to_string();
+    if let Some(known) = origin(txn, kind, &id) {
+        txn.delete(&ORIGINS, (kind as u32, id.as_str()));
+        txn.delete(&ORIGINS_OF, (Text(&known.operator), kind as u32, id.as_str()));
+    }
+}
+
+/// Stops everything that rests on a lost right, and returns the reply that lists it.
+pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -> Reply {
+    if !cluster::has_level_5(txn) {
+        return Reply::done();
+    }
+    let valid: Vec<u64> = identity::certificates_of(txn, CertificateKind::Operator, operator)
+        .iter()
+        .filter(|one| {
+            matches!(
+                one.status(),
+                CertificateStatus::Active | CertificateStatus::Issued
+            )
+        })
+        .map(|one| credential_id(one.fingerprint))
+        .collect();
+    let is_lost = |origin: Origin| match loss {
+        Loss::Removal => true,
+        Loss::Demotion(role) => role < origin.role(),
+        Loss::Token(key) => origin.credentials.contains(&credential_id(key)),
+        Loss::Certificate => !origin.credentials.iter().any(|id| valid.contains(id)),
+    };
+    let mut records = Vec::new();
+    for kind in Kind::ALL {
+        for id in ORIGINS_OF.suffixes(txn, (Text(operator), kind as u32), usize::MAX) {
+            let id = String::from_utf8_lossy(&id);
+            // Stopping an earlier record may have closed this one.
+            if origin(txn, kind, &id).is_some_and(is_lost) {
+                records.extend(stop(txn, kind, &id, reason));
+            }
+        }
+    }
+    if matches!(loss, Loss::Removal | Loss::Demotion(Role::Viewer)) {
+        // Decisions that others made to cover this operator's future runs.
+        let standing = approvals::operator_gone(txn, operator, reason).into_iter();
+        records.extend(standing.map(|it| StoppedRecord {
+            kind: Kind::Decision.into(),
+            id: it.id.to_string(),
+            detail: it.tool,
+        }));
+    }
+    report(txn, operator, reason, records)
+}
+
+fn stop(txn: &mut Txn<'_>, kind: Kind, id: &str, reason: &str) -> Option<StoppedRecord> {
+    let detail = kinds::stop(txn, kind, id, reason);
+    release(txn, kind, id);
+    Some(StoppedRecord {
+        kind: kind.into(),
+        id: id.to_owned(),
+        detail: detail?,
+    })
+}
+
+fn report(txn: &mut Txn<'_>, operator: &str, reason: &str, mut records: Vec<StoppedRecord>) -> Reply {
+    if records.is_empty() {
+        return Reply::done();
+    }
+    let counts = Kind::ALL.into_iter().filter_map(|kind| {
+        let count = records.iter().filter(|one| one.kind() == kind).count();
+        (count > 0).then(|| format!("{}={count}", kind.as_str()))
+    });
+    let detail = [
+        ("reason", reason.to_owned()),
+        ("stopped", counts.collect::<Vec<_>>().join(",")),
+    ];
+    txn.emit("access.work_stopped", operator, detail);
+    let count = records.len() as u32;
+    records.sort_by_key(|one| matches!(one.kind(), Kind::Job | Kind::Run));
+    records.truncate(limits::STOPPED_LISTED);
+    Reply::Stopped(Stopped { records, count })
+}
+
+/// Gives each open record an origin when the cluster reaches feature level 5, and stops those whose operator has lost
+/// the right already. This is the only entry that reads the open records of all operators.
+pub(crate) fn adopt(txn: &mut Txn<'_>) {
+    const REASON: &str = "its operator was removed or demoted before the upgrade";
+    let mut lost = Vec::new();
+    for kind in Kind::ALL {
+        for it in open(txn, kind, txn.now) {
+            let origin = Origin {
+                credentials: chain(txn, it.token),
+                role: kind.role().into(),
+                operator: it.operator,
+            };
+            store(txn, kind, &it.id, &origin);
+            let holder = access::active(txn, &origin.operator);
+            if !holder.is_ok_and(|holder| holder.role() >= kind.role() && holder.created_at <= it.made_at) {
+                lost.push((kind, it.id, origin.operator));
+            }
+        }
+    }
+    let mut stopped: BTreeMap<String, Vec<StoppedRecord>> = BTreeMap::new();
+    for (kind, id, operator) in lost {
+        let record = origin(txn, kind, &id).and_then(|_| stop(txn, kind, &id, REASON));
+        stopped.entry(operator).or_default().extend(record);
+    }
+    for (operator, records) in stopped {
+        report(txn, &operator, REASON, records);
+    }
+}

@@ -1,0 +1,68 @@
+//! Golden samples of origins, stopped records, revoked join tokens, and verdicts on the caller of a schedule.
+
+use std::collections::BTreeMap;
+
+use palyra_state::rights::{Kind, Origin, Stopped, StoppedRecord};
+use palyra_state::schedules::{Backfill, Resume, Trigger};
+use palyra_state::tables::{ORIGINS_OF, Text};
+use palyra_state::{Accepted, Actor, Command, Envelope, Reply, cluster};
+
+use super::records::{add, id, text};
+
+pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
+    let origin = Origin {
+        operator: text("ann"),
+        credentials: vec![1, 2],
+        role: 2,
+    };
+    add(all, "record.origin", &origin);
+    all.insert(text("key.origin_of"), ORIGINS_OF.key((Text("ann"), 3u32, "tick")));
+    let records = Kind::ALL.map(|kind| StoppedRecord {
+        kind: kind.into(),
+        id: text(kind.as_str()),
+        detail: text(kind.outcome()),
+    });
+    let reply = Some(Reply::Stopped(Stopped {
+        records: records.to_vec(),
+        count: 11,
+    }));
+    add(all, "reply.stopped", &Accepted { reply });
+    let revoked = cluster::JoinToken {
+        revoked_at: 6,
+        ..Default::default()
+    };
+    add(all, "record.join_token.revoked", &revoked);
+    let (token_id, reason, verdict) = (id(2), text("leaked"), || Some(Box::default()));
+    let commands: [(&str, Command); 4] = [
+        ("", cluster::RevokeJoinToken { token_id, reason }.into()),
+        (
+            ".with_verdict",
+            Trigger {
+                verdict: verdict(),
+                ..Default::default()
+            }
+            .into(),
+        ),
+        (
+            ".with_verdict",
+            Backfill {
+                verdict: verdict(),
+                ..Default::default()
+            }
+            .into(),
+        ),
+        (
+            ".with_verdict",
+            Resume {
+                verdict: verdict(),
+                ..Default::default()
+            }
+            .into(),
+        ),
+    ];
+    for (suffix, command) in commands {
+        assert_eq!(command.feature_level(), 5);
+        let name = format!("command.{}{suffix}", command.name());
+        all.insert(name, Envelope::new(id(9), Actor::System, command).encode());
+    }
+}
