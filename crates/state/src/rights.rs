@@ -94,8 +94,8 @@ pub fn origin(r: &dyn Read, kind: Kind, id: &str) -> Option<Origin> {
 
 fn chain(r: &dyn Read, shown: Option<Fingerprint>) -> Vec<u64> {
     let parent = |key: &Fingerprint| access::is_token_key(*key).then(|| access::token(r, *key)?.parent)?;
-    // An operator has at most this many tokens and sessions, and one certificate above them.
-    let keys = std::iter::successors(shown, parent).take(2 * limits::TOKENS + 1);
+    // The tokens and sessions, and one certificate above them.
+    let keys = std::iter::successors(shown, parent).take(limits::TOKEN_CHAIN + 1);
     keys.map(credential_id).collect()
 }
 

@@ -11,6 +11,7 @@ use palyra_state::identity::{self, DeviceStatus};
 use palyra_state::leases::StartRun;
 use palyra_state::nodes::{self, NodeStatus};
 use palyra_state::policy::Principal;
+use palyra_state::rights;
 use palyra_state::schedules::{self, Schedule, Target};
 use palyra_state::{Id, Read, approvals, limits};
 
@@ -89,7 +90,15 @@ impl Checker<'_> {
     pub(crate) fn health(&mut self, it: &Schedule) -> Health {
         let name = &it.name;
         let (state, (problem, fix)) = if it.is_paused_by_cluster() {
-            let resume = format!("fix the cause, then: palyra schedule resume {name}");
+            let is_revoked = palyra_state::cluster::has_level_5(self.view)
+                && rights::origin(self.view, rights::Kind::Schedule, name).is_none();
+            let resume = match is_revoked {
+                true => format!(
+                    "if it is still wanted, {} runs: palyra schedule resume {name}",
+                    it.owner
+                ),
+                false => format!("fix the cause, then: palyra schedule resume {name}"),
+            };
             let fix = self.owner_problem(it).map_or(resume, |(_, fix)| fix);
             ("paused", (it.paused.clone(), fix))
         } else if !it.paused.is_empty() {

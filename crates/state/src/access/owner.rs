@@ -23,7 +23,7 @@ fn binding(r: &dyn Read, who: &Principal, shown: Fingerprint) -> Fingerprint {
         return operator_role_only();
     }
     let parent = |key: &Fingerprint| token(r, *key).filter(super::Token::is_browser)?.parent;
-    let sessions = std::iter::successors(Some(shown), parent).take(crate::limits::TOKENS + 1);
+    let sessions = std::iter::successors(Some(shown), parent).take(crate::limits::TOKEN_CHAIN);
     let has_same_role = |key: &Fingerprint| role_with(r, Role::Admin, *key) == who.role();
     sessions.last().filter(has_same_role).unwrap_or(shown)
 }
