@@ -79,6 +79,13 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} has less than 10% of its inodes free.
           runbook: docs/alerts/PalyraInodesLow.md
+      - alert: PalyraPoolFilling
+        expr: palyra_pool_used{pool!="open_pairing_codes"} / palyra_pool_bound >= 0.9
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} reports that the pool {{ $labels.pool }} is nearly full.
+          runbook: docs/alerts/PalyraPoolFilling.md
       - alert: PalyraOpenFilesHigh
         expr: process_open_fds / process_max_fds > 0.8 and palyra_ready
         for: 5m

@@ -173,6 +173,20 @@ tests:
               runbook: docs/alerts/PalyraBackupKeyNotExported.md
   - interval: 1m
     input_series:
+      - {series: 'palyra_pool_used{job="palyra",instance="bad",pool="company_people"}', values: 900+0x90}
+      - {series: 'palyra_pool_used{job="palyra",instance="good",pool="company_people"}', values: 899+0x90}
+      - {series: 'palyra_pool_bound{job="palyra",instance="bad",pool="company_people"}', values: 1000+0x90}
+      - {series: 'palyra_pool_bound{job="palyra",instance="good",pool="company_people"}', values: 1000+0x90}
+    alert_rule_test:
+      - alertname: PalyraPoolFilling
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: palyra, instance: bad, pool: company_people}
+            exp_annotations:
+              summary: Replica bad reports that the pool company_people is nearly full.
+              runbook: docs/alerts/PalyraPoolFilling.md
+  - interval: 1m
+    input_series:
       - {series: 'process_open_fds{job="palyra",instance="bad"}', values: 900+0x90}
       - {series: 'process_open_fds{job="palyra",instance="good"}', values: 700+0x90}
       - {series: 'process_max_fds{job="palyra",instance="bad"}', values: 1024+0x90}
