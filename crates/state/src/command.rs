@@ -163,11 +163,11 @@ impl Command {
             Command::Approvals(command) => command.action.as_ref().is_some_and(approvals_is_known),
             Command::Fleet(command) => command.action.as_ref().is_some_and(fleet_is_known),
             Command::Leases(command) => command.action.as_ref().is_some_and(leases_is_known),
-            Command::Policy(command) => command.action.is_some(),
+            Command::Policy(command) => command.action.as_ref().is_some_and(policy_is_known),
             Command::Backup(command) => command.action.as_ref().is_some_and(backup_is_known),
             Command::Models(command) => command.action.as_ref().is_some_and(models_is_known),
             Command::Tasks(command) => command.action.as_ref().is_some_and(tasks_is_known),
-            Command::Schedules(command) => command.action.is_some(),
+            Command::Schedules(command) => command.action.as_ref().is_some_and(schedules_is_known),
             Command::Journal(command) => command.action.is_some(),
             Command::Egress(command) => command.action.is_some(),
             Command::Vault(command) => command.action.as_ref().is_some_and(vault_is_known),
@@ -175,9 +175,32 @@ impl Command {
     }
 }
 
+fn schedules_is_known(action: &crate::schedules::Action) -> bool {
+    use crate::schedules::{Action, Overlap, Target};
+    let Action::Set(command) = action else { return true };
+    let is_target_known = match &command.spec.target {
+        Some(Target::Job(job)) => dispatch::Priority::is_valid(job.priority),
+        Some(Target::Run(run)) => run_is_known(run),
+        None => true,
+    };
+    is_target_known && Overlap::is_valid(command.spec.overlap)
+}
+
+fn run_is_known(run: &leases::StartRun) -> bool {
+    dispatch::Effect::is_valid(run.effect) && fleet::Evidence::is_valid(run.min_evidence)
+}
+
+fn policy_is_known(action: &policy::Action) -> bool {
+    match action {
+        policy::Action::Permit(command) => access::Role::is_valid(command.principal.role),
+        policy::Action::Set(_) | policy::Action::Remove(_) => true,
+    }
+}
+
 fn backup_is_known(action: &backup::Action) -> bool {
     match action {
         backup::Action::Record(command) => backup::Step::is_valid(command.failed_step),
+        backup::Action::Readmit(command) => crate::identity::CertificateKind::is_valid(command.kind),
         _ => true,
     }
 }
@@ -264,7 +287,9 @@ fn ca_is_known(action: &ca::Action) -> bool {
 
 fn approvals_is_known(action: &approvals::Action) -> bool {
     match action {
-        approvals::Action::CreateGrant(command) => approvals::Risk::is_valid(command.risk),
+        approvals::Action::CreateGrant(command) => {
+            approvals::Risk::is_valid(command.risk) && command.run.as_deref().is_none_or(run_is_known)
+        }
         approvals::Action::Decide(command) => approvals::Scope::is_valid(command.scope),
         _ => true,
     }
@@ -283,9 +308,7 @@ fn fleet_is_known(action: &fleet::Action) -> bool {
 
 fn leases_is_known(action: &leases::Action) -> bool {
     match action {
-        leases::Action::StartRun(command) => {
-            dispatch::Effect::is_valid(command.effect) && fleet::Evidence::is_valid(command.min_evidence)
-        }
+        leases::Action::StartRun(command) => run_is_known(command),
         leases::Action::Finish(command) => leases::Outcome::is_valid(command.outcome),
         leases::Action::Reconcile(command) => command
             .held

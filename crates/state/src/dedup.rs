@@ -18,7 +18,7 @@ use crate::ids::Id;
 use crate::meta::Meta;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::reply::Reply;
+use crate::reply::{Accepted, Reply};
 use crate::tables::{REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
 use crate::txn::Txn;
 use crate::{cluster, limits};
@@ -54,17 +54,6 @@ pub enum Answer {
     /// It was accepted.
     #[prost(message, tag = "4")]
     Reply(Accepted),
-}
-
-/// An accepted request's reply.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct Accepted {
-    /// The reply.
-    #[prost(
-        oneof = "Reply",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 19, 25, 26, 27, 30, 31, 32, 33, 35, 40, 41, 45"
-    )]
-    pub reply: Option<Reply>,
 }
 
 /// What is remembered of one actor's requests.

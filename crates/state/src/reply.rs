@@ -5,87 +5,79 @@ use crate::ids::{Fingerprint, Id};
 use crate::reject::Reject;
 use crate::{approvals, dispatch, fleet, leases, pairing};
 
-/// What an accepted command produced.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Reply {
+/// Declares [`Reply`] and the stored form of it from one list. A tag that the stored form lacked would make a retry
+/// return `Done` in place of the original reply.
+macro_rules! replies {
+    ($($(#[$doc:meta])* $variant:ident($message:ty) = $tag:tt,)*) => {
+        /// What an accepted command produced.
+        #[derive(Clone, PartialEq, prost::Oneof)]
+        pub enum Reply {
+            $($(#[$doc])* #[prost(message, tag = $tag)] $variant($message),)*
+        }
+
+        /// An accepted request's reply, as it is stored with the request id.
+        #[derive(Clone, PartialEq, prost::Message)]
+        pub struct Accepted {
+            /// The reply.
+            #[prost(oneof = "Reply", tags($($tag),*))]
+            pub reply: Option<Reply>,
+        }
+    };
+}
+
+replies! {
     /// Nothing but the fact.
-    #[prost(message, tag = "1")]
-    Done(Done),
+    Done(Done) = 1,
     /// A join token.
-    #[prost(message, tag = "2")]
-    TokenMinted(TokenMinted),
+    TokenMinted(TokenMinted) = 2,
     /// A replica id.
-    #[prost(message, tag = "3")]
-    ReplicaAllocated(ReplicaAllocated),
+    ReplicaAllocated(ReplicaAllocated) = 3,
     /// A pairing code.
-    #[prost(message, tag = "4")]
-    CodeMinted(CodeMinted),
+    CodeMinted(CodeMinted) = 4,
     /// An attempt was counted.
-    #[prost(message, tag = "5")]
-    Attempt(AttemptCounted),
+    Attempt(AttemptCounted) = 5,
     /// A pairing request waits for an operator.
-    #[prost(message, tag = "6")]
-    Proved(Proved),
+    Proved(Proved) = 6,
     /// A certificate was issued.
-    #[prost(message, tag = "7")]
-    Approved(Approved),
+    Approved(Approved) = 7,
     /// A device is revoked.
-    #[prost(message, tag = "8")]
-    Revoked(Revoked),
+    Revoked(Revoked) = 8,
     /// A node is registered.
-    #[prost(message, tag = "9")]
-    Registered(Registered),
+    Registered(Registered) = 9,
     /// A session began.
-    #[prost(message, tag = "10")]
-    Attached(Attached),
+    Attached(Attached) = 10,
     /// A dispatch was accepted.
-    #[prost(message, tag = "11")]
-    Submitted(Submitted),
+    Submitted(Submitted) = 11,
     /// A batch was worked off.
-    #[prost(message, tag = "12")]
-    Counted(Counted),
+    Counted(Counted) = 12,
     /// What became of a renewal or recovery.
-    #[prost(message, tag = "13")]
-    Renewed(Renewed),
+    Renewed(Renewed) = 13,
     /// A device is asked to change its certificate.
-    #[prost(message, tag = "14")]
-    RotationRequested(RotationRequested),
+    RotationRequested(RotationRequested) = 14,
     /// A result came after the end of its dispatch, and was noted.
-    #[prost(message, tag = "19")]
-    Late(Late),
+    Late(Late) = 19,
     /// The fleet's policy or the access policy was replaced.
-    #[prost(message, tag = "25")]
-    PolicySet(PolicySet),
+    PolicySet(PolicySet) = 25,
     /// A challenge is open.
-    #[prost(message, tag = "26")]
-    Challenged(Challenged),
+    Challenged(Challenged) = 26,
     /// What became of a statement.
-    #[prost(message, tag = "27")]
-    Attestation(Attestation),
+    Attestation(Attestation) = 27,
     /// A run was accepted.
-    #[prost(message, tag = "30")]
-    RunStarted(RunStarted),
+    RunStarted(RunStarted) = 30,
     /// A piece of a file arrived.
-    #[prost(message, tag = "31")]
-    ArtifactReceived(ArtifactReceived),
+    ArtifactReceived(ArtifactReceived) = 31,
     /// What became of renewals.
-    #[prost(message, tag = "32")]
-    LeasesRenewed(LeasesRenewed),
+    LeasesRenewed(LeasesRenewed) = 32,
     /// What a worker has and what the ledger has were compared.
-    #[prost(message, tag = "33")]
-    Reconciled(Reconciled),
+    Reconciled(Reconciled) = 33,
     /// A grant was asked for.
-    #[prost(message, tag = "35")]
-    GrantCreated(GrantCreated),
+    GrantCreated(GrantCreated) = 35,
     /// A secret has a new version.
-    #[prost(message, tag = "40")]
-    SecretSet(SecretSet),
+    SecretSet(SecretSet) = 40,
     /// A task was accepted.
-    #[prost(message, tag = "41")]
-    TaskStarted(TaskStarted),
+    TaskStarted(TaskStarted) = 41,
     /// A right has ended, and records have stopped with it. Without such records the reply is `Done`.
-    #[prost(message, tag = "45")]
-    Stopped(crate::rights::Stopped),
+    Stopped(crate::rights::Stopped) = 45,
 }
 
 impl Reply {

@@ -355,3 +355,42 @@ fn an_unreadable_rhythm_pauses_its_schedule_and_holds_up_no_other() {
     assert!(broken(&world).paused.starts_with("no zone "));
     assert_eq!((broken(&world).due, tick(&world).started), (0, 1));
 }
+
+#[test]
+fn an_unknown_enum_value_in_a_schedule_halts_the_replica() {
+    use palyra_state::schedules::{Set, Spec, Target};
+    let job = |priority| {
+        Some(Target::Job(palyra_state::dispatch::Submit {
+            priority,
+            ..Default::default()
+        }))
+    };
+    let run = |effect| {
+        Some(Target::Run(palyra_state::leases::StartRun {
+            effect,
+            ..Default::default()
+        }))
+    };
+    for (overlap, target, is_known) in [
+        (0, job(0), true),
+        (9, job(0), false),
+        (0, job(9), false),
+        (0, run(9), false),
+    ] {
+        let spec = Spec {
+            overlap,
+            target,
+            ..Spec::default()
+        };
+        let set = Set {
+            spec,
+            ..Set::default()
+        };
+        let envelope = palyra_state::Envelope::new(palyra_state::Id::ZERO, palyra_state::Actor::System, set);
+        assert_eq!(
+            palyra_state::decode(&envelope.encode()).is_ok(),
+            is_known,
+            "{envelope:?}"
+        );
+    }
+}
