@@ -272,6 +272,7 @@ pub(crate) fn to_json(status: &wire::BackupStatus) -> Value {
         json!({
             "every_ms": it.every_ms, "target": it.target, "keep": it.keep, "trial_every_ms": it.trial_every_ms,
             "s3_endpoint": it.s3_endpoint, "s3_region": it.s3_region, "next_at": Moment(status.next_at_ms),
+            "s3_access_key": it.s3_access_key,
             "s3_virtual_host": it.s3_virtual_host, "s3_ca": it.s3_ca, "has_session_token": status.has_session_token,
         })
     });
