@@ -33,8 +33,8 @@ pub(crate) enum Verb {
         visible_alias = "ask",
         after_help = "Example:\n  palyra grant create --run new --tool resize --params '{\"width\":200}'\n  \
                       palyra grant create --run new --tool resize --bind --session may --risk high --wait\n\n\
-                      With --bind or any option of a run, the grant starts only that run: give `palyra run start\n\
-                      --grant` the same options. Otherwise it is for any parameters and any network.\n\
+                      With --bind or any option of a run, the grant starts only that run. Give the same options\n\
+                      when you start it. Otherwise it is for any parameters and any network.\n\
                       With --wait the exit code tells the decision: 0 active, 6 denied, 7 expired or withdrawn,\n\
                       13 still open."
     )]

@@ -93,7 +93,7 @@ pub(super) const TEXTS: &[Text] = &[
      "use `palyra run start --tool {0}` without `--grant`, from a current version of `palyra`"),
     (Code::GrantOfTask, Class::Denied,
      "grant {0} belongs to task {1}, and only that task can use it",
-     "follow the task with `palyra task tape {1}`, or use `palyra run start` without `--grant`"),
+     "follow the task with `palyra task tape {1}`, or ask for a grant of your own"),
     (Code::ApprovalsFull, Class::Exhausted,
      "the large runs of {0} that wait for approval would exceed {1} MiB",
      "decide or withdraw some of `palyra approval ls`, or pass large data with `--input`"),
