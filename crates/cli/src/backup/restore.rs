@@ -154,8 +154,9 @@ pub(super) fn report(
         })?;
     let config = dir.join(layout::CONFIG).display().to_string();
     let (operator, was) = (&restored.operator, &restored.former_cluster_id);
-    let cleanup =
-        "an unused admin holds up a rotation of the root; once yours is back: palyra operator remove";
+    let cleanup = format!(
+        "an unused admin holds up a rotation of the root; once yours is back: palyra operator remove {operator}"
+    );
     let (effect, option) = match current == context {
         true => (String::new(), String::new()),
         false => (
@@ -169,7 +170,7 @@ pub(super) fn report(
         ("cluster", format!("{}, was {was}", restored.cluster_id)),
         ("context", format!("{context}, as the new admin {operator}")),
         ("current", format!("{current}{effect}")),
-        ("note", format!("{cleanup} {operator}{option}")),
+        ("note", cleanup + &option),
     ]);
     let next =
         format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME{option}\n");
