@@ -85,6 +85,12 @@ def killed_before_the_first_byte():
     assert answer.result().text == "1 2 3 "
 
 
+def killed_after_a_keep_alive():
+    stream = proxy.chat.completions.create(model="echo", messages=asking("/count 1\n/slow 9000"), stream=True)
+    kill(stream.response.headers["palyra-served-by"])
+    assert "".join(chunk.choices[0].delta.content or "" for chunk in stream) == "1 "
+
+
 def killed_in_a_stream():
     stream = proxy.chat.completions.create(model="echo", messages=asking("/count 9999\n/slow 100"), stream=True)
     next(stream)
