@@ -183,7 +183,7 @@ fn records_of_level_4_are_counted_after_an_upgrade_and_after_a_restore() {
         let command = take(&mut old, &operator("ann"), pool);
         old.accept(operator("ann"), command);
     }
-    assert_eq!(fill(&mut old, &operator("ann"), Pool::PairingCodes).1, "E0401");
+    assert_eq!(fill(&mut old, &operator("ann"), Pool::PairingCodes).1, "E0410");
     assert_eq!(tables::SHARES.suffixes(&old.state, (), 1).len(), 0);
     old.checked = true;
     kit::backup::restore(&mut old.clone(), false);

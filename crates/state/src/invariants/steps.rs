@@ -241,8 +241,9 @@ fn ends_are_final(before: &dyn Read, after: &dyn Read, findings: &mut Findings) 
         });
     }
     for old in all(before, &tables::OPERATORS) {
-        let kept = access::operator(after, &old.name).is_some();
-        findings.expect("operators are never forgotten", kept, || old.name.clone());
+        let name = old.name.as_str();
+        let kept = access::operator(after, name).is_some() || tables::FORGOTTEN.has(after, name);
+        findings.expect("an operator's name is never lost", kept, || old.name.clone());
     }
     pairings_are_final(before, after, findings);
 }

@@ -1,6 +1,7 @@
 //! Each error has a code, a class and a page of its own.
 
 use super::*;
+use crate::base::pace::Pace;
 
 fn of_sessions() -> [Error; 3] {
     let pace = Pace::default();
