@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palyra_control::{Caller, Completion, Limits, Timings, TokenSecret};
-use palyra_proto::access::v1::CreateTokenRequest;
+use palyra_proto::access::v1::{CreateTokenRequest, RevokeTokenRequest};
 use palyra_proto::cluster::v1::StatusResponse;
 use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::node::v1::{RemoveDeviceRequest, RevokeDeviceRequest};
@@ -159,6 +159,11 @@ async fn schedule_is_blocked_while_the_capability_or_the_permission_is_missing()
     )
     .await;
     node.register(&cluster).await;
+    let cordon = request!(nodes::Cordon, device_id = node.device_id, reason = "closed");
+    propose(&cluster.replica, cluster.root(), cordon).await;
+    expect(&cluster, "nightly", "blocked", "node web-1 is cordoned").await;
+    let uncordon = request!(nodes::Uncordon, device_id = node.device_id);
+    propose(&cluster.replica, cluster.root(), uncordon).await;
     for (effect, state, problem) in [("forbid", "blocked", "access policy"), ("permit", "active", "")] {
         let text = format!("{effect} (principal, action, resource);");
         let (admin, request) = (cluster.operator(), request!(SetAccessPolicyRequest, text = text));
@@ -298,6 +303,11 @@ async fn token_that_expires_before_the_next_occurrence_blocks_the_schedule() {
     expect(&cluster, "often", "active", "").await;
     create_as(&cluster, &token, job("rarely", "0 0 29 2 *", &node)).await;
     expect(&cluster, "rarely", "blocked", "its token ci expires before").await;
+
+    let request = request!(RevokeTokenRequest, name = "ci");
+    control.revoke_token(&cluster.operator(), request).await.unwrap();
+    expect(&cluster, "often", "paused", "revoked").await;
+    assert_eq!(status(&cluster).await.work.unwrap().schedules_auto_paused, 2);
 }
 
 #[tokio::test]

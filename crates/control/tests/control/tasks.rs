@@ -126,7 +126,9 @@ impl Fixture {
             max_turns = max_turns
         );
         let started = control.start_task(&self.cluster.operator(), start).await?;
-        Ok(id_of(&started.task.unwrap().id))
+        let task = started.task.unwrap();
+        assert!(task.tools[0].ends_with("_pay") && (max_turns == 0 || task.max_turns == max_turns));
+        Ok(id_of(&task.id))
     }
 
     async fn tape_at_end(&self, id: Id) -> Vec<Entry> {
