@@ -2,7 +2,6 @@
 //! so these bytes never change; a new field adds a line, and the old lines stay and must still decode.
 //!
 //! `UPDATE_EXPECT=1` adds lines for new names. It does not rewrite a line: that takes a hand, and a reason.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 #[path = "golden/approvals.rs"]
 mod approvals;
