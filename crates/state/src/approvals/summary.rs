@@ -10,6 +10,10 @@ use crate::{check, limits};
 pub fn terms(run: &StartRun) -> Vec<(&'static str, String)> {
     let limits = run.limits.unwrap_or_default();
     let labels = run.labels.iter().map(|(name, value)| format!("{name}={value}"));
+    let evidence = match run.min_evidence().as_str() {
+        "" => "the policy's",
+        level => level,
+    };
     let mut terms = vec![
         ("network", if limits.network { "yes" } else { "no" }.to_owned()),
         ("limits", limits_text(limits)),
@@ -18,7 +22,7 @@ pub fn terms(run: &StartRun) -> Vec<(&'static str, String)> {
             "attempts",
             format!("{} ({})", run.attempts(), run.effect().as_str()),
         ),
-        ("evidence", run.min_evidence().as_str().to_owned()),
+        ("evidence", evidence.to_owned()),
         ("workspace", scope_text(&run.scope.clone().unwrap_or_default())),
         ("labels", quoted_list(labels)),
     ];
