@@ -94,16 +94,10 @@ fn survey_text(survey: &Survey) -> String {
         ]
     });
     let mut lines = vec![("cluster", survey.cluster_id.clone())];
-    lines.extend(usable.first().map(|best| {
-        (
-            "best",
-            format!(
-                "{}: {}",
-                best.replica,
-                place_text(best.last_index, best.last_at_ms)
-            ),
-        )
-    }));
+    if let Some(best) = usable.first() {
+        let place = place_text(best.last_index, best.last_at_ms);
+        lines.push(("best", format!("{}: {place}", best.replica)));
+    }
     lines.extend(
         unusable
             .iter()

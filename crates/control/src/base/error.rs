@@ -322,43 +322,35 @@ fn without(f: &mut fmt::Formatter<'_>, replica_id: u64, voters_left: u64, alive:
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::WrongRole { found, expected } => {
-                write!(
-                    f,
-                    "a {found} certificate is not accepted here, an {expected}'s is"
-                )
-            }
+            Refusal::WrongRole { found, expected } => write!(
+                f,
+                "a {found} certificate is not accepted here, an {expected}'s is"
+            ),
             Refusal::NotYetValid {
                 not_before_ms,
                 now_ms,
-            } => {
-                write!(
-                    f,
-                    "the certificate begins on {}, {} after the time that this replica's clock shows, {}",
-                    date(*not_before_ms),
-                    apart(*not_before_ms, *now_ms),
-                    date(*now_ms)
-                )
-            }
+            } => write!(
+                f,
+                "the certificate begins on {}, {} after the time that this replica's clock shows, {}",
+                date(*not_before_ms),
+                apart(*not_before_ms, *now_ms),
+                date(*now_ms)
+            ),
             Refusal::NoToken => f.write_str("the request shows no token"),
-            Refusal::OtherCluster { found, expected } => {
-                write!(
-                    f,
-                    "the certificate is of trust domain {found}, this is {expected}"
-                )
-            }
+            Refusal::OtherCluster { found, expected } => write!(
+                f,
+                "the certificate is of trust domain {found}, this is {expected}"
+            ),
             Refusal::NotFound { kind, selector } => write!(f, "no {kind} {selector:?}"),
             Refusal::Ambiguous {
                 kind,
                 selector,
                 matches,
-            } => {
-                write!(
-                    f,
-                    "{selector:?} names more than one {kind}: {}",
-                    matches.join(", ")
-                )
-            }
+            } => write!(
+                f,
+                "{selector:?} names more than one {kind}: {}",
+                matches.join(", ")
+            ),
             Refusal::UnknownExchange => {
                 f.write_str("this replica holds no such pairing exchange for this connection")
             }
@@ -371,12 +363,10 @@ impl fmt::Display for Refusal {
                 f.write_str("the signing request is not the one that the exchange began with")
             }
             Refusal::WrongFetchToken => f.write_str("there is no such pairing, or the fetch token is wrong"),
-            Refusal::ShownOnce { what } => {
-                write!(
-                    f,
-                    "{what} was made by an earlier request with this id, and its secret is shown only once"
-                )
-            }
+            Refusal::ShownOnce { what } => write!(
+                f,
+                "{what} was made by an earlier request with this id, and its secret is shown only once"
+            ),
             Refusal::WrongJoinProof => f.write_str("the proof of the join token is wrong"),
             Refusal::WouldLoseMajority {
                 replica_id,
