@@ -56,7 +56,8 @@ pub(crate) struct Set {
 
 fn parse_rate(typed: &str) -> std::result::Result<Rate, String> {
     let form = || "write COUNT/PERIOD, such as 100/s, 600/m or 50/10m".to_owned();
-    let (count, period) = typed.split_once('/').ok_or_else(form)?;
+    let parts = typed.split_once('/').filter(|(_, period)| !period.is_empty());
+    let (count, period) = parts.ok_or_else(form)?;
     let one = if period.starts_with(|c: char| c.is_ascii_digit()) {
         ""
     } else {
