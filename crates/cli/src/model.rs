@@ -145,8 +145,8 @@ impl Outcome {
         let written = text_of(&message["content"]) + text(&message["refusal"]);
         self.has_text |= !written.is_empty();
         self.is_refusal |= !text(&message["refusal"]).is_empty();
-        if let Some(reason) = choice["finish_reason"].as_str() {
-            reason.clone_into(&mut self.reason);
+        if choice["finish_reason"].is_string() {
+            palyra_openai::finish_reason(object).clone_into(&mut self.reason);
         }
         if let Some(cause) = object[palyra_openai::CUT].as_str() {
             self.cut = Some(cause.to_owned());

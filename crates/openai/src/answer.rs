@@ -205,6 +205,9 @@ impl<'a> Answer<'a> {
         if let Some(cause) = cut {
             last[crate::CUT] = cause.into();
         }
+        if cut.is_none() && !self.usage.is_object() && !self.completion.unfinished().is_empty() {
+            last[crate::UNCONFIRMED] = true.into();
+        }
         let mut events = self.push(last) + &self.held;
         let whole = self.completion.whole(self.final_usage());
         if self.request.route == Route::Responses {

@@ -82,6 +82,11 @@ impl Choice {
             take(&mut delta, "role");
         }
         flatten_content(&mut delta);
+        // A good ending must not replace a bad one: some gateways append `stop` to every stream.
+        let earlier = self.fields.get("finish_reason");
+        if earlier.is_some_and(|reason| Ending::of(text(reason)) != Ending::Complete) {
+            choice["finish_reason"] = Value::Null;
+        }
         let mut calls = take(&mut delta, "tool_calls");
         self.message.add("", &delta);
         let mut calls: Vec<_> = objects(Some(&mut calls))

@@ -23,7 +23,7 @@ pub use answer::Answer;
 pub use dialect::{Dialect, LIMIT_FIELDS};
 pub use error::{ApiError, StreamEnd};
 pub use events::Decoder;
-pub use message::{Ending, text_of};
+pub use message::{Ending, finish_reason, text_of};
 pub use provider_error::{ErrorKind, ProviderError, redact, retry_after};
 pub use request::{Request, Route};
 pub use tokens::tokens_of_chunk;
@@ -37,6 +37,9 @@ pub const EVENT_STREAM: &str = "text/event-stream";
 
 /// The field of an answer, or of its last chunk, that says why it was cut here.
 pub const CUT: &str = "palyra_cut";
+/// The field of an answer, or of its last chunk, whose provider sent neither a finish reason nor a usage report. Chat
+/// clients need a finish reason and get `stop`, but nothing shows that the answer is whole.
+pub const UNCONFIRMED: &str = "palyra_unconfirmed";
 
 /// The elements of an array; none for any other value.
 #[must_use]

@@ -34,6 +34,15 @@ impl Ending {
     }
 }
 
+/// The finish reason of the first choice of a completion or chunk; `none` where the gateway had to supply one.
+#[must_use]
+pub fn finish_reason(object: &Value) -> &str {
+    if object[crate::UNCONFIRMED] == true {
+        return "none";
+    }
+    crate::text(&object["choices"][0]["finish_reason"])
+}
+
 /// The text of a `content`, which is a string, a part or a list of parts. Reasoning is left out.
 #[must_use]
 pub fn text_of(content: &Value) -> String {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: only the finish reasons that [`Ending`] lists count as complete. A reason that is unknown never does.
 
-use palyra_openai::{Ending, items, text, text_of};
+use palyra_openai::{Ending, items, text_of};
 use palyra_state::limits;
 use palyra_state::tasks::{Entry, Kind};
 use serde_json::Value;
@@ -19,7 +19,7 @@ const INCOMPLETE_MAX: usize = 3;
 /// The tape entry for a completion that follows `tape`.
 pub(super) fn step_for(completion: &Value, tape: &[Entry]) -> Step {
     let choice = &completion["choices"][0];
-    let (message, reason) = (&choice["message"], text(&choice["finish_reason"]));
+    let (message, reason) = (&choice["message"], palyra_openai::finish_reason(completion));
     let (ending, refusal) = (Ending::of(reason), text_of(&message["refusal"]));
     let announces_calls = CALLED.iter().any(|one| one.eq_ignore_ascii_case(reason));
     let has_calls = !items(&message["tool_calls"]).is_empty();

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::requests::{id_of, request};
 use crate::support::{Cluster, Machine, addresses, fresh_id, next, quick, succeeded, until};
 
-/// A response of the provider: its status and its events. Status 0 never arrives.
+/// A response of the provider: its status and its events, with null for `[DONE]`. Status 0 never arrives.
 type Reply = (u16, Vec<Value>);
 
 fn says(delta: Value, finish_reason: &str) -> Reply {
@@ -185,7 +185,10 @@ fn serve(control: &Control, script: Arc<Mutex<Script>>) {
             0 => return Box::pin(std::future::pending()),
             200 => (
                 "text/event-stream",
-                events.iter().map(|event| format!("data: {event}\n\n")).collect(),
+                events
+                    .iter()
+                    .map(|event| format!("data: {event}\n\n").replace("data: null", "data: [DONE]"))
+                    .collect(),
             ),
             _ => ("application/json", events[0].to_string()),
         };
@@ -260,6 +263,16 @@ async fn incomplete_answer_is_retried_twice_and_left_out_of_the_history() {
     let end = fixture.run(vec![half], 20).await;
     assert!(end.starts_with("failed") && end.contains("unheard_of"), "{end}");
     assert_eq!(fixture.chats().len(), 3);
+}
+
+#[tokio::test]
+async fn tool_call_without_a_finish_reason_starts_nothing() {
+    let fixture = Fixture::new().await;
+    let (status, mut events) = calls("anything", "");
+    events.pop();
+    events.push(Value::Null);
+    let end = fixture.run(vec![(status, events)], 20).await;
+    assert!(end.starts_with("failed") && end.contains("incomplete"), "{end}");
 }
 
 #[tokio::test]

@@ -285,7 +285,7 @@ impl Response {
     /// The last events and the response, for the whole completion.
     pub(crate) fn end(&mut self, completion: &Value) -> (String, Value) {
         let choice = &completion["choices"][0];
-        let reason = text(&choice["finish_reason"]);
+        let reason = crate::finish_reason(completion);
         let (status, details) = match Ending::of(reason) {
             Ending::Complete => ("completed", Value::Null),
             Ending::Length => ("incomplete", json!({"reason": "max_output_tokens"})),

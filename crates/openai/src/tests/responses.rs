@@ -124,6 +124,25 @@ fn only_a_known_good_ending_completes_a_response() {
 }
 
 #[test]
+fn an_answer_without_a_confirmed_end_is_not_complete() {
+    let words = json!({"choices": [{"delta": {"content": "The disk is"}}]});
+    let ends = |reason| json!({"choices": [{"finish_reason": reason}]});
+    for (after, status) in [
+        (vec![], "failed"),
+        (vec![ends("")], "failed"),
+        (vec![ends("length"), ends("stop")], "incomplete"),
+        (vec![ends("content_filter"), ends("stop")], "incomplete"),
+        (
+            vec![json!({"choices": [], "usage": {"total_tokens": 9}})],
+            "completed",
+        ),
+    ] {
+        let chunks = [vec![words.clone()], after].concat();
+        assert_eq!(response(json!({}), &chunks)["status"], status, "{chunks:?}");
+    }
+}
+
+#[test]
 fn a_history_follows_the_rules_of_a_chat() {
     let call = |id| json!({"type": "function_call", "call_id": id, "name": "f", "arguments": ""});
     let image = json!([{"type": "input_image", "image_url": "u"}]);
