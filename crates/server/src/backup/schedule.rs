@@ -228,14 +228,14 @@ impl Run {
         // A lower `keep` must be able to make room in a full store. Later runs do not prune after a failure, because
         // their surplus may be the only files that have passed a trial.
         let is_first_run = self.known.scheduled_at == 0 && self.known.failure.is_empty();
-        if stored.is_err()
+        if stored.as_ref().is_err_and(|error| self.store.is_full(error))
             && is_first_run
-            && self
-                .store
-                .prune(&self.retention)
-                .await
-                .is_ok_and(|count| count > 0)
+            && let Ok(count @ 1..) = self.store.prune(&self.retention).await
         {
+            tracing::warn!(
+                count,
+                "the store was full: older backups were deleted to make room"
+            );
             return self.write().await;
         }
         stored
@@ -277,6 +277,13 @@ impl Run {
             &self.scratch.0,
         );
         let file = self.store.get(&name, size, scratch).await.map_err(untried)?;
+        let is_download = matches!(self.store, Store::Bucket(..));
+        if is_download && !file.metadata().is_ok_and(|found| found.len() == size) {
+            // A proxy's error page, or a transfer that broke off, says nothing about the stored file.
+            return Err(untried(anyhow!(
+                "the download of {name} does not have {size} bytes"
+            )));
+        }
         // The file that was uploaded in this run, if any.
         let original = scratch.join(&name);
         let inputs = (file.clone(), original.clone(), self.ring.clone(), scratch.clone());
@@ -287,13 +294,6 @@ impl Run {
             Err(failure) => return Err(untried(failure.into())),
         };
         let copy = if original.exists() { original } else { file };
-        let is_download = matches!(self.store, Store::Bucket(..));
-        if is_download && !copy.metadata().is_ok_and(|found| found.len() == size) {
-            // This may be a proxy's error page, which must not take the backup's place.
-            return Err(untried(anyhow!(
-                "the download of {name} does not have {size} bytes"
-            )));
-        }
         let aside = store::untried_name(&stored.manifest, self.replica.id());
         if let Err(cause) = self.store.set_aside(&name, &copy, &aside).await {
             return Err((

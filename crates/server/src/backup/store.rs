@@ -149,7 +149,13 @@ impl Store {
                 "systemd deletes {} when the service stops (PrivateTmp); use /var/backups/palyra",
                 dir.display()
             );
-            real.map_err(|error| unusable(dir, &error))?;
+            let real = real.map_err(|error| unusable(dir, &error))?;
+            let is_scratch = |dir: &Path| dir.ends_with(super::SCRATCH) && dir.with_file_name("db").is_dir();
+            ensure!(
+                !real.ancestors().any(is_scratch),
+                "the replica empties {} at each start; choose a directory outside of its data directory",
+                super::SCRATCH
+            );
         }
         Ok(store)
     }
@@ -172,6 +178,26 @@ impl Store {
                 Ok(())
             }
         }
+    }
+
+    /// Whether a write failed for lack of room in the store. S3 has no code for that, so each store has its own.
+    pub(super) fn is_full(&self, error: &anyhow::Error) -> bool {
+        let signs: &[&str] = match self {
+            Store::Folder(_) => &[
+                "free some space",
+                "inodes free",
+                "no space left",
+                "quota exceeded",
+            ],
+            Store::Bucket(..) => &[
+                "storagefull",
+                "insufficient storage",
+                "quotaexceeded",
+                "cap exceeded",
+            ],
+        };
+        let text = format!("{error:#}").to_lowercase();
+        signs.iter().any(|sign| text.contains(sign))
     }
 
     /// The folder that a backup is written to first.

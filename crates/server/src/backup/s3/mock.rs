@@ -30,6 +30,8 @@ pub(crate) struct State {
     pub(crate) capacity: Option<usize>,
     /// Returns each object with one byte changed.
     pub(crate) corrupts: bool,
+    /// A download gets a web page with status 200.
+    pub(crate) shows_page: bool,
     pub(crate) virtual_host: bool,
     pub(crate) region: Option<&'static str>,
     pub(crate) session_token: Option<&'static str>,
@@ -112,6 +114,9 @@ impl State {
                 let Some(mut object) = self.objects.get(key).cloned() else {
                     return error(404, "NoSuchKey", "");
                 };
+                if self.shows_page {
+                    return "<html>Maintenance</html>".into_response();
+                }
                 let middle = object.len() / 2;
                 object[middle] ^= u8::from(self.corrupts);
                 return object.into_response();

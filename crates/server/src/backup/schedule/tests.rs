@@ -141,6 +141,43 @@ async fn a_backup_that_cannot_be_fetched_stays_and_only_its_trial_is_retried() {
 }
 
 #[tokio::test]
+async fn a_web_page_in_place_of_the_download_is_no_damage() {
+    let mut cluster = Cluster::new().await;
+    cluster.store.state().shows_page = true;
+    let known = cluster.back_up().await;
+    assert_eq!(known.failed_at(), Some(Step::Trial), "{known:?}");
+    assert!(known.newest.unwrap().location.ends_with(&cluster.store.keys()[0]));
+}
+
+#[tokio::test]
+async fn a_refused_write_deletes_no_backup() {
+    let mut cluster = Cluster::new().await;
+    for _ in 0..2 {
+        cluster.set(|it, _| it.keep = 2).await.unwrap();
+        cluster.after(0).await;
+    }
+    cluster.store.state().failing = vec![(Method::PUT, 403)];
+    assert_eq!(cluster.back_up().await.failed_at(), Some(Step::Write));
+    assert_eq!(cluster.store.keys().len(), 2);
+}
+
+#[tokio::test]
+async fn the_scratch_directory_of_a_replica_is_no_target() {
+    let (cluster, data) = (Cluster::new().await, tempfile::tempdir().unwrap());
+    let ring = cluster.fixture.control.prepare_backup().await.unwrap();
+    std::fs::create_dir(data.path().join("db")).unwrap();
+    for (name, is_usable) in [("backup.tmp/below", false), ("backups", true)] {
+        let dir = data.path().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
+        let schedule = backup::Schedule {
+            target: dir.display().to_string(),
+            ..Default::default()
+        };
+        assert_eq!(Store::open(&schedule, &ring).await.is_ok(), is_usable, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn a_damaged_download_sets_the_uploaded_bytes_aside_and_prunes_nothing() {
     let mut cluster = Cluster::new().await;
     cluster.back_up().await;
