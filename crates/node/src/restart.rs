@@ -17,7 +17,7 @@ use crate::home::KnownReplica;
 use crate::options::{self, Options};
 use crate::service::{AgentStatus, StartConfig};
 use crate::socket::{self, Answer, Question};
-use crate::{Error, Home, Kind, Result, lock, seeds};
+use crate::{Error, Home, Kind, Result, lock, seeds, setup};
 
 /// How long the restart waits for the cluster to accept the job's result. The result is on disk, so the next agent
 /// reports it if this passes.
@@ -82,8 +82,10 @@ pub(crate) fn stop_refused() -> Error {
     )
 }
 
-/// Waits for a request and for the jobs that asked to finish. Returns the newest request.
+/// Waits for a request and for the jobs that asked to finish. Returns the newest request whose configuration is
+/// still valid: a job may have changed the files after it asked.
 pub(crate) async fn due(
+    data_dir: PathBuf,
     mut requests: mpsc::Receiver<Request>,
     mut status: watch::Receiver<AgentStatus>,
 ) -> Option<Request> {
@@ -98,9 +100,13 @@ pub(crate) async fn due(
         status.wait_for(|now| lacks_jobs(&now.running)).await.ok()?;
         let reported = status.wait_for(|now| lacks_jobs(&now.unreported));
         let _ = tokio::time::timeout(REPORT_WAIT, reported).await;
-        match requests.try_recv() {
-            Ok(newer) => request = newer,
-            Err(_) => return Some(request),
+        if let Ok(newer) = requests.try_recv() {
+            request = newer;
+        } else if let Err(error) = setup::check(&data_dir, &Options::parse(&request.arguments)) {
+            tracing::error!(%error, "the restart is cancelled, and the agent keeps running");
+            request = requests.recv().await?;
+        } else {
+            return Some(request);
         }
     }
 }

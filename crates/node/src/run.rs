@@ -101,7 +101,7 @@ pub async fn run(config: RunConfig) -> Result<RunEnd> {
     if config.proxy.is_some() {
         requests.close();
     }
-    let restart = restart::due(requests, status.clone());
+    let restart = restart::due(home.dir().to_path_buf(), requests, status.clone());
     let stopping = tokio::spawn(stop_when(signalled.clone(), restart, stop_agent.clone()));
     let answering = tokio::spawn(socket::serve(socket::bind(&home)?, status, desk, restarts));
     // Its output is the log file; in front, or under systemd, it is somebody else's.

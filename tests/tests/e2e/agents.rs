@@ -118,6 +118,14 @@ pub(crate) async fn a_job_restarts_its_own_agent(cluster: &mut Cluster) {
         );
     }
 
+    // A job that breaks the configuration after asking for the restart.
+    let _ = job("NODE restart --data-dir . >&2 && echo junk >> node.toml").ok();
+    eventually("the cancelled restart", async || {
+        let log = std::fs::read_to_string(dir.join("logs/agent.log")).unwrap();
+        log.contains("the restart is cancelled").then_some(())
+    })
+    .await;
+
     let refused = job("NODE stop --data-dir . && NODE start --data-dir .");
     assert!(refused.out.contains("N0113"), "{}{}", refused.out, refused.err);
     assert_eq!(job("echo 1").ok().field("result"), 1);
