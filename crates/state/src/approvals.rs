@@ -24,7 +24,9 @@ mod tests;
 pub(crate) use binding::check_not_of_task;
 pub use binding::{Binding, RunSize, run_of_approval, task_of_session};
 pub(crate) use decide::void;
-pub(crate) use grants::{create as create_grant, end_session, operator_gone, use_grant};
+pub(crate) use grants::{
+    create as create_grant, end_session, operator_gone, revoke as revoke_grant, use_grant,
+};
 pub(crate) use pairings::{check_pairing, close_pairing, open_pairing};
 pub use queries::{
     approval, approval_status, approvals, approvals_by_prefix, approvals_by_state, due_approvals, due_grants,

@@ -18,12 +18,15 @@ pub(crate) use kinds::open;
 use crate::access::{self, Role};
 use crate::actor::Actor;
 use crate::identity::{self, CertificateKind, CertificateStatus};
-use crate::ids::Fingerprint;
+use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::reply::Reply;
 use crate::tables::{ORIGINS, ORIGINS_OF, Text};
 use crate::txn::Txn;
 use crate::{approvals, cluster, limits};
+
+/// Followed by a run's id, this is the id of the [`Kind::Decision`] that an open run rests on.
+const APPROVED_RUN: &str = "run/";
 
 /// The operator and the credential that made a record.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -132,6 +135,19 @@ pub(crate) fn act_for(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     txn.origin = origin(txn, kind, &id.to_string());
 }
 
+/// Makes a run rest on the approver's right too, since the approval itself may be forgotten once its grant is used.
+pub(crate) fn record_approver(txn: &mut Txn<'_>, approval_id: Id, run_id: Id) {
+    if let Some(approver) = origin(txn, Kind::Decision, &approval_id.to_string()) {
+        store(txn, Kind::Decision, &format!("{APPROVED_RUN}{run_id}"), &approver);
+    }
+}
+
+/// Deletes both origins of a run that has closed.
+pub(crate) fn release_run(txn: &mut Txn<'_>, run_id: Id) {
+    release(txn, Kind::Run, run_id);
+    release(txn, Kind::Decision, format_args!("{APPROVED_RUN}{run_id}"));
+}
+
 /// Deletes the origin of a record that has closed.
 pub(crate) fn release(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     let id = id.to_string();
@@ -187,6 +203,8 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
 fn stop(txn: &mut Txn<'_>, kind: Kind, id: &str, reason: &str) -> Option<StoppedRecord> {
     let detail = kinds::stop(txn, kind, id, reason);
     release(txn, kind, id);
+    let run = id.strip_prefix(APPROVED_RUN);
+    let (kind, id) = run.map_or((kind, id), |run| (Kind::Run, run));
     Some(StoppedRecord {
         kind: kind.into(),
         id: id.to_owned(),

@@ -10,7 +10,7 @@ mod rates;
 use std::collections::BTreeMap;
 
 pub use rates::{EACH, Limit, Limits, Rate, RateUsage, SetLimit, limits_in_force};
-pub(crate) use rates::{charge_job, forget_usage, set_limit};
+pub(crate) use rates::{charge_job, drop_limits, forget_usage, set_limit};
 
 use crate::access::{self, Role};
 use crate::actor::Actor;

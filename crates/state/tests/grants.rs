@@ -423,3 +423,61 @@ fn no_approve_token_and_its_descendants_start_work_but_decide_nothing() {
     let approve = commands::approve(&mut world, "pairing", "n1");
     world.accept(holder("plain"), approve);
 }
+
+#[test]
+fn no_approve_token_takes_back_only_its_operators_requests() {
+    let mut world = world_at(5);
+    let agent = CreateToken {
+        no_approve: true,
+        role: Role::Operator.into(),
+        ..commands::create_token("agent", limits::HOUR)
+    };
+    world.accept(operator("root"), agent);
+    let agent = Actor::Operator {
+        name: "root".to_owned(),
+        fingerprint: access::token_key(b"agent"),
+    };
+    let anns = ask(&mut world, None);
+    let revoke = |grant_id| approvals::RevokeGrant {
+        grant_id,
+        reason: "no".to_owned(),
+        cancel_run: false,
+    };
+    let withdraw = approvals::Withdraw {
+        approval_id: anns.approval_id,
+        reason: "no".to_owned(),
+    };
+    world.refuse("E0934", agent.clone(), withdraw);
+    world.refuse("E0934", agent.clone(), revoke(anns.id));
+    let own = request(&world, None);
+    world.accept(agent.clone(), own.clone());
+    world.accept(agent, revoke(own.grant_id));
+}
+
+#[test]
+fn queued_run_is_cancelled_when_its_approver_is_removed() {
+    let mut world = world_at(5);
+    world.accept(operator("root"), commands::add_operator("bob", Role::Operator));
+    let grant = ask(&mut world, None);
+    world.accept(operator("bob"), allow(grant.approval_id, Scope::Once));
+    let start = StartRun {
+        run_id: grant.run_id,
+        tool: "sum".to_owned(),
+        ..StartRun::default()
+    };
+    world.accept(operator("ann"), start);
+    let removed = world
+        .run(operator("root"), crate::kit::shares::remove("bob"))
+        .reply;
+    let Ok(palyra_state::Reply::Stopped(stopped)) = removed else {
+        panic!("{removed:?}")
+    };
+    let listed: Vec<_> = stopped
+        .records
+        .iter()
+        .map(|it| (it.kind().as_str(), it.id.clone()))
+        .collect();
+    assert_eq!(listed, [("run", grant.run_id.to_string())]);
+    let run = leases::run(&world.state, grant.run_id).unwrap();
+    assert_eq!(run.state(), leases::RunState::Cancelled);
+}

@@ -419,3 +419,19 @@ fn a_forgotten_person_stays_locked_out_and_keeps_the_name_until_restored() {
     world.accept(operator("root"), commands::restore_operator("p1"));
     world.accept(replica(1), sign_in(1));
 }
+
+#[test]
+fn removal_drops_the_limits_of_an_operator() {
+    let mut world = cluster(5);
+    for name in ["ann", "bob"] {
+        let limit = Limit {
+            principal: name.to_owned(),
+            share_percent: Some(100),
+            ..Limit::default()
+        };
+        world.accept(operator("root"), SetLimit { limit });
+    }
+    world.accept(operator("root"), remove("ann"));
+    let left = palyra_state::shares::limits_in_force(&world.state).limits;
+    assert_eq!(left.iter().map(|it| &it.principal).collect::<Vec<_>>(), ["bob"]);
+}

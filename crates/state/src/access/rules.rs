@@ -156,6 +156,7 @@ fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> 
         ],
     );
     if crate::cluster::has_level_5(txn) {
+        crate::shares::drop_limits(txn, name);
         let reason = format!("operator {name} was removed");
         return Ok(rights::end(txn, name, Loss::Removal, &reason));
     }

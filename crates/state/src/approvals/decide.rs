@@ -250,6 +250,7 @@ pub(super) fn withdraw(txn: &mut Txn<'_>, command: &Withdraw) -> Result<Reply, R
     if found.subject() == Subject::Pairing {
         return Err(Reject::new(Code::ApprovalOfPairing, [&id]));
     }
+    check_no_veto(txn, &found.requested_by)?;
     match (found.state(), approval_status(&found, txn.now)) {
         (ApprovalState::Withdrawn, _) => Ok(Reply::done()),
         (_, ApprovalState::Pending) => {
@@ -262,6 +263,18 @@ pub(super) fn withdraw(txn: &mut Txn<'_>, command: &Withdraw) -> Result<Reply, R
             Ok(Reply::done())
         }
         (state, _) => Err(Reject::new(Code::ApprovalDecided, [&id, &state.as_str()])),
+    }
+}
+
+/// Taking back another operator's request amounts to denying it, which a token that cannot approve must not do.
+pub(super) fn check_no_veto(txn: &Txn<'_>, requested_by: &str) -> Result<(), Reject> {
+    // A grant has the requester's name, and an approval has the requester as an actor.
+    let requester = requested_by.strip_prefix("operator/").unwrap_or(requested_by);
+    let is_own = matches!(txn.actor, Actor::Operator { name, .. } if name == requester);
+    let token = crate::access::token(txn, txn.actor.credential());
+    match token.filter(|token| token.no_approve && !is_own) {
+        Some(token) => Err(Reject::new(Code::TokenCannotApprove, [&token.name])),
+        None => Ok(()),
     }
 }
 

@@ -263,6 +263,7 @@ pub(crate) fn use_grant(txn: &mut Txn<'_>, run: &StartRun, operator: &str) -> Re
     used.used_at = txn.now;
     used.ended_at = txn.now;
     put_grant(txn, Some(&found), &used);
+    crate::rights::record_approver(txn, used.approval_id, run_id);
     let_go_of_approval(txn, &used);
     say(txn, "grant.used", &used, "");
     Ok(used)
@@ -325,7 +326,7 @@ fn worded(found: &Grant) -> &str {
     }
 }
 
-pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeGrant) -> Result<Reply, Reject> {
+pub(crate) fn revoke(txn: &mut Txn<'_>, command: &RevokeGrant) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let id = command.grant_id;
     let found = grant(txn, id).ok_or_else(|| Reject::new(Code::NoSuchGrant, [&id]))?;

@@ -9,7 +9,12 @@ use crate::{check, limits, tables};
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
         Action::CreateGrant(command) => grants::create_by_hand(txn, command),
-        Action::RevokeGrant(command) => grants::revoke(txn, command),
+        Action::RevokeGrant(command) => {
+            if let Some(found) = super::grant(txn, command.grant_id) {
+                decide::check_no_veto(txn, &found.requested_by)?;
+            }
+            grants::revoke(txn, command)
+        }
         Action::Decide(command) => decide::decide(txn, command),
         Action::Withdraw(command) => decide::withdraw(txn, command),
         Action::Expire(command) => expire(txn, command),

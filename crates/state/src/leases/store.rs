@@ -135,7 +135,7 @@ fn unindex_run(txn: &mut Txn<'_>, before: &Run, after: Option<&Run>) {
     }
     if !before.state().is_terminal() && after.is_none_or(|after| after.state().is_terminal()) {
         txn.delete(&tables::RUNS_DUE, (before.deadline_at, before.id));
-        rights::release(txn, Kind::Run, before.id);
+        rights::release_run(txn, before.id);
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Every `match` here is exhaustive. `tests/rights.txt` says why the other tables and commands need no kind.
 
+use super::APPROVED_RUN;
 use crate::access::Role;
 use crate::approvals::{self, ApprovalState, GrantState, RevokeGrant, Subject};
 use crate::ids::{Fingerprint, Id};
@@ -34,7 +35,7 @@ pub enum Kind {
     Occurrence = 7,
     /// An open task.
     Task = 8,
-    /// An approval that was allowed and can still start a run. Its origin is the approver.
+    /// An approval that was allowed and can still start a run, or whose run is open. Its origin is the approver.
     Decision = 9,
 }
 
@@ -181,8 +182,26 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
         Kind::Decision => (approvals::approvals_by_state(r, ApprovalState::Allowed, None, ALL).iter())
             .filter(|it| it.subject() != Subject::Pairing)
             .map(|it| Open::new(it.id, &it.decided_by, it.decided_at, now < it.over_at))
+            .chain(
+                tables::RUNS_DUE
+                    .due(r, u64::MAX, ALL)
+                    .into_iter()
+                    .filter_map(|id| approved_run(r, id)),
+            )
             .collect(),
     }
+}
+
+/// The decision that an open run rests on. A run from below feature level 5 has none on record.
+fn approved_run(r: &dyn Read, run_id: Id) -> Option<Open> {
+    let id = format!("{APPROVED_RUN}{run_id}");
+    let approver = super::origin(r, Kind::Decision, &id)?.operator;
+    Some(Open::new(
+        id,
+        &approver,
+        leases::run(r, run_id)?.submitted_at,
+        true,
+    ))
 }
 
 /// Stops one record, and returns a few words about it. Returns nothing if it could not have started anything.
@@ -217,7 +236,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
                 reason: why,
                 cancel_run: false,
             };
-            Command::from(revoke).apply(txn).ok()?;
+            approvals::revoke_grant(txn, &revoke).ok()?;
             Some(grant.tool)
         }
         Kind::Job => cancel_job(txn, id?, reason),
@@ -233,7 +252,15 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
                 .or(was_waiting.then(String::new))
         }
         Kind::Task => tasks::fail(txn, id?, reason),
-        Kind::Decision => approvals::void(txn, id?, reason),
+        Kind::Decision => match name.strip_prefix(APPROVED_RUN) {
+            None => approvals::void(txn, id?, reason),
+            Some(run) => {
+                let waits =
+                    |run: &leases::Run| matches!(run.state(), RunState::AwaitingInput | RunState::Queued);
+                let run = leases::run(txn, Id::parse(run)?).filter(waits)?;
+                cancel_run(txn, run.id, reason)
+            }
+        },
     }
 }
 

@@ -209,6 +209,20 @@ pub(crate) fn set_limit(txn: &mut Txn<'_>, command: &SetLimit) -> Result<Reply, 
     Ok(Reply::done())
 }
 
+/// Removes the limits of an operator and its tokens, so that a later operator of that name starts with the defaults.
+pub(crate) fn drop_limits(txn: &mut Txn<'_>, operator: &str) {
+    for old in limits_in_force(txn).limits {
+        if old.principal.split('/').next() == Some(operator) {
+            let limit = Limit {
+                principal: old.principal,
+                ..Limit::default()
+            };
+            // Removing a limit that exists is never refused.
+            let _ = set_limit(txn, &SetLimit { limit });
+        }
+    }
+}
+
 fn check_limit(r: &dyn Read, limit: &Limit) -> Result<(), Reject> {
     for rate in [limit.jobs, limit.credentials, limit.changes]
         .into_iter()

@@ -135,19 +135,22 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
 pub(super) fn stop(txn: &mut Txn<'_>, work: Id) {
     let reason = "its task does not wait for it any more".to_owned();
     leases::cancel_by_grant(txn, work, &reason);
-    let command: Command = match approvals::grant_of_run(txn, work) {
-        Some(grant) => RevokeGrant {
-            grant_id: grant.id,
-            reason,
-            cancel_run: false,
+    // Work that has ended already is refused, and needs no stop.
+    let _ = match approvals::grant_of_run(txn, work) {
+        Some(grant) => {
+            let revoke = RevokeGrant {
+                grant_id: grant.id,
+                reason,
+                cancel_run: false,
+            };
+            txn.nested(txn.actor, |txn| approvals::revoke_grant(txn, &revoke))
         }
-        .into(),
-        None => dispatch::Cancel {
-            dispatch_id: work,
-            reason,
+        None => {
+            let cancel = Command::from(dispatch::Cancel {
+                dispatch_id: work,
+                reason,
+            });
+            txn.nested(txn.actor, |txn| cancel.apply(txn))
         }
-        .into(),
     };
-    // Work that has ended refuses, and needs nothing.
-    let _ = txn.nested(txn.actor, |txn| command.apply(txn));
 }
