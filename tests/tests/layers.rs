@@ -137,8 +137,8 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("rusqlite", &["palyra-search"]),
     ("croner", &["palyra-calendar"]),
     ("bincode", &["palyra-replica"]),
-    // The bench's are etcd's certificates, which are none of ours.
-    ("rcgen", &["palyra-pki", "palyra-bench"]),
+    // The bench makes certificates for etcd, and the tests of the server for mocks of outside systems.
+    ("rcgen", &["palyra-pki", "palyra-bench", "palyra-server"]),
     ("etcd-client", &["palyra-bench"]),
     ("cedar-policy", &["palyra-policy"]),
     ("opaque-ke", &["palyra-pki"]),

@@ -77,9 +77,11 @@ macro_rules! route {
     ($router:ident, $path:expr, $role:ident, stream, $method:ident) => {
         $router.stream($path, |control, origin, request| {
             Box::pin(async move {
-                let caller = control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
+                let caller =
+                    control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
                 let permit = control.enter_call(&caller, stringify!($method))?;
-                let answers = control.noted(&origin, $path, control.$method(origin.clone(), request).await)?;
+                let answers =
+                    control.noted(&origin, $path, control.$method(origin.clone(), request).await)?;
                 Ok(holding(permit, answers))
             })
         })
@@ -87,7 +89,8 @@ macro_rules! route {
     ($router:ident, $path:expr, $role:ident, duplex, $method:ident) => {
         $router.duplex($path, |control, origin, requests| {
             Box::pin(async move {
-                let caller = control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
+                let caller =
+                    control.noted(&origin, $path, control.admit_operator(&origin.peer, Role::$role))?;
                 let permit = control.enter_call(&caller, stringify!($method))?;
                 Ok(holding(permit, control.$method(origin, requests)))
             })

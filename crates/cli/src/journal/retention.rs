@@ -151,7 +151,7 @@ pub(super) async fn run(global: &Global, client: &Client, verb: Option<Verb>) ->
     if is_lower && !set.yes {
         confirm(
             "the rows beyond the lower limit will be removed for good",
-            "palyra journal retention set ... --yes",
+            "the same command with --yes",
         )?;
     }
     let answer = client.set_journal_retention(request).await?;

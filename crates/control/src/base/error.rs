@@ -236,7 +236,10 @@ impl Refusal {
         match self {
             Refusal::Feed(refusal) => refusal.is_retryable(),
             Refusal::Session(refusal) => refusal.pace().is_some(),
-            other => matches!(other, Refusal::DiskFull | Refusal::Disk { .. } | Refusal::Limit(_)),
+            other => matches!(
+                other,
+                Refusal::DiskFull | Refusal::Disk { .. } | Refusal::Limit(_)
+            ),
         }
     }
 

@@ -103,7 +103,7 @@ pub(crate) fn warnings(view: &dyn Read, now: u64) -> Vec<String> {
         (class != Class::Routine && is_full && is_early).then(|| {
             format!(
                 "{DISPLACED}: the journal keeps {} rows for only {} of {} days, because they are at the limit of {}; \
-                 raise it: palyra journal retention set --automatic-rows COUNT",
+                 raise it: palyra journal retention set --automatic-rows 1000000",
                 class.as_str(),
                 now.saturating_sub(it.oldest_at) / limits::DAY,
                 retention.max_age_ms / limits::DAY,

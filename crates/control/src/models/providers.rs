@@ -40,7 +40,7 @@ fn split_query(typed: &str) -> Result<(&str, String), Error> {
         _ => Err(Error::invalid(
             "url",
             "its query has something other than api-version=VERSION",
-            "remove the rest; a key goes into a header, with `palyra secret set --header` and --secret",
+            "remove the rest; a key goes into a header, by a stored secret and --secret",
         )),
     }
 }

@@ -22,7 +22,7 @@ fn header_name(field: &'static str, typed: &str) -> Result<String, Error> {
     Err(Error::invalid(
         field,
         "the name is not valid, is set by Palyra, or is that of a credential",
-        "store a key with `palyra secret set --header`, and add --secret; the flag can be repeated",
+        "store the key as a secret with its own --header, and add --secret, which can be repeated",
     ))
 }
 

@@ -112,6 +112,8 @@ fn the_example_configuration_has_every_key_with_its_default() {
         "replica.restored_as",
         "replica.trust_domain",
         "certificates.short_lives",
+        // The example has it in a remark, because it excludes `client_secret_file`.
+        "oidc.client_key_file",
     ] {
         keys.insert(key.to_owned());
     }

@@ -54,7 +54,7 @@ impl LimitRefusal {
                 "close some or wait for them to finish: `palyra limit pools` shows the use".to_owned()
             }
             LimitRefusal::WriteRate { setting, wait_ms, .. } => format!(
-                "try again in {}s, or ask an admin for `palyra limit set OPERATOR --{setting} RATE`",
+                "try again in {}s, or ask an admin to raise the limit on {setting}: see `palyra limit set --help`",
                 wait_ms.div_ceil(1_000)
             ),
         }
