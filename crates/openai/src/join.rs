@@ -154,8 +154,8 @@ fn add_entry(all: &mut Vec<Joined>, list: &str, entry: &Value) {
             old.is_empty() || new.is_empty() || old == new
         };
         // A signature closes its block, and OpenRouter gives the next block the same index.
-        let is_closed = !known.field("signature").text().is_empty()
-            && !(is_blank(&entry["text"]) && is_blank(&entry["thinking"]));
+        let has_words = !is_blank(&entry["text"]) || !is_blank(&entry["thinking"]);
+        let is_closed = has_words && !known.field("signature").text().is_empty();
         is_piece(list, entry)
             && matches!(known, Joined::Object(_))
             && agrees("type")

@@ -139,15 +139,11 @@ fn replicas(facts: &Facts, found: &mut Findings) -> Option<String> {
             } else {
                 "start palyrad there".to_owned()
             };
-            found.add(
-                Warning,
-                name,
-                match replica.peer_addr.as_str() {
-                    "" => "does not answer".to_owned(),
-                    address => format!("does not answer at {address}"),
-                },
-                fix,
-            );
+            let evidence = match replica.peer_addr.as_str() {
+                "" => "does not answer".to_owned(),
+                address => format!("does not answer at {address}"),
+            };
+            found.add(Warning, name, evidence, fix);
             continue;
         }
         let report = facts.reports.iter().find(|report| report.id == replica.id);

@@ -21,7 +21,7 @@ pub(crate) enum Verb {
     #[command(visible_aliases = ["add", "create"], after_help = "Example:\n  \
         palyra provider set trial --url test --model echo\n  \
         palyra provider set ollama --url http://localhost:11434 --loopback --model m")]
-    Set(Set),
+    Set(Box<Set>),
     /// Lists providers in the order in which they are tried
     #[command(visible_alias = "list", after_help = "Example:\n  palyra provider ls")]
     Ls,
@@ -180,7 +180,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
     let session = global.open()?;
     let client = &session.client;
     match verb {
-        Verb::Set(options) => set(global, client, options).await?,
+        Verb::Set(options) => set(global, client, *options).await?,
         Verb::Rm { name } => show_change(
             global,
             "removed",

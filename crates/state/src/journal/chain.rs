@@ -153,6 +153,30 @@ fn read_row(key: &[u8], value: &[u8]) -> Result<Row, Broken> {
     Ok(row)
 }
 
+/// Compares the number of rows, the chain and the newest row found of each class with its ledger. Returns the heads of
+/// the audit classes, one after the other.
+fn check_classes(ledgers: &[super::Ledger], chains: Vec<(u64, Digest, Cursor)>) -> Result<Vec<u8>, Broken> {
+    let mut heads = Vec::new();
+    for ((class, it), (rows, head, last)) in Class::ALL.into_iter().zip(ledgers).zip(chains) {
+        if (rows, head) != (it.rows, it.head) {
+            let problem = match class {
+                Class::Routine => "a routine row was removed, added or replaced",
+                _ => "an audit row was removed, added or replaced",
+            };
+            return Err(Broken {
+                cursor: last,
+                problem,
+                expected: it.head,
+                found: head,
+            });
+        }
+        if class != Class::Routine {
+            heads.extend(head.to_bytes());
+        }
+    }
+    Ok(heads)
+}
+
 /// Checks everything that a state holds, including that nothing is missing at either end.
 ///
 /// # Errors
@@ -213,25 +237,7 @@ pub fn verify_all(r: &dyn Read) -> Result<Summary, Broken> {
     if ledgers.is_none() && is_by_class(r) {
         return Err(end("the chains of its classes of rows are missing"));
     }
-    let mut heads = Vec::new();
-    for ((class, it), (rows, head, last)) in Class::ALL.into_iter().zip(ledgers.iter().flatten()).zip(chains)
-    {
-        if (rows, head) != (it.rows, it.head) {
-            let problem = match class {
-                Class::Routine => "a routine row was removed, added or replaced",
-                _ => "an audit row was removed, added or replaced",
-            };
-            return Err(Broken {
-                cursor: last,
-                problem,
-                expected: it.head,
-                found: head,
-            });
-        }
-        if class != Class::Routine {
-            heads.extend(head.to_bytes());
-        }
-    }
+    let heads = check_classes(&ledgers.unwrap_or_default(), chains)?;
     if summary.rows != meta.journal_rows {
         return Err(end("the number of rows is not what the state says"));
     }

@@ -13,6 +13,37 @@ fn of_sessions() -> [Error; 3] {
     ]
 }
 
+fn of_feeds_and_limits() -> [Refusal; 7] {
+    let text = String::new;
+    [
+        Refusal::Feed(FeedRefusal::NotYet {
+            cursor: text(),
+            applied: 1,
+        }),
+        Refusal::Feed(FeedRefusal::Beyond {
+            cursor: text(),
+            applied: 1,
+        }),
+        Refusal::Feed(FeedRefusal::Elsewhere {
+            found: text(),
+            expected: text(),
+        }),
+        Refusal::Feed(FeedRefusal::Stalled),
+        Refusal::Feed(FeedRefusal::SearchOff),
+        Refusal::Limit(LimitRefusal::Share {
+            holder: text(),
+            pool: "live_pages",
+            share: 64,
+        }),
+        Refusal::Limit(LimitRefusal::WriteRate {
+            holder: text(),
+            setting: "changes",
+            rate: Default::default(),
+            wait_ms: 1,
+        }),
+    ]
+}
+
 fn all() -> Vec<Error> {
     let text = String::new;
     let refusals = [
@@ -56,33 +87,12 @@ fn all() -> Vec<Error> {
         Refusal::SessionEnded { code: "silent" },
         Refusal::Protocol { cause: "twice" },
         Refusal::Signing { cause: text() },
-        Refusal::Feed(FeedRefusal::NotYet {
-            cursor: text(),
-            applied: 1,
-        }),
-        Refusal::Feed(FeedRefusal::Beyond {
-            cursor: text(),
-            applied: 1,
-        }),
-        Refusal::Feed(FeedRefusal::Elsewhere {
-            found: text(),
-            expected: text(),
-        }),
-        Refusal::Feed(FeedRefusal::Stalled),
-        Refusal::Feed(FeedRefusal::SearchOff),
-        Refusal::Limit(LimitRefusal::Share {
-            holder: text(),
-            pool: "live_pages",
-            share: 64,
-        }),
-        Refusal::Limit(LimitRefusal::WriteRate {
-            holder: text(),
-            setting: "changes",
-            rate: Default::default(),
-            wait_ms: 1,
-        }),
     ];
-    let mut errors: Vec<Error> = refusals.into_iter().map(Error::Refused).collect();
+    let mut errors: Vec<Error> = refusals
+        .into_iter()
+        .chain(of_feeds_and_limits())
+        .map(Error::Refused)
+        .collect();
     errors.extend(of_sessions());
     errors.extend([
         Error::Unavailable { leader_hint: None },

@@ -61,7 +61,7 @@ mod tests {
             ("abc".to_owned(), "900150983cd24fb0d6963f7d28e17f72"),
             ("message digest".to_owned(), "f96b697d7cb7938d525a2f31aaf161d0"),
             ("1234567890".repeat(8), "57edf4a22be3c955ac49da2e2107b67a"),
-            ("a".repeat(1), "0cc175b9c0f1b6a831c399e269772661"),
+            ("a".to_owned(), "0cc175b9c0f1b6a831c399e269772661"),
             ("a".repeat(55), "ef1772b6dff9a122358552954ad0df65"),
             ("a".repeat(56), "3b0c8ac703f828b04c6c197006d17218"),
             ("a".repeat(63), "b06521f39153d618550606be297466d5"),
