@@ -87,7 +87,7 @@ async fn allow_next(cluster: &Cluster) {
             approval
                 .prompt
                 .as_ref()
-                .is_some_and(|prompt| prompt.summary == "sums")
+                .is_some_and(|prompt| prompt.note == "sums")
         });
         ours.map(|approval| approval.id)
     })
