@@ -76,12 +76,12 @@ pub(crate) async fn a_replica_that_stops_moves_its_nodes(cluster: &mut Cluster) 
         cluster,
         other,
         &device_id,
-        "the node at another replica",
-        |node| node.session_replica != 0 && node.session_replica != holder,
+        "the node live at another replica",
+        // The state shows the session an instant before its replica has registered it.
+        |node| node.session_replica != 0 && node.session_replica != holder && node.last_seen_source == "live",
     )
     .await;
     assert_eq!(moved.status, "online");
-    assert_eq!(moved.last_seen_source, "live", "{moved:?}");
     let told = story(cluster, &device_id);
     assert!(
         told.iter()
