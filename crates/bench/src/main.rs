@@ -162,7 +162,7 @@ async fn until_interrupted(cli: Cli) -> Result<ExitCode> {
 async fn run(cli: Cli) -> Result<Report> {
     let keep = Keep(cli.keep);
     match cli.command {
-        Command::Fleet(args) => Box::pin(fleet::run(args, keep)).await,
+        Command::Workers(args) => Box::pin(fleet::run(args, keep)).await,
         Command::Failover(args) => Box::pin(failover::run(args, keep)).await,
         Command::Revoke(args) => Box::pin(revoke::run(args, keep)).await,
         Command::Feed(args) => Box::pin(feed::run(args, keep)).await,

@@ -194,7 +194,7 @@ pub(crate) fn refused_zone(typed: &str) -> String {
 }
 
 /// Notes on a valid expression that may not mean what its author expects. `text` and `zone` are as
-/// [`Rhythm::text`](crate::Rhythm::text) and [`Rhythm::zone_name`](crate::Rhythm::zone_name) return them.
+/// [`Expression::text`](crate::Rhythm::text) and [`Expression::zone_name`](crate::Rhythm::zone_name) return them.
 #[must_use]
 pub fn notes(text: &str, zone: &str) -> Vec<String> {
     match text.split_whitespace().collect::<Vec<_>>()[..] {

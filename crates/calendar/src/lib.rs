@@ -38,7 +38,7 @@ pub fn zone(name: &str) -> Result<TimeZone, String> {
 
 /// When a schedule is due.
 #[derive(Clone, Debug)]
-pub struct Rhythm {
+pub struct Expression {
     text: String,
     zone: TimeZone,
     kind: Kind,
@@ -51,12 +51,12 @@ enum Kind {
     Every(u64),
 }
 
-impl Rhythm {
+impl Expression {
     /// Reads five fields of cron, a word such as `@daily`, or `@every 10m`. `CRON_TZ=ZONE` may stand in front.
     ///
     /// # Errors
     /// A sentence that names the cause.
-    pub fn parse(text: &str, zone_name: &str) -> Result<Rhythm, String> {
+    pub fn parse(text: &str, zone_name: &str) -> Result<Expression, String> {
         if text.len() > TEXT_MAX {
             return Err(format!("the rhythm has more than {TEXT_MAX} bytes"));
         }
@@ -92,7 +92,7 @@ impl Rhythm {
             }
             _ => return Err(explain::refused_shape(&typed)),
         };
-        let rhythm = Rhythm {
+        let rhythm = Expression {
             text,
             zone: own,
             kind,

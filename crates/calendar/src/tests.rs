@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use crate::Rhythm;
+use crate::Expression;
 
 fn ms(text: &str) -> u64 {
     text.parse::<Timestamp>().unwrap().as_millisecond() as u64
@@ -20,7 +20,7 @@ fn slots_are_those_of_the_golden_table() {
             panic!("{row}")
         };
         let (rhythm, wanted) = (
-            Rhythm::parse(text, zone).unwrap(),
+            Expression::parse(text, zone).unwrap(),
             slots.split(' ').map(ms).collect::<Vec<_>>(),
         );
         assert_eq!(
@@ -34,7 +34,7 @@ fn slots_are_those_of_the_golden_table() {
 
 #[test]
 fn odd_slots_are_marked() {
-    let rhythm = Rhythm::parse("30 2 * * *", "Europe/Prague").unwrap();
+    let rhythm = Expression::parse("30 2 * * *", "Europe/Prague").unwrap();
     let marks = ["03-28T03:00+02", "03-29T02:30+02", "10-31T02:30+02"]
         .map(|at| rhythm.oddity(ms(&format!("2027-{at}"))));
     assert_eq!(
@@ -52,7 +52,9 @@ fn an_outage_of_years_ends_at_its_newest_slot() {
     let (first, newest) = (ms("2027-01-01T00:00Z"), ms("2031-01-01T00:00Z"));
     for (text, missed) in [("* * * * *", 10_080), ("@every 1m", 1_461 * 1_440)] {
         assert_eq!(
-            Rhythm::parse(text, "").unwrap().newest(first, newest + 59_999),
+            Expression::parse(text, "")
+                .unwrap()
+                .newest(first, newest + 59_999),
             (newest, missed)
         );
     }
@@ -67,7 +69,7 @@ fn other_spellings_mean_the_same_and_mistakes_are_named() {
         ("0 0 ? * 7", york),
         ("CRON_TZ=America/New_York 0 0 * * 0", ""),
     ] {
-        let rhythm = Rhythm::parse(text, zone).unwrap();
+        let rhythm = Expression::parse(text, zone).unwrap();
         assert_eq!(
             (rhythm.next_after(ms("2027-01-01T00:00Z")), rhythm.zone_name()),
             (Some(ms("2027-01-03T05:00Z")), york)
@@ -81,7 +83,10 @@ fn other_spellings_mean_the_same_and_mistakes_are_named() {
         ("0 0 * * 1–5", "", "ASCII"),
         ("TZ=UTC @daily", york, "two"),
     ] {
-        assert!(Rhythm::parse(text, zone).unwrap_err().contains(cause), "{text}");
+        assert!(
+            Expression::parse(text, zone).unwrap_err().contains(cause),
+            "{text}"
+        );
     }
 }
 
@@ -119,7 +124,7 @@ fn refusal_names_the_field_the_value_and_a_remedy() {
         ("CRON_TZ=UTC+2 @daily", "offsets are not supported"),
     ];
     for (text, wanted) in rows {
-        let cause = Rhythm::parse(text, "").unwrap_err();
+        let cause = Expression::parse(text, "").unwrap_err();
         assert!(cause.contains(wanted), "{text}: {cause}");
     }
     let cause = crate::zone("W. Europe Standard Time").unwrap_err();
@@ -145,7 +150,7 @@ fn misleading_expression_gets_a_note() {
         ("CRON_TZ=Asia/Tokyo every 1d", "", "--cron @daily"),
     ];
     let notes = |text, zone| {
-        let rhythm = Rhythm::parse(text, zone).unwrap();
+        let rhythm = Expression::parse(text, zone).unwrap();
         crate::notes(rhythm.text(), rhythm.zone_name())
     };
     for (text, zone, wanted) in rows {
@@ -165,7 +170,7 @@ fn misleading_expression_gets_a_note() {
 #[test]
 fn noted_expression_keeps_its_occurrences_and_the_remedy_changes_them() {
     let next = |text| {
-        Rhythm::parse(text, "")
+        Expression::parse(text, "")
             .unwrap()
             .next_after(ms("2027-01-01T05:00Z"))
     };
@@ -191,7 +196,7 @@ fn random_field_is_accepted_or_named_in_the_refusal() {
         if crate::cron(&text).is_some() {
             assert!(crate::notes(&text.to_lowercase(), "UTC").len() <= 1, "{text}");
         } else {
-            let cause = Rhythm::parse(&text, "").unwrap_err();
+            let cause = Expression::parse(&text, "").unwrap_err();
             let name = ["minute", "hour", "day", "month", "weekday"][at];
             assert!(
                 cause.starts_with(&format!("the {name} field `")),

@@ -10,8 +10,8 @@ use palyra_proto::bulk::v1::{BulkRequest, BulkResponse, BulkResult};
 use palyra_proto::common::v1::{self as common, Page};
 use palyra_replica::View;
 use palyra_state::{
-    Actor, Code, Command, Digest, Envelope, Id, Position, Read, Reject, dispatch, fleet, identity, leases,
-    limits, nodes,
+    Actor, Code, Command, Digest, Envelope, Id, Position, Read, Reject, dispatch, identity, limits, nodes,
+    runs, workers,
 };
 
 use crate::base::caller::Caller;
@@ -112,7 +112,7 @@ impl Control {
     pub async fn drain_workers(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
         let make: Make = |worker_id, request| {
             let reason = request.reason.clone();
-            fleet::Drain {
+            workers::Drain {
                 worker_id,
                 reason,
                 deadline_ms: request.deadline_ms,
@@ -134,7 +134,7 @@ impl Control {
     ) -> Result<BulkResponse, Error> {
         let make: Make = |worker_id, request| {
             let reason = request.reason.clone();
-            fleet::Release { worker_id, reason }.into()
+            workers::Release { worker_id, reason }.into()
         };
         self.bulk(caller, request, &WORKERS, make).await
     }
@@ -150,7 +150,7 @@ impl Control {
     ) -> Result<BulkResponse, Error> {
         let make: Make = |worker_id, request| {
             let reason = request.reason.clone();
-            fleet::Quarantine { worker_id, reason }.into()
+            workers::Quarantine { worker_id, reason }.into()
         };
         self.bulk(caller, request, &WORKERS, make).await
     }
@@ -174,7 +174,7 @@ impl Control {
     pub async fn cancel_runs(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
         let make: Make = |run_id, request| {
             let reason = request.reason.clone();
-            leases::CancelRun { run_id, reason }.into()
+            runs::CancelRun { run_id, reason }.into()
         };
         self.bulk(caller, request, &RUNS, make).await
     }

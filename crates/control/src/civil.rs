@@ -24,7 +24,7 @@ fn median(mut clocks: Vec<u64>, voters: usize) -> Option<u64> {
 
 impl Control {
     /// Asks the voters for their clocks.
-    pub(crate) async fn measure_civil_time(&self) -> Result<u64, Error> {
+    pub(crate) async fn measure_wall_time(&self) -> Result<u64, Error> {
         let voters = self.replica().status().members.voters;
         // Each reading is kept as its distance from this boot clock, so that answers of different age compare.
         let offset_of = async |id| {
@@ -46,21 +46,21 @@ impl Control {
             voters.len(),
         );
         let offset = offset.ok_or(Error::Unavailable { leader_hint: None })?;
-        self.liveness().civil_offset.store(offset, Ordering::Relaxed);
+        self.liveness().wall_offset.store(offset, Ordering::Relaxed);
         Ok(offset + platform::boot_ms())
     }
 
     /// The civil time by the last measurement, which is made now if there is none.
-    pub(crate) async fn civil_time(&self) -> Result<u64, Error> {
-        match self.liveness().civil_offset.load(Ordering::Relaxed) {
-            0 => self.measure_civil_time().await,
-            _ => Ok(self.civil_estimate()),
+    pub(crate) async fn wall_time(&self) -> Result<u64, Error> {
+        match self.liveness().wall_offset.load(Ordering::Relaxed) {
+            0 => self.measure_wall_time().await,
+            _ => Ok(self.wall_time_estimate()),
         }
     }
 
     /// The civil time by the last measurement, or this replica's clock before the first.
-    pub(crate) fn civil_estimate(&self) -> u64 {
-        match self.liveness().civil_offset.load(Ordering::Relaxed) {
+    pub(crate) fn wall_time_estimate(&self) -> u64 {
+        match self.liveness().wall_offset.load(Ordering::Relaxed) {
             0 => platform::wall_ms(),
             offset => offset + platform::boot_ms(),
         }

@@ -44,7 +44,7 @@ use crate::components::process;
 use crate::components::readers::Readers;
 use crate::components::registry::Registry;
 use crate::components::token_uses::TokenUses;
-use crate::components::vault::{Authorities, Vault};
+use crate::components::vault::{Authorities, KeyStore};
 use crate::components::waiters::Waiters;
 use crate::components::work::Work;
 use crate::components::workers::Workers;
@@ -163,7 +163,12 @@ impl Receipt {
 
 impl Control {
     /// The components, with no loop running yet.
-    pub(crate) fn new(config: ControlConfig, replica: Replica, keys: Keys, vault: Arc<dyn Vault>) -> Control {
+    pub(crate) fn new(
+        config: ControlConfig,
+        replica: Replica,
+        keys: Keys,
+        vault: Arc<dyn KeyStore>,
+    ) -> Control {
         let (limits, timings) = (config.limits, config.timings);
         Control {
             inner: Arc::new(Inner {

@@ -124,7 +124,7 @@ impl Control {
             timeout_ms,
             priority: priority as i32,
             max_attempts: request.max_attempts,
-            verdict: None,
+            policy_decision: None,
         })
     }
 

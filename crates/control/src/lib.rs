@@ -87,7 +87,7 @@ pub use components::process::Process;
 pub use components::registry::Transport;
 pub use components::renewals::RenewalCounts;
 pub use components::searcher::{Search, Searcher};
-pub use components::vault::{Installed, MemoryVault, Vault};
+pub use components::vault::{Installed, KeyStore, MemoryKeyStore};
 pub use components::work::{Finished as FinishedWork, Outcomes, WorkReport};
 pub use components::worker_messages::{
     Answer as WorkerAnswer, AttestAnswer, Challenge, Chunk, CleanedUp, Finished, FromWorker, HeldLease,

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use palyra_platform as platform;
 use palyra_replica::Replica;
 
-use crate::components::vault::{MemoryVault, Vault};
+use crate::components::vault::{KeyStore, MemoryKeyStore};
 use crate::control::{Control, ControlConfig, Keys};
 
 impl Control {
@@ -24,12 +24,17 @@ impl Control {
     /// work while this replica leads. Must be called inside the runtime.
     #[must_use]
     pub fn start(config: ControlConfig, replica: Replica, keys: Keys) -> Control {
-        Control::start_with(config, replica, keys, Arc::new(MemoryVault::default()))
+        Control::start_with(config, replica, keys, Arc::new(MemoryKeyStore::default()))
     }
 
     /// [`Control::start`], with somebody who keeps keys and shows certificates.
     #[must_use]
-    pub fn start_with(config: ControlConfig, replica: Replica, keys: Keys, vault: Arc<dyn Vault>) -> Control {
+    pub fn start_with(
+        config: ControlConfig,
+        replica: Replica,
+        keys: Keys,
+        vault: Arc<dyn KeyStore>,
+    ) -> Control {
         let control = Control::new(config, replica, keys, vault);
         let view = control.replica().view();
         control.look_up_staleness(&view);

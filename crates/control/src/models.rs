@@ -148,7 +148,7 @@ impl Control {
                 let left = until
                     .parse()
                     .unwrap_or(0u64)
-                    .saturating_sub(self.civil_estimate());
+                    .saturating_sub(self.wall_time_estimate());
                 let seconds = if is_only_held(reject) {
                     2
                 } else {

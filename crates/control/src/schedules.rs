@@ -5,7 +5,7 @@ mod info;
 
 use std::collections::BTreeSet;
 
-use palyra_calendar::Rhythm;
+use palyra_calendar::Expression;
 use palyra_platform as platform;
 use palyra_proto::common::v1::PageInfo;
 use palyra_proto::schedule::v1 as wire;
@@ -35,7 +35,7 @@ fn known(view: &dyn Read, typed: &str) -> Result<Schedule, Error> {
 }
 
 /// The search for a day that never comes takes long, so it has a thread of its own.
-async fn rhythm_of(text: String, zone: String) -> Result<Rhythm, Error> {
+async fn rhythm_of(text: String, zone: String) -> Result<Expression, Error> {
     palyra_calendar::zone(&zone).map_err(|cause| {
         Error::invalid(
             "zone",
@@ -43,7 +43,7 @@ async fn rhythm_of(text: String, zone: String) -> Result<Rhythm, Error> {
             "try it: palyra schedule next @daily --zone Europe/Prague",
         )
     })?;
-    let parsed = platform::blocking(move || Rhythm::parse(&text, &zone)).await;
+    let parsed = platform::blocking(move || Expression::parse(&text, &zone)).await;
     parsed.map_err(|cause| {
         Error::invalid(
             "rhythm",
@@ -101,9 +101,9 @@ impl Control {
             pause_after: request.pause_after,
             target: Some(target),
         };
-        let (name, civil_at) = (name_of(&request.name), self.measure_civil_time().await?);
+        let (name, wall_ms) = (name_of(&request.name), self.measure_wall_time().await?);
         let (old_next_at, old_missed) = if request.replace {
-            self.due_slots(&name, civil_at).await?
+            self.due_slots(&name, wall_ms).await?
         } else {
             (0, 0)
         };
@@ -113,21 +113,21 @@ impl Control {
             replace: request.replace,
             old_next_at,
             old_missed,
-            civil_at,
-            next_at: rhythm.next_after(civil_at).unwrap_or(0),
+            wall_ms,
+            next_at: rhythm.next_after(wall_ms).unwrap_or(0),
         };
         let written = Box::pin(self.propose_governed(request_id, caller.actor(), set)).await?;
         self.schedule_after(&name, written).await
     }
 
     /// A schedule's first due slot, and how many are due after it; zeros when none is.
-    async fn due_slots(&self, name: &str, civil_at: u64) -> Result<(u64, u64), Error> {
+    async fn due_slots(&self, name: &str, wall_ms: u64) -> Result<(u64, u64), Error> {
         self.barrier().await?;
         let found = schedules::schedule(&self.replica().view(), name);
         let count = move || {
-            let it = found.filter(|it| it.paused.is_empty() && it.next_at <= civil_at)?;
-            let rhythm = Rhythm::parse(&it.spec.rhythm, &it.spec.zone).ok()?;
-            Some((it.next_at, rhythm.newest(it.next_at, civil_at).1))
+            let it = found.filter(|it| it.paused.is_empty() && it.next_at <= wall_ms)?;
+            let rhythm = Expression::parse(&it.spec.rhythm, &it.spec.zone).ok()?;
+            Some((it.next_at, rhythm.newest(it.next_at, wall_ms).1))
         };
         Ok(platform::blocking(count).await.unwrap_or_default())
     }
@@ -168,7 +168,7 @@ impl Control {
         self.schedule_after(name, written).await
     }
 
-    async fn with_rhythm(&self, name: &str) -> Result<(Schedule, Rhythm), Error> {
+    async fn with_rhythm(&self, name: &str) -> Result<(Schedule, Expression), Error> {
         self.barrier().await?;
         let it = known(&self.replica().view(), name)?;
         let rhythm = rhythm_of(it.spec.rhythm.clone(), it.spec.zone.clone()).await?;
@@ -183,8 +183,8 @@ impl Control {
         let command = schedules::Trigger {
             name: name_of(&request.name),
             reason: request.reason,
-            civil_at: self.measure_civil_time().await?,
-            verdict: None,
+            wall_ms: self.measure_wall_time().await?,
+            policy_decision: None,
         };
         self.start_schedule(caller, &request.request_id, &request.name, command)
             .await
@@ -218,15 +218,15 @@ impl Control {
     /// What the state machine refuses.
     pub async fn resume_schedule(&self, caller: &Caller, request: wire::ResumeScheduleRequest) -> Change {
         let (it, rhythm) = self.with_rhythm(&request.name).await?;
-        let civil_at = self.measure_civil_time().await?;
+        let wall_ms = self.measure_wall_time().await?;
         let command = schedules::Resume {
             revision: it.revision,
             rewind: request.rewind,
             name: it.name,
             reason: request.reason,
-            civil_at,
-            next_at: rhythm.next_after(civil_at).unwrap_or(0),
-            verdict: None,
+            wall_ms,
+            next_at: rhythm.next_after(wall_ms).unwrap_or(0),
+            policy_decision: None,
         };
         self.start_schedule(caller, &request.request_id, &request.name, command)
             .await
@@ -258,9 +258,9 @@ impl Control {
             name: it.name,
             slots: slots.into_iter().collect(),
             revision: it.revision,
-            civil_at: self.measure_civil_time().await?,
+            wall_ms: self.measure_wall_time().await?,
             include_restored: request.include_restored,
-            verdict: None,
+            policy_decision: None,
         };
         self.start_schedule(caller, &request.request_id, &request.name, command)
             .await

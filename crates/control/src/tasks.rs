@@ -12,7 +12,7 @@ use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::task::v1 as wire;
 use palyra_state::schedules::Target;
 use palyra_state::tasks::{self, Spec, State, Task, Tool};
-use palyra_state::{Code, Id, Read, Reject, Reply, cluster, fleet, limits, nodes, tables};
+use palyra_state::{Code, Id, Read, Reject, Reply, cluster, limits, nodes, tables, workers};
 use serde_json::Value;
 
 use crate::base::caller::Caller;
@@ -114,7 +114,7 @@ impl Control {
                 )
             }
             (None, Some(run)) => {
-                if fleet::policy(&self.read(None).await?.0)
+                if workers::policy(&self.read(None).await?.0)
                     .is_none_or(|policy| policy.capability(&run.tool).is_none())
                 {
                     return Err(Error::invalid(

@@ -1,6 +1,6 @@
 //! What signs the proofs of a worker: statements, egress bindings, and quotes of a provider in software.
 //!
-//! Works on bytes. What never lives here: what a statement says and whether it holds (`palyra_state::fleet`,
+//! Works on bytes. What never lives here: what a statement says and whether it holds (`palyra_state::workers`,
 //! which judges it inside of apply; `docs/protocol/attestation.md` has every byte). A statement is encoded by
 //! who makes it (`Statement::encode_to_vec` of prost is canonical), and signed here. Invariant: a label
 //! stands in front of everything that is signed, so that no signature can pass for another's.

@@ -4,7 +4,7 @@
 //! follows: the state forgets the output, or the device gets another name.
 
 use palyra_state::journal::audience;
-use palyra_state::{Id, Read, Row, dispatch, identity, leases, tables, tasks};
+use palyra_state::{Id, Read, Row, dispatch, identity, runs, tables, tasks};
 use serde_json::Value;
 
 use crate::text::plain;
@@ -68,9 +68,9 @@ pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
             dispatch::dispatch(state, id).and_then(|job| job.error),
         ),
         ("run.finished", Some(id)) => (
-            leases::result(state, id),
-            leases::log_tail(state, id),
-            leases::run(state, id).and_then(|run| run.error),
+            runs::result(state, id),
+            runs::log_tail(state, id),
+            runs::run(state, id).and_then(|run| run.error),
         ),
         _ => return String::new(),
     };

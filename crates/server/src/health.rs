@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use palyra_control::Control;
 use palyra_replica::{Replica, Status};
-use palyra_state::fleet::Lifecycle;
-use palyra_state::leases::RunState;
+use palyra_state::runs::RunState;
+use palyra_state::workers::Lifecycle;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
@@ -205,8 +205,8 @@ fn control_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
 
 fn worker_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
     let view = replica.view();
-    let fleet = palyra_state::fleet::snapshot(&view);
-    let leases = palyra_state::leases::totals(&view);
+    let fleet = palyra_state::workers::snapshot(&view);
+    let leases = palyra_state::runs::totals(&view);
     let of = |wanted: Lifecycle| {
         let mut counts = fleet.workers.iter().filter(|(state, _)| *state == wanted);
         counts.next().map_or(0, |(_, count)| *count)

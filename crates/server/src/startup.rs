@@ -38,7 +38,7 @@ use crate::quic;
 use crate::recover;
 use crate::systemd;
 use crate::tls::Tls;
-use crate::vault::FileVault;
+use crate::vault::FileKeyStore;
 
 /// How long a leader may take to hand over when it is told to stop.
 const HAND_OVER: Duration = Duration::from_secs(2);
@@ -240,7 +240,7 @@ fn start_control(
 ) -> Result<Control, Failure> {
     let settings = control_config(config)?;
     let keys = keys_of(&files)?;
-    let vault = FileVault::new(config, settings.trust_domain.clone(), Arc::clone(tls), files.keks);
+    let vault = FileKeyStore::new(config, settings.trust_domain.clone(), Arc::clone(tls), files.keks);
     Ok(Control::start_with(
         settings,
         replica.clone(),

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use palyra_control::{Installed, Vault};
+use palyra_control::{Installed, KeyStore};
 use palyra_pki::{Kek, Keyring, TrustBundle, TrustDomain, layout};
 
 use crate::config::Config;
@@ -15,8 +15,8 @@ use crate::files::{self, FilesError};
 use crate::kek::KekStore;
 use crate::tls::Tls;
 
-/// [`Vault`] over the data folder and the listeners.
-pub(crate) struct FileVault {
+/// [`KeyStore`] over the data folder and the listeners.
+pub(crate) struct FileKeyStore {
     dir: PathBuf,
     cluster_id: String,
     domain: TrustDomain,
@@ -24,15 +24,15 @@ pub(crate) struct FileVault {
     keks: KekStore,
 }
 
-impl std::fmt::Debug for FileVault {
+impl std::fmt::Debug for FileKeyStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "FileVault({})", self.dir.display())
     }
 }
 
-impl FileVault {
-    pub(crate) fn new(config: &Config, domain: TrustDomain, tls: Arc<Tls>, keks: KekStore) -> FileVault {
-        FileVault {
+impl FileKeyStore {
+    pub(crate) fn new(config: &Config, domain: TrustDomain, tls: Arc<Tls>, keks: KekStore) -> FileKeyStore {
+        FileKeyStore {
             dir: config.replica.data_dir.clone(),
             cluster_id: config.replica.cluster_id.clone(),
             domain,
@@ -76,7 +76,7 @@ fn update(path: &Path, contents: &[u8], mode: u32) -> Result<(), FilesError> {
     files::replace(path, contents, mode)
 }
 
-impl Vault for FileVault {
+impl KeyStore for FileKeyStore {
     fn install(&self, installed: &Installed) -> Result<(), String> {
         self.store(installed).map_err(|error| error.to_string())?;
         let bundle = TrustBundle::new(&self.cluster_id, self.domain.clone(), installed.roots.clone())

@@ -15,7 +15,7 @@ use crate::read::{Read, Writes};
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{admit, cluster, dispatch, identity, journal, leases, tables};
+use crate::{admit, cluster, dispatch, identity, journal, runs, tables};
 
 /// Bytes that an entry of the usual size brings into the running hash.
 const HASHED: usize = 4 * 1024;
@@ -87,7 +87,7 @@ fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Re
         txn.roll_back();
     } else if txn.has_news() {
         dispatch::forget_finished(txn);
-        leases::forget(txn);
+        runs::forget(txn);
     }
     dedup::remember(txn, meta, envelope, requester, &answer);
     (answer, false)

@@ -7,7 +7,7 @@
 //! run, once, before its end; a decision covers nothing of another operator, tool or session, nothing that is
 //! riskier, and nothing once it ends, its asker is removed or who decided may not decide any more; an
 //! approval of a grant that waits or stands is in the due index, no other is; every pending pairing request
-//! has a pending approval under its own id; a grant with a [`Binding`] starts only the run that its approval showed.
+//! has a pending approval under its own id; a grant with a [`GrantScope`] starts only the run that its approval showed.
 
 mod binding;
 mod decide;
@@ -22,7 +22,7 @@ mod summary;
 mod tests;
 
 pub(crate) use binding::check_not_of_task;
-pub use binding::{Binding, RunSize, run_of_approval, task_of_session};
+pub use binding::{GrantScope, RunSize, run_of_approval, task_of_session};
 pub(crate) use decide::void;
 pub(crate) use grants::{
     create as create_grant, end_session, operator_gone, revoke as revoke_grant, use_grant,
@@ -41,7 +41,7 @@ pub use summary::terms;
 
 pub use crate::commands::approvals::{Action, Command};
 use crate::ids::Id;
-use crate::leases::StartRun;
+use crate::runs::StartRun;
 
 /// What an approval is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
@@ -285,7 +285,7 @@ pub struct Approval {
     pub secrets: Vec<crate::vault::Usage>,
     /// The run that is asked for. Without it the summary of a grant is the requester's own text.
     #[prost(message, optional, boxed, tag = "30")]
-    pub binding: Option<Box<Binding>>,
+    pub binding: Option<Box<GrantScope>>,
     /// The requester's own text, when the summary is written from the run.
     #[prost(string, tag = "31")]
     pub note: String,
@@ -390,7 +390,7 @@ pub struct Grant {
     pub secrets: Vec<crate::vault::Usage>,
     /// The run that it may start. Without it the grant is unbound: any parameters, any network.
     #[prost(message, optional, boxed, tag = "30")]
-    pub binding: Option<Box<Binding>>,
+    pub binding: Option<Box<GrantScope>>,
 }
 
 /// What approvals are held to; there is one, or the defaults.

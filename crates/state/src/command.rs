@@ -12,8 +12,8 @@ pub use crate::commands::Command;
 use crate::commands::WireEnvelope;
 use crate::ids::Id;
 use crate::{
-    access, approvals, backup, ca, cluster, dispatch, fleet, leases, limits, models, nodes, pairing, policy,
-    tasks, vault,
+    access, approvals, backup, ca, cluster, dispatch, limits, models, nodes, pairing, policy, runs, tasks,
+    vault, workers,
 };
 
 /// A request: who asks for what, under which request id.
@@ -122,14 +122,14 @@ impl Command {
     /// brought the command.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        if crate::schedules::has_caller_verdict(self)
+        if crate::schedules::has_caller_decision(self)
             || backup::needs_level_5(self)
             || models::has_settings(self)
             || self.binds_or_limits_approvals()
         {
             return 5;
         }
-        if policy::has_verdict(self) {
+        if policy::has_policy_decision(self) {
             return policy::LEVEL;
         }
         self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level)
@@ -161,8 +161,8 @@ impl Command {
             Command::Dispatch(command) => command.action.as_ref().is_some_and(dispatch_is_known),
             Command::Ca(command) => command.action.as_ref().is_some_and(ca_is_known),
             Command::Approvals(command) => command.action.as_ref().is_some_and(approvals_is_known),
-            Command::Fleet(command) => command.action.as_ref().is_some_and(fleet_is_known),
-            Command::Leases(command) => command.action.as_ref().is_some_and(leases_is_known),
+            Command::Workers(command) => command.action.as_ref().is_some_and(workers_is_known),
+            Command::Runs(command) => command.action.as_ref().is_some_and(runs_is_known),
             Command::Policy(command) => command.action.as_ref().is_some_and(policy_is_known),
             Command::Backup(command) => command.action.as_ref().is_some_and(backup_is_known),
             Command::Models(command) => command.action.as_ref().is_some_and(models_is_known),
@@ -186,8 +186,8 @@ fn schedules_is_known(action: &crate::schedules::Action) -> bool {
     is_target_known && Overlap::is_valid(command.spec.overlap)
 }
 
-fn run_is_known(run: &leases::StartRun) -> bool {
-    dispatch::Effect::is_valid(run.effect) && fleet::Evidence::is_valid(run.min_evidence)
+fn run_is_known(run: &runs::StartRun) -> bool {
+    dispatch::Effect::is_valid(run.effect) && workers::Evidence::is_valid(run.min_evidence)
 }
 
 fn policy_is_known(action: &policy::Action) -> bool {
@@ -295,25 +295,25 @@ fn approvals_is_known(action: &approvals::Action) -> bool {
     }
 }
 
-fn fleet_is_known(action: &fleet::Action) -> bool {
+fn workers_is_known(action: &workers::Action) -> bool {
     match action {
-        fleet::Action::SetPolicy(command) => command
+        workers::Action::SetPolicy(command) => command
             .policy
             .capabilities
             .iter()
-            .all(|capability| fleet::Evidence::is_valid(capability.min_evidence)),
+            .all(|capability| workers::Evidence::is_valid(capability.min_evidence)),
         _ => true,
     }
 }
 
-fn leases_is_known(action: &leases::Action) -> bool {
+fn runs_is_known(action: &runs::Action) -> bool {
     match action {
-        leases::Action::StartRun(command) => run_is_known(command),
-        leases::Action::Finish(command) => leases::Outcome::is_valid(command.outcome),
-        leases::Action::Reconcile(command) => command
+        runs::Action::StartRun(command) => run_is_known(command),
+        runs::Action::Finish(command) => runs::Outcome::is_valid(command.outcome),
+        runs::Action::Reconcile(command) => command
             .held
             .iter()
-            .all(|held| leases::HeldState::is_valid(held.state)),
+            .all(|held| runs::HeldState::is_valid(held.state)),
         _ => true,
     }
 }

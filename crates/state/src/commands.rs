@@ -220,7 +220,7 @@ commands! {
         5 SetPolicy(_) "approvals.set_policy" 3 Always, Need::Approver(Role::Admin);
         6 Withdraw(_) "approvals.withdraw" 3 Always, Need::Role(Role::Operator);
     }
-    18 Fleet fleet {
+    18 Workers workers {
         1 SetPolicy(_) "fleet.set_policy" 3 Always, Need::Role(Role::Admin);
         2 OpenChallenge(command) "fleet.open_challenge" 3 Always, Need::Node(command.worker_id);
         3 Attest(command) "fleet.attest" 3 Always, Need::Node(command.worker_id);
@@ -234,7 +234,7 @@ commands! {
         11 Recheck(_) "fleet.recheck" 3 Never, Need::Replica;
         12 Reap(_) "fleet.reap" 3 Asked, Need::ReplicaOr(Role::Operator);
     }
-    19 Leases leases {
+    19 Runs runs {
         1 StartRun(_) "leases.start_run" 3 Always, Need::Role(Role::Operator);
         // An operator's files go in, a worker's come out.
         2 PutArtifact(command) "leases.put_artifact" 3 Always,

@@ -257,7 +257,7 @@ pub struct Submit {
     pub max_attempts: u32,
     /// The access policy's verdict, while one is in force.
     #[prost(message, optional, boxed, tag = "8")]
-    pub verdict: Option<Box<crate::policy::Verdict>>,
+    pub policy_decision: Option<Box<crate::policy::PolicyDecision>>,
 }
 
 /// How the node ended a dispatch.

@@ -15,10 +15,10 @@ pub(crate) use rules::apply;
 use crate::allowlist::Allowlist;
 use crate::identity::{self, DeviceStatus};
 use crate::ids::{Digest, Id};
-use crate::leases::{self, Lease, Run};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
-use crate::{fleet, limits, tables};
+use crate::runs::{self, Lease, Run};
+use crate::{limits, tables, workers};
 
 /// In front of a proxy's attestation when it is signed.
 pub const ATTESTATION_LABEL: &[u8] = b"palyra egress attestation v1\0";
@@ -210,7 +210,7 @@ impl Proxy {
     /// any proxy.
     #[must_use]
     pub fn is_admitted(&self, r: &dyn Read) -> bool {
-        let policy = fleet::policy(r).unwrap_or_default();
+        let policy = workers::policy(r).unwrap_or_default();
         policy.admits_proxy(&self.name)
             || policy
                 .egress_proxies
@@ -232,7 +232,7 @@ impl Claim {
     /// [`Code::ProxyUnattested`], [`Code::NoEgress`].
     pub fn check(&self, r: &dyn Read, now: u64) -> Result<(Lease, Run), Reject> {
         let (lease, run) = self.check_report(r, now)?;
-        if lease.state() != leases::LeaseState::Active {
+        if lease.state() != runs::LeaseState::Active {
             return Err(Reject::new(Code::NoEgress, [&lease.id, &"it has ended"]));
         }
         Ok((lease, run))
@@ -250,10 +250,10 @@ impl Claim {
         if !proxy.is_admitted(r) {
             return Err(refused("required_egress does not name this proxy"));
         }
-        let lease = leases::lease(r, self.lease_id)
+        let lease = runs::lease(r, self.lease_id)
             .filter(|lease| lease.fence == self.fence && lease.accepted_at != 0 && now < lease.deadline_at)
             .ok_or_else(|| refused("it is not active under this fence"))?;
-        let run = leases::run(r, lease.run_id)
+        let run = runs::run(r, lease.run_id)
             .filter(|run| run.limits.as_ref().is_some_and(|limits| limits.network))
             .ok_or_else(|| refused("its run did not ask for the network"))?;
         Ok((lease, run))
@@ -336,11 +336,11 @@ pub fn trusted(r: &dyn Read, device_id: Id, build: Digest) -> Result<Proxy, Reje
 }
 
 /// The workers' policy with the keys of the proxies, which check bindings like the keys that an admin listed.
-pub(crate) fn with_proxy_keys(r: &dyn Read, mut policy: fleet::Policy) -> fleet::Policy {
+pub(crate) fn with_proxy_keys(r: &dyn Read, mut policy: workers::Policy) -> workers::Policy {
     let trusted = proxies(r).into_iter().filter(|proxy| !proxy.is_revoked(r));
     policy
         .egress_proxies
-        .extend(trusted.map(|proxy| fleet::TrustedKey {
+        .extend(trusted.map(|proxy| workers::TrustedKey {
             name: proxy.name,
             public_key: proxy.public_key,
         }));

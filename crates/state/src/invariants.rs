@@ -6,11 +6,11 @@
 mod approvals;
 mod authorities;
 mod dispatches;
-mod fleet;
-mod leases;
 mod models;
+mod nodes;
 mod people;
 mod rights;
+mod runs;
 mod schedules;
 mod shares;
 mod steps;
@@ -83,12 +83,12 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     people::check(r, &mut findings);
     rights::check(r, &mut findings);
     trust::check(r, &mut findings);
-    fleet::check(r, &mut findings);
+    nodes::check(r, &mut findings);
     authorities::check(r, &mut findings);
     dispatches::check(r, &mut findings);
     approvals::check(r, &mut findings);
     workers::check(r, &mut findings);
-    leases::check(r, &mut findings);
+    runs::check(r, &mut findings);
     schedules::check(r, &mut findings);
     shares::check(r, &mut findings);
     models::check(r, &mut findings);

@@ -292,7 +292,7 @@ pub struct Reserve {
     pub wanted: u32,
     /// The civil time.
     #[prost(uint64, tag = "6")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
     /// The task whose owner calls; the actor is then a replica.
     #[prost(message, optional, tag = "7")]
     pub task_id: Option<Id>,
@@ -309,7 +309,7 @@ pub struct Extend {
     pub wanted: u32,
     /// The civil time.
     #[prost(uint64, tag = "3")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
 }
 
 /// Closes a call with what it has used. Actor: replica. Reply: `Done`.
@@ -332,7 +332,7 @@ pub struct Settle {
     pub outcome: String,
     /// The civil time.
     #[prost(uint64, tag = "6")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
 }
 
 /// Charges the calls past their deadline as reserved. Actor: replica. Reply: `Counted`.
@@ -340,18 +340,18 @@ pub struct Settle {
 pub struct Expire {
     /// The civil time.
     #[prost(uint64, tag = "1")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
 }
 
 impl Usage {
     /// The usage in the window of this civil time.
     #[must_use]
-    pub fn at(self, window: Window, civil_at: u64) -> Usage {
-        if civil_at < self.until {
+    pub fn at(self, window: Window, wall_ms: u64) -> Usage {
+        if wall_ms < self.until {
             return self;
         }
         Usage {
-            until: window.end_after(civil_at),
+            until: window.end_after(wall_ms),
             spent: 0,
             requests: 0,
             ..self

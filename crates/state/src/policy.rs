@@ -13,7 +13,7 @@ pub(crate) use rules::{add_permits, apply, audit, check_invoke, check_rename, ch
 pub use subjects::{Principal, Resource, Target};
 
 use crate::read::Read;
-use crate::{dispatch, leases, tables};
+use crate::{dispatch, runs, tables};
 
 /// The feature level that brought verdicts.
 pub(crate) const LEVEL: u32 = 4;
@@ -54,7 +54,7 @@ pub struct Revision {
 
 /// A replica's decision about a dispatch or a run, with the inputs that it rests on.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Verdict {
+pub struct PolicyDecision {
     /// The policy's version.
     #[prost(uint64, tag = "1")]
     pub version: u64,
@@ -134,14 +134,14 @@ pub fn history(r: &dyn Read) -> Vec<Revision> {
 }
 
 /// Whether a command carries a verdict, which a replica below [`LEVEL`] would ignore.
-pub(crate) fn has_verdict(command: &crate::Command) -> bool {
+pub(crate) fn has_policy_decision(command: &crate::Command) -> bool {
     match command {
         crate::Command::Dispatch(dispatch::Command {
             action: Some(dispatch::Action::Submit(submit)),
-        }) => submit.verdict.is_some(),
-        crate::Command::Leases(leases::Command {
-            action: Some(leases::Action::StartRun(start)),
-        }) => start.verdict.is_some(),
+        }) => submit.policy_decision.is_some(),
+        crate::Command::Runs(runs::Command {
+            action: Some(runs::Action::StartRun(start)),
+        }) => start.policy_decision.is_some(),
         _ => false,
     }
 }

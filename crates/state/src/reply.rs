@@ -3,7 +3,7 @@
 
 use crate::ids::{Fingerprint, Id};
 use crate::reject::Reject;
-use crate::{approvals, dispatch, fleet, leases, pairing};
+use crate::{approvals, dispatch, pairing, runs, workers};
 
 /// Declares [`Reply`] and the stored form of it from one list. A tag that the stored form lacked would make a retry
 /// return `Done` in place of the original reply.
@@ -329,10 +329,10 @@ pub struct Attestation {
     #[prost(message, optional, tag = "1")]
     pub refusal: Option<Reject>,
     /// How bad the refusal is.
-    #[prost(enumeration = "fleet::Severity", tag = "2")]
+    #[prost(enumeration = "workers::Severity", tag = "2")]
     pub severity: i32,
     /// What it proved.
-    #[prost(enumeration = "fleet::Evidence", tag = "3")]
+    #[prost(enumeration = "workers::Evidence", tag = "3")]
     pub evidence: i32,
     /// First moment at which it is not good any more.
     #[prost(uint64, tag = "4")]
@@ -352,7 +352,7 @@ pub struct RunStarted {
     #[prost(message, required, tag = "1")]
     pub run_id: Id,
     /// `awaiting_input`, `queued` or `leased`.
-    #[prost(enumeration = "leases::RunState", tag = "2")]
+    #[prost(enumeration = "runs::RunState", tag = "2")]
     pub state: i32,
     /// First moment at which it is too late.
     #[prost(uint64, tag = "3")]

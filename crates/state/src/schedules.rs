@@ -20,9 +20,9 @@ use crate::actor::Actor;
 pub use crate::commands::schedules::{Action, Command};
 use crate::dispatch::Submit;
 use crate::ids::{Digest, Fingerprint, Id};
-use crate::leases::StartRun;
 use crate::limits;
-use crate::policy::Verdict;
+use crate::policy::PolicyDecision;
+use crate::runs::StartRun;
 
 /// What becomes of a slot while earlier work is under way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
@@ -71,10 +71,10 @@ impl Target {
     }
 
     /// The place for the access policy's verdict.
-    pub fn verdict(&mut self) -> &mut Option<Box<Verdict>> {
+    pub fn policy_decision(&mut self) -> &mut Option<Box<PolicyDecision>> {
         match self {
-            Target::Job(job) => &mut job.verdict,
-            Target::Run(run) => &mut run.verdict,
+            Target::Job(job) => &mut job.policy_decision,
+            Target::Run(run) => &mut run.policy_decision,
         }
     }
 }
@@ -104,7 +104,7 @@ pub struct Spec {
 
 /// What became of a slot.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Slot {
+pub struct Occurrence {
     /// Its civil time.
     #[prost(uint64, tag = "1")]
     pub at: u64,
@@ -185,7 +185,7 @@ pub struct Schedule {
     pub gaps: Vec<Gap>,
     /// The last slots, oldest first.
     #[prost(message, repeated, tag = "14")]
-    pub history: Vec<Slot>,
+    pub history: Vec<Occurrence>,
     /// Slots that were due or asked for.
     #[prost(uint64, tag = "15")]
     pub due: u64,
@@ -230,8 +230,8 @@ impl Schedule {
 
     /// Whether it has used up slots of the future, as happens while most clocks are ahead.
     #[must_use]
-    pub fn is_ahead(&self, civil_at: u64) -> bool {
-        self.settled_at >= civil_at.saturating_add(limits::SLOT_OVERDUE)
+    pub fn is_ahead(&self, wall_ms: u64) -> bool {
+        self.settled_at >= wall_ms.saturating_add(limits::SLOT_OVERDUE)
     }
 
     /// When the leader has to look at it: 0 after a restore, and when a waiting slot can start.
@@ -265,7 +265,7 @@ pub struct Set {
     pub replace: bool,
     /// The civil time.
     #[prost(uint64, tag = "4")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
     /// The first slot after it.
     #[prost(uint64, tag = "5")]
     pub next_at: u64,
@@ -299,7 +299,7 @@ pub struct Resume {
     pub reason: String,
     /// The civil time.
     #[prost(uint64, tag = "3")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
     /// The first slot after it.
     #[prost(uint64, tag = "4")]
     pub next_at: u64,
@@ -311,7 +311,7 @@ pub struct Resume {
     pub rewind: bool,
     /// The access policy's verdict on the caller, while one is in force; from feature level 5.
     #[prost(message, optional, boxed, tag = "7")]
-    pub verdict: Option<Box<Verdict>>,
+    pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
 /// Asks for the work outside of the rhythm. Actor: the owner or an admin. Reply: `Done`.
@@ -325,10 +325,10 @@ pub struct Trigger {
     pub reason: String,
     /// The civil time.
     #[prost(uint64, tag = "3")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
     /// The access policy's verdict on the caller, while one is in force; from feature level 5.
     #[prost(message, optional, boxed, tag = "4")]
-    pub verdict: Option<Box<Verdict>>,
+    pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
 /// Asks for slots that did not start. Actor: the owner or an admin. Reply: `Done`.
@@ -345,24 +345,24 @@ pub struct Backfill {
     pub revision: u64,
     /// The civil time.
     #[prost(uint64, tag = "4")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
     /// Whether slots from before a restore may be among them.
     #[prost(bool, tag = "5")]
     pub include_restored: bool,
     /// The access policy's verdict on the caller, while one is in force; from feature level 5.
     #[prost(message, optional, boxed, tag = "6")]
-    pub verdict: Option<Box<Verdict>>,
+    pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
 /// Whether a command carries a verdict on its caller, which a replica below feature level 5 would ignore.
-pub(crate) fn has_caller_verdict(command: &crate::Command) -> bool {
+pub(crate) fn has_caller_decision(command: &crate::Command) -> bool {
     let crate::Command::Schedules(Command { action: Some(action) }) = command else {
         return false;
     };
     match action {
-        Action::Resume(Resume { verdict, .. })
-        | Action::Trigger(Trigger { verdict, .. })
-        | Action::Backfill(Backfill { verdict, .. }) => verdict.is_some(),
+        Action::Resume(Resume { policy_decision, .. })
+        | Action::Trigger(Trigger { policy_decision, .. })
+        | Action::Backfill(Backfill { policy_decision, .. }) => policy_decision.is_some(),
         _ => false,
     }
 }
@@ -383,7 +383,7 @@ pub struct Remove {
 pub struct Fire {
     /// The civil time.
     #[prost(uint64, tag = "1")]
-    pub civil_at: u64,
+    pub wall_ms: u64,
     /// At most `limits::FIRE_BATCH`.
     #[prost(message, repeated, tag = "2")]
     pub firings: Vec<Firing>,
@@ -412,7 +412,7 @@ pub struct Firing {
     pub next_at: u64,
     /// The access policy's verdict, while one is in force.
     #[prost(message, optional, boxed, tag = "7")]
-    pub verdict: Option<Box<Verdict>>,
+    pub policy_decision: Option<Box<PolicyDecision>>,
     /// Why the rhythm yields no slot, which pauses the schedule; empty when it does.
     #[prost(string, tag = "8")]
     pub unreadable: String,

@@ -16,9 +16,9 @@ use crate::access::{self, Role};
 use crate::actor::Actor;
 use crate::approvals::{self, Approval, ApprovalState, Subject};
 use crate::dispatch::{self, Dispatch};
-use crate::leases::{self, Run};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
+use crate::runs::{self, Run};
 use crate::schedules::Schedule;
 use crate::txn::Txn;
 use crate::{cluster, limits, pairing, tables, tasks};
@@ -95,9 +95,9 @@ impl Pool {
                 let sums = dispatch::totals(r);
                 sums.open_bytes + sums.open * limits::DISPATCH_COST
             }
-            Pool::Runs => leases::totals(r).open_runs(),
-            Pool::RunBytes => leases::totals(r).open_bytes,
-            Pool::FileBytes => leases::totals(r).open_artifact_bytes,
+            Pool::Runs => runs::totals(r).open_runs(),
+            Pool::RunBytes => runs::totals(r).open_bytes,
+            Pool::FileBytes => runs::totals(r).open_artifact_bytes,
             Pool::Approvals => approvals::totals(r).pending,
             Pool::Schedules => tables::SCHEDULE_TOTALS.get(r, ()).unwrap_or_default().schedules,
             Pool::Tasks => tables::TASKS_OPEN.ids(r, (), None, limits::TASKS_OPEN).len() as u64,

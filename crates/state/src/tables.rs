@@ -15,8 +15,8 @@ pub use key::{Key, Text};
 use crate::ids::Id;
 use crate::read::{Read, Visit};
 use crate::{
-    access, approvals, backup, ca, cluster, dedup, dispatch, egress, fleet, identity, journal, leases, meta,
-    models, nodes, pairing, policy, schedules, shares, tasks, vault,
+    access, approvals, backup, ca, cluster, dedup, dispatch, egress, identity, journal, meta, models, nodes,
+    pairing, policy, runs, schedules, shares, tasks, vault, workers,
 };
 
 /// Declares each table as a constant, and lists all of them in [`ALL`].
@@ -137,9 +137,9 @@ tables! {
     /// Certificates that were revoked by ((replica, number, end), fingerprint), until some time after they expired.
     0x4F REVOKED "revoked": ca::RevokedCertificate;
     /// What workers are held to.
-    0x50 FLEET_POLICY "fleet_policy": fleet::Policy;
+    0x50 FLEET_POLICY "fleet_policy": workers::Policy;
     /// Workers by id.
-    0x51 WORKERS "workers": fleet::Worker;
+    0x51 WORKERS "workers": workers::Worker;
     /// Workers by (lifecycle, id).
     0x52 WORKERS_BY_LIFECYCLE "workers_by_lifecycle": Present;
     /// Workers by (when time alone changes something of them, id).
@@ -148,11 +148,11 @@ tables! {
     /// which they are asked.
     0x54 WORKERS_READY "workers_ready": Present;
     /// Counters of the fleet.
-    0x55 FLEET_TOTALS "fleet_totals": fleet::Totals;
+    0x55 FLEET_TOTALS "fleet_totals": workers::Totals;
     /// Workers by (version of the policy that they were last checked against, id), of those with an accepted statement.
     0x56 WORKERS_CHECKED "workers_checked": Present;
     /// Runs by id.
-    0x58 RUNS "runs": leases::Run;
+    0x58 RUNS "runs": runs::Run;
     /// Parameters by run id.
     0x59 RUN_PARAMS "run_params": Blob;
     /// Results by run id.
@@ -168,21 +168,21 @@ tables! {
     /// Ended runs by (end, id): the order in which they are forgotten.
     0x5F RUNS_ENDED "runs_ended": Present;
     /// Leases by id.
-    0x60 LEASES "leases": leases::Lease;
+    0x60 LEASES "leases": runs::Lease;
     /// Leases that have not ended by (deadline, id).
     0x61 LEASES_DUE "leases_due": Present;
     /// Leases that have not ended by (worker, slot).
-    0x62 SLOTS "slots": leases::LeaseRef;
+    0x62 SLOTS "slots": runs::LeaseRef;
     /// All leases by (run, id).
     0x63 LEASES_OF "leases_of": Present;
     /// Ended leases by (worker, end, id).
     0x64 LEASES_ENDED "leases_ended": Present;
     /// Counters of runs and leases.
-    0x65 LEASE_TOTALS "lease_totals": leases::Totals;
+    0x65 LEASE_TOTALS "lease_totals": runs::Totals;
     /// Pieces of files by (run, digest, number).
     0x66 ARTIFACT_CHUNKS "artifact_chunks": Blob;
     /// Files by (run, digest).
-    0x67 ARTIFACTS "artifacts": leases::Artifact;
+    0x67 ARTIFACTS "artifacts": runs::Artifact;
     /// Approvals by id.
     0x68 APPROVALS "approvals": approvals::Approval;
     /// All approvals by (state, id).
@@ -270,7 +270,7 @@ tables! {
     /// The same records by (operator, kind, id).
     0xB1 ORIGINS_OF "origins_of": Present;
     /// The run that an approval is about, by approval id.
-    0xB8 APPROVAL_RUNS "approval_runs": leases::StartRun;
+    0xB8 APPROVAL_RUNS "approval_runs": runs::StartRun;
     /// Sizes of the large runs among them, by (requester, approval id).
     0xB9 APPROVAL_RUNS_LARGE "approval_runs_large": approvals::RunSize;
     /// How long, and how many, journal rows are kept.

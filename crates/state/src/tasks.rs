@@ -13,7 +13,7 @@ pub use tape::{Entry, Kind, link, tape};
 
 use crate::actor::Actor;
 use crate::ids::{Digest, Fingerprint, Id};
-use crate::policy::Verdict;
+use crate::policy::PolicyDecision;
 use crate::read::Read;
 use crate::schedules::Target;
 use crate::tables::{TASK_SPECS, TASKS, TASKS_OPEN};
@@ -207,7 +207,7 @@ pub struct Append {
     pub text: String,
     /// The access policy's verdict on a job or run.
     #[prost(message, optional, tag = "7")]
-    pub verdict: Option<Box<Verdict>>,
+    pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
 /// Ends a task and the step under way. Actor: operator. Reply: `Done`.
@@ -240,7 +240,7 @@ impl Task {
     fn has_open_work(&self, r: &dyn Read) -> bool {
         self.work.is_some_and(|id| {
             crate::dispatch::dispatch(r, id).is_some_and(|job| !job.state().is_terminal())
-                || crate::leases::run(r, id).is_some_and(|run| !run.state().is_terminal())
+                || crate::runs::run(r, id).is_some_and(|run| !run.state().is_terminal())
         })
     }
 

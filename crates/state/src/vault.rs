@@ -19,14 +19,14 @@ use bytes::Bytes;
 use crate::read::Read;
 use crate::tables::{SECRET_VALUES, SECRETS, SECRETS_OF_TOOLS, Text};
 use crate::txn::Txn;
-use crate::{leases, limits};
+use crate::{limits, runs};
 
-/// The place of the value in [`Binding::template`].
+/// The place of the value in [`SecretScope::template`].
 pub const PLACEHOLDER: &str = "{}";
 
 /// The requests that a value is put into.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Binding {
+pub struct SecretScope {
     /// Exact names in lower case, or canonical IP addresses.
     #[prost(string, repeated, tag = "1")]
     pub hosts: Vec<String>,
@@ -52,7 +52,7 @@ pub struct Version {
     pub number: u64,
     /// The requests that this value is for.
     #[prost(message, required, tag = "2")]
-    pub binding: Binding,
+    pub binding: SecretScope,
     /// Its data key, sealed under the KEK; empty once it is destroyed.
     #[prost(bytes = "bytes", tag = "3")]
     pub key_sealed: Bytes,
@@ -144,7 +144,7 @@ pub struct SetSecret {
     pub replaces: u64,
     /// Checked by the proposing replica. Empty parts are those of the replaced version; `plain` goes with the hosts.
     #[prost(message, required, tag = "3")]
-    pub binding: Binding,
+    pub binding: SecretScope,
     /// A fresh data key, sealed under the KEK.
     #[prost(bytes = "bytes", tag = "4")]
     pub key_sealed: Bytes,
@@ -221,7 +221,7 @@ pub fn sealed_value(r: &dyn Read, secret: &Secret, version: u64) -> Option<Bytes
 /// The secrets that a run may use now. In each, the binding of the version in use is narrowed to what the run's
 /// approval showed.
 #[must_use]
-pub fn secrets_of_run(r: &dyn Read, run: &leases::Run) -> Vec<Secret> {
+pub fn secrets_of_run(r: &dyn Read, run: &runs::Run) -> Vec<Secret> {
     let narrowed = |approved: &Usage| {
         let mut found = secret(r, &approved.name).filter(|found| found.serial == approved.serial)?;
         let mut version = found.live()?.clone();
@@ -248,7 +248,7 @@ pub(crate) fn note_use(txn: &mut Txn<'_>, name: &str) {
 /// The secrets that an approval of this tool has to show.
 pub(crate) fn usages_of_tool(r: &dyn Read, tool: &str) -> Vec<Usage> {
     let usage = |found: Secret| {
-        let Binding { hosts, plain, .. } = found.live()?.binding.clone();
+        let SecretScope { hosts, plain, .. } = found.live()?.binding.clone();
         Some(Usage {
             name: found.name,
             serial: found.serial,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use crate::kit::attack::{self, Attack, Shown};
 use crate::kit::{World, commands, operator, workers};
-use palyra_state::{Actor, Applied, Code, fleet, identity, invariants, nodes};
+use palyra_state::{Actor, Applied, Code, identity, invariants, nodes, workers};
 
 /// A cluster with a policy, and a worker in a session that has not attested.
 fn world() -> World {
@@ -138,13 +138,13 @@ fn quarantine(world: &mut World, reverify: bool) {
     let (worker_id, reason) = (world.id("n1"), "looks odd".to_owned());
     workers::ask(
         world,
-        fleet::Quarantine {
+        workers::Quarantine {
             worker_id,
             reason: reason.clone(),
         },
     );
     if reverify {
-        workers::ask(world, fleet::Reverify { worker_id, reason });
+        workers::ask(world, workers::Reverify { worker_id, reason });
     } else {
         let (node, open) = (world.node("n1"), workers::challenge(world, "n1"));
         world.refuse("E0803", node, open);
@@ -159,7 +159,7 @@ fn judged(applied: &Applied) -> (String, String, String) {
         .find(|row| row.action == "worker.attestation_refused");
     match (&applied.reply, refused) {
         (Err(reject), None) => {
-            let severity = fleet::severity(reject.kind()).as_str().to_owned();
+            let severity = workers::severity(reject.kind()).as_str().to_owned();
             (severity, reject.code(), String::new())
         }
         (Ok(_), Some(row)) => {
@@ -203,7 +203,7 @@ fn every_attack_is_refused_as_the_table_says() {
             "{reported:?}"
         );
         let id = world.id("n1");
-        let found = fleet::worker(&world.state, id);
+        let found = workers::worker(&world.state, id);
         let state = found.as_ref().map_or("-", |worker| worker.lifecycle().as_str());
         println!("{:28} {severity:8} {code} {:28} {state}", attack.name, journal);
         if (severity.as_str(), code.as_str(), journal.as_str())
@@ -217,7 +217,7 @@ fn every_attack_is_refused_as_the_table_says() {
             attack.name
         );
         assert!(
-            fleet::candidates(&world.state, "echo", 1).is_empty(),
+            workers::candidates(&world.state, "echo", 1).is_empty(),
             "{}",
             attack.name
         );
@@ -249,17 +249,17 @@ fn names_are_unique_and_every_code_of_a_statement_is_hit() {
 #[test]
 fn honest_statements_of_all_levels_pass() {
     for (steps, evidence) in [
-        (&[][..], fleet::Evidence::Supervisor),
-        (&["evidence 3", "quote good"], fleet::Evidence::Hardware),
+        (&[][..], workers::Evidence::Supervisor),
+        (&["evidence 3", "quote good"], workers::Evidence::Hardware),
         (
             &["evidence 3", "supervisor none", "quote good"],
-            fleet::Evidence::Hardware,
+            workers::Evidence::Hardware,
         ),
         (
             &["evidence 3", "quote good", "tools add vault"],
-            fleet::Evidence::Hardware,
+            workers::Evidence::Hardware,
         ),
-        (&["issued +20s"], fleet::Evidence::Supervisor),
+        (&["issued +20s"], workers::Evidence::Supervisor),
     ] {
         let mut world = world();
         let outcome = workers::attests(&mut world, "n1", steps);
@@ -274,7 +274,7 @@ fn honest_statements_of_all_levels_pass() {
 fn a_policy_that_wants_less_admits_less() {
     let mut world = world();
     let mut easy = attack::policy_after("policy open-egress").unwrap();
-    easy.capabilities[0].min_evidence = fleet::Evidence::SelfReported as i32;
+    easy.capabilities[0].min_evidence = workers::Evidence::SelfReported as i32;
     let set = workers::set_policy(&world, easy);
     workers::ask(&mut world, set);
     let outcome = workers::attests(
@@ -283,7 +283,7 @@ fn a_policy_that_wants_less_admits_less() {
         &["egress none", "evidence 1", "supervisor none"],
     );
     assert_eq!(outcome.refusal, None);
-    assert_eq!(outcome.evidence(), fleet::Evidence::SelfReported);
+    assert_eq!(outcome.evidence(), workers::Evidence::SelfReported);
 }
 
 /// A changed byte anywhere in what is shown breaks it; nobody's key but the worker's makes it whole again.
@@ -315,26 +315,26 @@ fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
     let outcome = workers::attests(&mut world, "n1", &["build other"]);
     assert!(outcome.quarantined);
     let id = world.id("n1");
-    let held = fleet::worker(&world.state, id).unwrap();
+    let held = workers::worker(&world.state, id).unwrap();
     assert_eq!(held.quarantine.unwrap().cause, "digest_drift");
     // By itself it comes back by nothing.
     let (node, open) = (world.node("n1"), workers::challenge(&mut world, "n1"));
     world.refuse("E0803", node.clone(), open);
     let attach = commands::attach(&mut world, "n1", 1, &[]);
     world.accept(node, attach);
-    let release = fleet::Release {
+    let release = workers::Release {
         worker_id: id,
         reason: String::new(),
     };
     world.refuse("E0808", operator("root"), release);
     assert_eq!(
-        fleet::worker(&world.state, id).unwrap().lifecycle(),
-        fleet::Lifecycle::Quarantined
+        workers::worker(&world.state, id).unwrap().lifecycle(),
+        workers::Lifecycle::Quarantined
     );
     let reason = "rebuilt".to_owned();
     workers::ask(
         &mut world,
-        fleet::Reverify {
+        workers::Reverify {
             worker_id: id,
             reason,
         },
@@ -345,10 +345,10 @@ fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
             .refusal
             .is_some()
     );
-    assert!(fleet::worker(&world.state, id).unwrap().quarantine.is_some());
+    assert!(workers::worker(&world.state, id).unwrap().quarantine.is_some());
     let lifted = workers::attests(&mut world, "n1", &[]);
     assert_eq!(lifted.refusal, None);
-    assert!(fleet::worker(&world.state, id).unwrap().quarantine.is_none());
+    assert!(workers::worker(&world.state, id).unwrap().quarantine.is_none());
 }
 
 /// A fault that honest workers have, a clock or a slow answer, costs nothing that they had.
@@ -378,23 +378,23 @@ fn a_new_policy_is_held_against_what_was_accepted() {
     policy.images.push(attack::digest("image-2"));
     let set = workers::set_policy(&world, policy.clone());
     workers::ask(&mut world, set);
-    assert_eq!(fleet::unchecked(&world.state, 10).len(), 2);
+    assert_eq!(workers::unchecked(&world.state, 10).len(), 2);
     policy.images.remove(0);
     policy.leases_per_worker = 1;
-    assert_eq!(fleet::unmet(&world.state, world.at, &policy), 2);
+    assert_eq!(workers::unmet(&world.state, world.at, &policy), 2);
     let set = workers::set_policy(&world, policy);
     workers::ask(&mut world, set);
-    let ids = fleet::unchecked(&world.state, 10);
-    world.accept(Actor::System, fleet::Recheck { ids });
+    let ids = workers::unchecked(&world.state, 10);
+    world.accept(Actor::System, workers::Recheck { ids });
     for name in ["n2", "n3"] {
         let id = world.id(name);
-        let held = fleet::worker(&world.state, id).unwrap().quarantine.unwrap();
+        let held = workers::worker(&world.state, id).unwrap().quarantine.unwrap();
         assert_eq!(held.cause, "digest_drift");
         assert!(held.reason.contains("E0830"), "{}", held.reason);
     }
-    assert_eq!(fleet::unchecked(&world.state, 10), []);
+    assert_eq!(workers::unchecked(&world.state, 10), []);
     assert_eq!(
-        fleet::snapshot(&world.state).admitted,
+        workers::snapshot(&world.state).admitted,
         0,
         "n1 was refused from the beginning"
     );
@@ -405,11 +405,11 @@ fn time_takes_a_statement_a_binding_and_a_session() {
     let mut world = world();
     workers::attests(&mut world, "n1", &["expires +10m"]);
     let id = world.id("n1");
-    assert_eq!(fleet::next_due(&world.state), Some(world.at + 600_000));
+    assert_eq!(workers::next_due(&world.state), Some(world.at + 600_000));
     world.advance(600_000);
-    let ids = fleet::due(&world.state, world.at, 10);
+    let ids = workers::due(&world.state, world.at, 10);
     assert_eq!(ids, [id]);
-    let applied = world.accept(Actor::System, fleet::Lapse { ids });
+    let applied = world.accept(Actor::System, workers::Lapse { ids });
     assert_eq!(applied.rows[0].action, "worker.statement_expired");
     assert!(!workers::is_admitted(&mut world, "n1"));
     // The binding of an honest statement ends after twelve hours, and with it what rests on it.
@@ -419,12 +419,12 @@ fn time_takes_a_statement_a_binding_and_a_session() {
     let detach = commands::detach(&mut world, "n1", epoch);
     world.accept(kit::replica(1), detach);
     world.advance(15_000);
-    world.accept(Actor::System, fleet::Lapse { ids: vec![id] });
-    let lost = fleet::worker(&world.state, id).unwrap();
-    assert_eq!(lost.lifecycle(), fleet::Lifecycle::Offline, "it held nothing");
+    world.accept(Actor::System, workers::Lapse { ids: vec![id] });
+    let lost = workers::worker(&world.state, id).unwrap();
+    assert_eq!(lost.lifecycle(), workers::Lifecycle::Offline, "it held nothing");
     world.advance(86_400_000);
-    world.accept(Actor::System, fleet::Reap { older_than_ms: 0 });
-    assert!(fleet::worker(&world.state, id).is_none());
+    world.accept(Actor::System, workers::Reap { older_than_ms: 0 });
+    assert!(workers::worker(&world.state, id).is_none());
     assert_eq!(invariants::check(&world.state), []);
 }
 
@@ -444,9 +444,9 @@ fn a_removed_device_takes_its_worker_along_and_a_quarantine_is_not_reaped() {
         },
     );
     world.advance(5 * 86_400_000);
-    world.accept(Actor::System, fleet::Reap { older_than_ms: 1 });
+    world.accept(Actor::System, workers::Reap { older_than_ms: 1 });
     assert!(
-        fleet::worker(&world.state, id).is_some(),
+        workers::worker(&world.state, id).is_some(),
         "forgetting it would lift the quarantine"
     );
     let remove = identity::RemoveDevice {
@@ -455,5 +455,5 @@ fn a_removed_device_takes_its_worker_along_and_a_quarantine_is_not_reaped() {
         revoke: true,
     };
     workers::ask(&mut world, remove);
-    assert!(fleet::worker(&world.state, id).is_none());
+    assert!(workers::worker(&world.state, id).is_none());
 }

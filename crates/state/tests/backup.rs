@@ -2,7 +2,7 @@
 
 use palyra_state::backup::{Readmit, Record, Schedule, SetSchedule, Step, backups, caveats};
 use palyra_state::identity::{self, CertificateKind, NewCertificate};
-use palyra_state::{Actor, approvals, ca, dispatch, leases, limits, nodes, tables, vault};
+use palyra_state::{Actor, approvals, ca, dispatch, limits, nodes, runs, tables, vault};
 
 use crate::kit::backup::{readmit, restore, schedule, stored};
 use crate::kit::{World, certificate, commands, fingerprint, fleet, operator, replica};
@@ -294,7 +294,7 @@ fn what_the_lost_cluster_may_have_used_is_not_used_again() {
     fleet::grant(&mut world, "unstarted", "lint");
     for name in ["leased", "queued"] {
         fleet::grant(&mut world, name, "lint");
-        let start = leases::StartRun {
+        let start = runs::StartRun {
             run_id: world.id(name),
             tool: "lint".to_owned(),
             params: "{}".into(),
@@ -312,11 +312,8 @@ fn what_the_lost_cluster_may_have_used_is_not_used_again() {
         approvals::grant_of_run(state, unstarted).unwrap().state(),
         approvals::GrantState::Revoked
     );
-    let runs: Vec<_> = leases::runs(state, None, 9)
-        .iter()
-        .map(leases::Run::state)
-        .collect();
-    assert_eq!(runs, [leases::RunState::Cancelling, leases::RunState::Cancelled]);
+    let runs: Vec<_> = runs::runs(state, None, 9).iter().map(runs::Run::state).collect();
+    assert_eq!(runs, [runs::RunState::Cancelling, runs::RunState::Cancelled]);
     assert!(
         tables::CODES_OPEN.list(state, (), 1).is_empty() && tables::JOIN_TOKENS.list(state, (), 1).is_empty()
     );

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use crate::kit::{self, World, commands, operator, replica};
 use bytes::Bytes;
 use palyra_state::dispatch::Effect;
-use palyra_state::leases::{self, HeldState, LeaseRef, Outcome, RunState};
 use palyra_state::reply::Reply;
+use palyra_state::runs::{self, HeldState, LeaseRef, Outcome, RunState};
 use palyra_state::{Actor, Command, Id, invariants};
 use proptest::prelude::*;
 
@@ -165,7 +165,7 @@ impl Sim {
     }
 
     fn start(&mut self, step: &Step) {
-        if leases::totals(&self.world.state).open_runs() > 4 * self.machines.len() as u64 {
+        if runs::totals(&self.world.state).open_runs() > 4 * self.machines.len() as u64 {
             return;
         }
         self.started += 1;
@@ -176,14 +176,14 @@ impl Sim {
         } else {
             Effect::Idempotent
         };
-        let start = leases::StartRun {
+        let start = runs::StartRun {
             run_id: self.world.id(&name),
             tool: "lint".to_owned(),
             params: Bytes::from_static(b"{}"),
             effect: effect as i32,
             ttl_ms: 1_000 + (step.two as u64 % 5) * 700,
             timeout_ms: 4_000 + (step.one as u64 % 7) * 5_000,
-            ..leases::StartRun::default()
+            ..runs::StartRun::default()
         };
         self.run(operator("root"), start.into()).unwrap();
     }
@@ -191,8 +191,8 @@ impl Sim {
     /// The worker sees its offers and takes them; the acceptance is on its way.
     fn poll(&mut self, machine: usize) {
         let (id, epoch) = (self.id(machine), self.machines[machine].epoch);
-        for offer in leases::offers(&self.world.state, id, epoch) {
-            let accept = leases::Accept {
+        for offer in runs::offers(&self.world.state, id, epoch) {
+            let accept = runs::Accept {
                 lease_id: offer.id,
                 fence: offer.fence,
                 epoch,
@@ -201,7 +201,7 @@ impl Sim {
             self.send(machine, accept.into());
         }
         // What the ledger wants ended, the worker kills. Cleaning takes it a while.
-        for end in leases::to_end(&self.world.state, id) {
+        for end in runs::to_end(&self.world.state, id) {
             self.machines[machine].programs.remove(&end.lease_id);
             self.machines[machine]
                 .traces
@@ -238,11 +238,11 @@ impl Sim {
             Outcome::Cancelled,
             Outcome::Succeeded,
         ];
-        let finish = leases::Finish {
+        let finish = runs::Finish {
             lease_id: *lease_id,
             fence: program.fence,
             outcome: outcomes[step.kind as usize % 4] as i32,
-            ..leases::Finish::default()
+            ..runs::Finish::default()
         };
         self.machines[machine].programs.remove(lease_id);
         self.send(machine, finish.into());
@@ -272,19 +272,19 @@ impl Sim {
     }
 
     fn arrive(&mut self, letter: &Letter) {
-        let Command::Leases(command) = &letter.command else {
+        let Command::Runs(command) = &letter.command else {
             unreachable!("workers send nothing else");
         };
         let action = command.action.clone().unwrap();
-        let renewal = matches!(action, leases::Action::Renew(_));
+        let renewal = matches!(action, runs::Action::Renew(_));
         let actor = if renewal {
             replica(1)
         } else {
             self.actor(letter.from)
         };
         let fenced = match &action {
-            leases::Action::Accept(accept) => Some((accept.lease_id, accept.fence)),
-            leases::Action::Finish(finish) => Some((finish.lease_id, finish.fence)),
+            runs::Action::Accept(accept) => Some((accept.lease_id, accept.fence)),
+            runs::Action::Finish(finish) => Some((finish.lease_id, finish.fence)),
             _ => None,
         };
         let judged = fenced.filter(|(id, _)| self.known.contains_key(id));
@@ -292,18 +292,18 @@ impl Sim {
         let deadline = judged.map(|(id, _)| self.known[&id].deadline_at);
         let reply = self.run(actor, letter.command.clone());
         match (&action, &reply) {
-            (leases::Action::Accept(accept), Ok(_)) => {
+            (runs::Action::Accept(accept), Ok(_)) => {
                 self.judge_fence(accept.lease_id, accept.fence);
                 self.begin(letter.from, accept);
             }
-            (leases::Action::Finish(_), Ok(_)) => {
+            (runs::Action::Finish(_), Ok(_)) => {
                 assert!(
                     live && deadline.is_some_and(|at| self.world.at < at),
                     "a late result was accepted"
                 );
                 self.reach("finished");
             }
-            (leases::Action::Renew(wishes), Ok(Reply::LeasesRenewed(answers))) => {
+            (runs::Action::Renew(wishes), Ok(Reply::LeasesRenewed(answers))) => {
                 for (wish, answer) in wishes.leases.iter().zip(&answers.renewals) {
                     self.renewed(letter, wish, answer);
                 }
@@ -330,7 +330,7 @@ impl Sim {
             });
         let leases: Vec<LeaseRef> = wishes.collect();
         if !leases.is_empty() {
-            self.send(machine, leases::Renew { leases }.into());
+            self.send(machine, runs::Renew { leases }.into());
         }
     }
 
@@ -353,7 +353,7 @@ impl Sim {
         let epoch = self.world.index;
         let mine = &mut self.machines[machine];
         mine.epoch = epoch;
-        let held = mine.traces.iter().map(|(id, fence)| leases::Held {
+        let held = mine.traces.iter().map(|(id, fence)| runs::Held {
             lease_id: *id,
             fence: *fence,
             state: if mine.programs.contains_key(id) {
@@ -363,8 +363,8 @@ impl Sim {
             } as i32,
             message: String::new(),
         });
-        let held: Vec<leases::Held> = held.take(palyra_state::limits::LEASES_HELD).collect();
-        let report = leases::Reconcile {
+        let held: Vec<runs::Held> = held.take(palyra_state::limits::LEASES_HELD).collect();
+        let report = runs::Reconcile {
             worker_id,
             epoch,
             held,
@@ -401,23 +401,23 @@ impl Sim {
                 .letters
                 .iter()
                 .any(|letter| letter.from == machine && speaks_of(letter, lease_id));
-            let live = leases::lease(&self.world.state, lease_id).is_some_and(|lease| lease.is_live());
+            let live = runs::lease(&self.world.state, lease_id).is_some_and(|lease| lease.is_live());
             if waits || live {
                 continue;
             }
             self.machines[machine].traces.remove(&lease_id);
-            let cleaned = leases::Cleaned {
+            let cleaned = runs::Cleaned {
                 lease_id,
                 fence,
                 ok: true,
-                ..leases::Cleaned::default()
+                ..runs::Cleaned::default()
             };
             self.send(machine, cleaned.into());
         }
     }
 
     fn operator_acts(&mut self, step: &Step) {
-        let live = leases::live(&self.world.state, None, 100);
+        let live = runs::live(&self.world.state, None, 100);
         let Some(found) = live
             .get(step.two % live.len().max(1))
             .filter(|lease| lease.is_live())
@@ -425,13 +425,13 @@ impl Sim {
             return;
         };
         let command: Command = if step.two.is_multiple_of(2) {
-            leases::RevokeLease {
+            runs::RevokeLease {
                 lease_id: found.id,
                 reason: "test".to_owned(),
             }
             .into()
         } else {
-            leases::CancelRun {
+            runs::CancelRun {
                 run_id: found.run_id,
                 reason: String::new(),
             }
@@ -442,7 +442,7 @@ impl Sim {
     }
 
     fn sweep(&mut self) {
-        let due = leases::due(&self.world.state, self.world.at);
+        let due = runs::due(&self.world.state, self.world.at);
         if !due.leases.is_empty() || !due.runs.is_empty() {
             self.run(Actor::System, due.into()).unwrap();
         }
@@ -465,23 +465,23 @@ impl Sim {
                 self.arrive(&letter);
             }
         }
-        let totals = leases::totals(&self.world.state);
+        let totals = runs::totals(&self.world.state);
         assert_eq!((totals.open_runs(), totals.live), (0, 0), "something never ended");
         for name in self.names.clone() {
             let id = self.world.id(&name);
-            let worker = palyra_state::fleet::worker(&self.world.state, id).unwrap();
+            let worker = palyra_state::workers::worker(&self.world.state, id).unwrap();
             assert_eq!(worker.lifecycle().as_str(), "available", "{name} {worker:?}");
         }
     }
 }
 
 fn speaks_of(letter: &Letter, id: Id) -> bool {
-    let Command::Leases(command) = &letter.command else {
+    let Command::Runs(command) = &letter.command else {
         return false;
     };
     match command.action.as_ref().unwrap() {
-        leases::Action::Accept(accept) => accept.lease_id == id,
-        leases::Action::Finish(finish) => finish.lease_id == id,
+        runs::Action::Accept(accept) => accept.lease_id == id,
+        runs::Action::Finish(finish) => finish.lease_id == id,
         _ => false,
     }
 }
@@ -532,7 +532,7 @@ fn thousands_of_leases_compete() {
     ] {
         assert!(reached(what) > 20, "{what}: {:?}", sim.reached);
     }
-    let states = leases::totals(&sim.world.state).runs;
+    let states = runs::totals(&sim.world.state).runs;
     for state in [
         RunState::Succeeded,
         RunState::Lost,

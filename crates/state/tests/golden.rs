@@ -321,11 +321,11 @@ fn enums() -> Vec<(&'static str, Vec<(String, i32)>)> {
         ("ca_phase", numbers::<ca::Phase>()),
         ("authority_status", numbers::<ca::AuthorityStatus>()),
         ("priority", numbers::<dispatch::Priority>()),
-        ("run_state", numbers::<palyra_state::leases::RunState>()),
-        ("lease_state", numbers::<palyra_state::leases::LeaseState>()),
-        ("end_reason", numbers::<palyra_state::leases::EndReason>()),
-        ("run_outcome", numbers::<palyra_state::leases::Outcome>()),
-        ("held_state", numbers::<palyra_state::leases::HeldState>()),
+        ("run_state", numbers::<palyra_state::runs::RunState>()),
+        ("lease_state", numbers::<palyra_state::runs::LeaseState>()),
+        ("end_reason", numbers::<palyra_state::runs::EndReason>()),
+        ("run_outcome", numbers::<palyra_state::runs::Outcome>()),
+        ("held_state", numbers::<palyra_state::runs::HeldState>()),
     ]
 }
 

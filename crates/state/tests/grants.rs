@@ -5,10 +5,10 @@ use palyra_state::approvals::{
     self, Approval, CreateGrant, Decide, Grant, GrantState, Policy, Scope, SetPolicy,
 };
 use palyra_state::dispatch::Effect;
-use palyra_state::fleet::Evidence;
-use palyra_state::leases::{self, Limits, Manifest, ManifestEntry, StartRun};
+use palyra_state::runs::{self, Limits, Manifest, ManifestEntry, StartRun};
 use palyra_state::schedules::Target;
 use palyra_state::tasks::Kind;
+use palyra_state::workers::Evidence;
 use palyra_state::{Actor, Command, Digest, Id, limits, pairing};
 
 use crate::kit::{World, commands, id_at, models, operator, replica, schedules, tasks};
@@ -27,7 +27,7 @@ pub(crate) fn run(run_id: Id) -> StartRun {
         tool: "sum".to_owned(),
         params: r#"{"column": 2}"#.into(),
         inputs: Some(Manifest { entries: vec![file] }),
-        scope: Some(leases::Scope {
+        scope: Some(runs::Scope {
             root: "data".to_owned(),
             allowed: vec!["out".to_owned()],
             read_only: vec!["in".to_owned()],
@@ -160,7 +160,7 @@ fn default_options_match_whether_or_not_they_are_spelled_out() {
     let spelled = StartRun {
         run_id: grant.run_id,
         inputs: Some(Manifest::default()),
-        scope: Some(leases::Scope::default()),
+        scope: Some(runs::Scope::default()),
         limits: Some(Limits::default()),
         max_attempts: 1,
         timeout_ms: limits::RUN_TIMEOUT,
@@ -290,7 +290,7 @@ fn only_its_task_can_use_a_tasks_grant() {
         };
         world.refuse("E0932", operator("ann"), same);
         world.accept(Actor::System, tasks::append(&world, Kind::Run));
-        assert!(leases::run(&world.state, run_id).is_some());
+        assert!(runs::run(&world.state, run_id).is_some());
     }
 }
 
@@ -478,6 +478,6 @@ fn queued_run_is_cancelled_when_its_approver_is_removed() {
         .map(|it| (it.kind().as_str(), it.id.clone()))
         .collect();
     assert_eq!(listed, [("run", grant.run_id.to_string())]);
-    let run = leases::run(&world.state, grant.run_id).unwrap();
-    assert_eq!(run.state(), leases::RunState::Cancelled);
+    let run = runs::run(&world.state, grant.run_id).unwrap();
+    assert_eq!(run.state(), runs::RunState::Cancelled);
 }

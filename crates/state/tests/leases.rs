@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 use crate::kit::{self, World, commands, operator, replica};
 use bytes::Bytes;
 use palyra_state::dispatch::{Effect, Failure};
-use palyra_state::leases::{self, LeaseRef, LeaseState, Manifest, ManifestEntry, Outcome, RunState, Waits};
-use palyra_state::{Actor, Command, Digest, Id, Reply, fleet, invariants, limits, tables};
+use palyra_state::runs::{self, LeaseRef, LeaseState, Manifest, ManifestEntry, Outcome, RunState, Waits};
+use palyra_state::{Actor, Command, Digest, Id, Reply, invariants, limits, tables, workers};
 
 /// Starts a run of `lint`, which `root` may.
-fn start(world: &mut World, name: &str) -> leases::StartRun {
+fn start(world: &mut World, name: &str) -> runs::StartRun {
     kit::fleet::grant(world, name, "lint");
-    leases::StartRun {
+    runs::StartRun {
         run_id: world.id(name),
         tool: "lint".to_owned(),
         params: Bytes::from_static(b"{}"),
-        ..leases::StartRun::default()
+        ..runs::StartRun::default()
     }
 }
 
@@ -27,23 +27,23 @@ fn started(world: &mut World, name: &str) -> Id {
     world.id(name)
 }
 
-fn lease_of(world: &World, run_id: Id) -> leases::Lease {
-    let run = leases::run(&world.state, run_id).unwrap();
-    leases::lease(&world.state, run.lease_id.unwrap()).unwrap()
+fn lease_of(world: &World, run_id: Id) -> runs::Lease {
+    let run = runs::run(&world.state, run_id).unwrap();
+    runs::lease(&world.state, run.lease_id.unwrap()).unwrap()
 }
 
 fn state_of(world: &World, run_id: Id) -> RunState {
-    leases::run(&world.state, run_id).unwrap().state()
+    runs::run(&world.state, run_id).unwrap().state()
 }
 
 /// A world with the worker `w`, that runs `run` under a lease.
-fn stage(slots: u32) -> (World, Actor, leases::Lease) {
+fn stage(slots: u32) -> (World, Actor, runs::Lease) {
     let mut world = World::born();
     kit::fleet::policy(&mut world, slots);
     let node = kit::fleet::ready(&mut world, "w", &[&format!("slots {slots}")]);
     let run_id = started(&mut world, "run");
     let lease = lease_of(&world, run_id);
-    let accept = leases::Accept {
+    let accept = runs::Accept {
         lease_id: lease.id,
         fence: lease.fence,
         epoch: lease.epoch,
@@ -65,20 +65,20 @@ fn file(path: &str, size: u64) -> ManifestEntry {
 }
 
 /// Makes a command with a field of this size.
-type Make = fn(&mut World, &leases::Lease, usize) -> Command;
+type Make = fn(&mut World, &runs::Lease, usize) -> Command;
 
-fn finish(lease: &leases::Lease, change: impl FnOnce(&mut leases::Finish)) -> Command {
-    let mut finish = leases::Finish {
+fn finish(lease: &runs::Lease, change: impl FnOnce(&mut runs::Finish)) -> Command {
+    let mut finish = runs::Finish {
         lease_id: lease.id,
         fence: lease.fence,
         outcome: Outcome::Failed as i32,
-        ..leases::Finish::default()
+        ..runs::Finish::default()
     };
     change(&mut finish);
     finish.into()
 }
 
-fn begin(world: &mut World, change: impl FnOnce(&mut leases::StartRun)) -> Command {
+fn begin(world: &mut World, change: impl FnOnce(&mut runs::StartRun)) -> Command {
     let mut start = start(world, "other");
     change(&mut start);
     start.into()
@@ -129,7 +129,7 @@ const ASKED: &[(&str, usize, &str, Make)] = &[
         begin(world, |start| start.labels = labels)
     }),
     ("a reason", limits::REASON_MAX, "E0906", |_, lease, size| {
-        leases::RevokeLease {
+        runs::RevokeLease {
             lease_id: lease.id,
             reason: "x".repeat(size),
         }
@@ -140,7 +140,7 @@ const ASKED: &[(&str, usize, &str, Make)] = &[
         limits::REASON_MAX,
         "E0906",
         |_, lease, size| {
-            leases::CancelRun {
+            runs::CancelRun {
                 run_id: lease.run_id,
                 reason: "x".repeat(size),
             }
@@ -184,12 +184,12 @@ const SAID: &[(&str, usize, &str, Make)] = &[
         limits::ERROR_MESSAGE_MAX,
         "E0906",
         |_, lease, size| {
-            leases::Cleaned {
+            runs::Cleaned {
                 lease_id: lease.id,
                 fence: lease.fence,
                 ok: true,
                 message: "x".repeat(size),
-                ..leases::Cleaned::default()
+                ..runs::Cleaned::default()
             }
             .into()
         },
@@ -225,17 +225,17 @@ fn lists_of_a_batch_are_bounded() {
         epoch: lease.epoch,
     };
     let leases = vec![wish; limits::RENEW_BATCH + 1];
-    world.refuse("E0907", replica(1), leases::Renew { leases });
-    let expire = leases::Expire {
+    world.refuse("E0907", replica(1), runs::Renew { leases });
+    let expire = runs::Expire {
         leases: vec![lease.id; limits::EXPIRE_BATCH + 1],
         runs: Vec::new(),
     };
     world.refuse("E0907", Actor::System, expire);
-    let held = leases::Held {
+    let held = runs::Held {
         lease_id: lease.id,
-        ..leases::Held::default()
+        ..runs::Held::default()
     };
-    let report = leases::Reconcile {
+    let report = runs::Reconcile {
         worker_id: lease.worker_id,
         epoch: lease.epoch,
         held: vec![held; limits::LEASES_HELD + 1],
@@ -257,7 +257,7 @@ fn a_thousand_renewals_are_one_small_entry() {
     for number in 0..limits::RENEW_BATCH {
         started(&mut world, &format!("run-{number}"));
     }
-    let live = leases::live(&world.state, None, usize::MAX);
+    let live = runs::live(&world.state, None, usize::MAX);
     assert_eq!(live.len(), limits::RENEW_BATCH, "every slot is taken");
     let wishes = live.iter().map(|lease| LeaseRef {
         lease_id: lease.id,
@@ -265,7 +265,7 @@ fn a_thousand_renewals_are_one_small_entry() {
         worker_id: lease.worker_id,
         epoch: lease.epoch,
     });
-    let renew = leases::Renew {
+    let renew = runs::Renew {
         leases: wishes.collect(),
     };
     let size = palyra_state::Envelope::new(kit::id_at(0, 1), replica(1), renew.clone())
@@ -313,9 +313,9 @@ fn the_worker_with_most_evidence_then_least_load_then_longest_rest_is_asked_firs
     }
     assert_eq!(given, ["one/0", "two/0", "one/1", "two/1", "weak/0", "weak/1"]);
     let late = started(&mut world, "late");
-    let run = leases::run(&world.state, late).unwrap();
+    let run = runs::run(&world.state, late).unwrap();
     assert_eq!(
-        leases::waits_for(&world.state, &run),
+        runs::waits_for(&world.state, &run),
         Waits::Worker {
             ahead: 0,
             free: 0,
@@ -348,7 +348,7 @@ fn no_demand_waits_for_ever() {
         }
         kit::fleet::attach(&mut world, "w", Vec::new());
     }
-    panic!("{:?}", leases::run(&world.state, run_id));
+    panic!("{:?}", runs::run(&world.state, run_id));
 }
 
 #[test]
@@ -372,7 +372,7 @@ fn a_run_waits_for_its_labels_and_gets_them_with_a_registration() {
 #[test]
 fn who_is_not_trusted_gets_nothing() {
     let (mut world, node, lease) = stage(2);
-    let quarantine = fleet::Quarantine {
+    let quarantine = workers::Quarantine {
         worker_id: lease.worker_id,
         reason: "odd".to_owned(),
     };
@@ -381,11 +381,11 @@ fn who_is_not_trusted_gets_nothing() {
     let waits = started(&mut world, "waits");
     assert_eq!(state_of(&world, waits), RunState::Queued);
     world.refuse("E0861", node.clone(), finish(&lease, |_| {}));
-    let cleaned = leases::Cleaned {
+    let cleaned = runs::Cleaned {
         lease_id: lease.id,
         fence: lease.fence,
         ok: true,
-        ..leases::Cleaned::default()
+        ..runs::Cleaned::default()
     };
     world.accept(node, cleaned);
     assert_eq!(
@@ -411,7 +411,7 @@ fn ended_runs_make_room_for_files() {
             ..file("a", size)
         }],
     };
-    let put = leases::PutArtifact {
+    let put = runs::PutArtifact {
         run_id: lease.run_id,
         digest: held.entries[0].digest,
         size,
@@ -429,7 +429,7 @@ fn ended_runs_make_room_for_files() {
         }),
     );
     let fill = |world: &mut World| {
-        let mut sums = leases::totals(&world.state);
+        let mut sums = runs::totals(&world.state);
         sums.artifact_bytes = limits::ARTIFACT_BYTES;
         let bytes = prost::Message::encode_to_vec(&sums);
         world.state.absorb(&BTreeMap::from([(
@@ -442,7 +442,7 @@ fn ended_runs_make_room_for_files() {
     let run_id = other.run_id;
     world.accept(operator("root"), other);
     fill(&mut world);
-    let input = leases::PutArtifact {
+    let input = runs::PutArtifact {
         run_id,
         lease_id: None,
         fence: 0,
@@ -450,20 +450,20 @@ fn ended_runs_make_room_for_files() {
     };
     world.refuse("E0858", operator("root"), input.clone());
     assert!(
-        leases::run(&world.state, lease.run_id).is_some(),
+        runs::run(&world.state, lease.run_id).is_some(),
         "its lease has not ended"
     );
-    let cleaned = leases::Cleaned {
+    let cleaned = runs::Cleaned {
         lease_id: lease.id,
         fence: lease.fence,
         ok: true,
-        ..leases::Cleaned::default()
+        ..runs::Cleaned::default()
     };
     world.accept(node, cleaned);
     fill(&mut world);
     world.accept(operator("root"), input);
-    assert_eq!(leases::run(&world.state, lease.run_id), None);
-    assert_eq!(leases::lease(&world.state, lease.id), None);
+    assert_eq!(runs::run(&world.state, lease.run_id), None);
+    assert_eq!(runs::lease(&world.state, lease.id), None);
     assert_eq!(
         state_of(&world, run_id),
         RunState::Leased,
@@ -486,24 +486,24 @@ fn offers_that_nobody_takes_come_to_an_end() {
     for _ in 0..limits::RUN_ATTEMPTS_MAX {
         let lease = lease_of(&world, run_id);
         world.advance(1_000);
-        let due = leases::due(&world.state, world.at);
+        let due = runs::due(&world.state, world.at);
         assert_eq!(due.leases, [lease.id]);
         world.accept(Actor::System, due);
-        let end = leases::to_end(&world.state, lease.worker_id);
+        let end = runs::to_end(&world.state, lease.worker_id);
         assert_eq!((end.len(), end[0].reason.as_str()), (1, "unclean"));
-        let cleaned = leases::Cleaned {
+        let cleaned = runs::Cleaned {
             lease_id: lease.id,
             fence: lease.fence,
             ok: true,
-            ..leases::Cleaned::default()
+            ..runs::Cleaned::default()
         };
         world.accept(node.clone(), cleaned);
     }
-    let run = leases::run(&world.state, run_id).unwrap();
+    let run = runs::run(&world.state, run_id).unwrap();
     assert_eq!(
         (run.state(), run.error.unwrap().code.as_str()),
         (RunState::Refused, "not_begun")
     );
     assert_eq!(run.attempts.len(), limits::RUN_ATTEMPTS_MAX as usize);
-    assert_eq!(leases::next_due(&world.state), None);
+    assert_eq!(runs::next_due(&world.state), None);
 }

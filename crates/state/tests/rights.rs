@@ -6,7 +6,7 @@ use palyra_state::access::{self, CompanySignIn, CreateToken, RevokeToken, Role};
 use palyra_state::approvals::{self, GrantState};
 use palyra_state::rights::{self, Kind};
 use palyra_state::tasks::Kind as Step;
-use palyra_state::{Actor, Applied, Command, Reply, cluster, dispatch, leases, limits, pairing, tasks};
+use palyra_state::{Actor, Applied, Command, Reply, cluster, dispatch, limits, pairing, runs, tasks};
 
 use crate::kit::schedules::{self as tick, tick};
 use crate::kit::{self, World, commands, operator, replica};
@@ -109,7 +109,7 @@ fn is_live(world: &mut World, kind: Kind) -> bool {
         Kind::Schedule => tick(world).paused.is_empty(),
         Kind::Grant => grant_status(id) == GrantState::Pending,
         Kind::Job => !dispatch::dispatch(state, id).unwrap().state().is_terminal(),
-        Kind::Run => !leases::run(state, id).unwrap().state().is_terminal(),
+        Kind::Run => !runs::run(state, id).unwrap().state().is_terminal(),
         Kind::Occurrence => !tick(world).waiting.is_empty(),
         Kind::Task => kit::tasks::newest(world).is_open(),
         Kind::Decision => grant_status(grant) == GrantState::Active,
@@ -318,7 +318,7 @@ fn demotion_to_operator_stops_only_what_needs_an_admin() {
     };
     world.accept(operator("root"), rules);
     let mut job = commands::submit(&mut world, "it", "n0", "echo");
-    job.verdict = Some(kit::policy::verdict(&world, &operator("ann"), job.device_id).into());
+    job.policy_decision = Some(kit::policy::policy_decision(&world, &operator("ann"), job.device_id).into());
     world.accept(operator("ann"), job);
     run(&mut world, "root access.set_role name=ann role=operator");
     assert!(!is_live(&mut world, Kind::Job));
@@ -454,7 +454,7 @@ fn a_task_whose_token_expires_lets_its_queued_run_finish() {
     world.accept(Actor::System, kit::tasks::append(&world, Step::Run));
     world.advance(6_000);
     world.accept(Actor::System, kit::tasks::command(&world, "claim"));
-    assert_eq!(leases::totals(&world.state).open_runs(), 1);
+    assert_eq!(runs::totals(&world.state).open_runs(), 1);
     run(&mut world, &format!("root leases.cancel_run run={run_id}"));
     world.accept(Actor::System, kit::tasks::command(&world, "claim"));
     assert_eq!(kit::tasks::newest(&world).state(), tasks::State::Failed);

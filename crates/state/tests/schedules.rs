@@ -3,7 +3,7 @@
 use palyra_state::access::{RemoveOperator, Role};
 use palyra_state::limits::MINUTE;
 use palyra_state::schedules::{self, Backfill, Overlap, Resume, Set, Target};
-use palyra_state::{Actor, approvals, dispatch, leases};
+use palyra_state::{Actor, approvals, dispatch, runs};
 
 use crate::kit::schedules::{command, fire, set, tick};
 use crate::kit::{World, backup, commands, operator};
@@ -22,8 +22,8 @@ fn scheduled(change: impl FnOnce(&mut Set)) -> (World, Set) {
 }
 
 /// Fires, and returns how many slots have started, were skipped, and wait.
-fn at(world: &mut World, civil_at: u64) -> (u64, u64, usize) {
-    world.accept(Actor::System, fire(world, civil_at));
+fn at(world: &mut World, wall_ms: u64) -> (u64, u64, usize) {
+    world.accept(Actor::System, fire(world, wall_ms));
     let it = tick(world);
     (it.started, it.skipped, it.waiting.len())
 }
@@ -33,9 +33,9 @@ fn backfill(it: &schedules::Schedule, minutes: &[u64]) -> Backfill {
         name: it.name.clone(),
         slots: minutes.iter().map(|at| at * MINUTE).collect(),
         revision: it.revision,
-        civil_at: it.settled_at,
+        wall_ms: it.settled_at,
         include_restored: false,
-        verdict: None,
+        policy_decision: None,
     }
 }
 
@@ -43,11 +43,11 @@ fn resume(world: &World, minute: u64, rewind: bool) -> Resume {
     Resume {
         name: "tick".to_owned(),
         reason: String::new(),
-        civil_at: minute * MINUTE,
+        wall_ms: minute * MINUTE,
         next_at: (minute + 1) * MINUTE,
         revision: tick(world).revision,
         rewind,
-        verdict: None,
+        policy_decision: None,
     }
 }
 
@@ -57,7 +57,7 @@ fn ask(world: &mut World, verb: &str) {
 }
 
 fn run(params: &'static str) -> Target {
-    Target::Run(leases::StartRun {
+    Target::Run(runs::StartRun {
         tool: "lint".to_owned(),
         params: params.into(),
         ..Default::default()
@@ -78,7 +78,7 @@ fn time_out(world: &mut World) {
 fn a_slot_starts_once_and_not_early() {
     let (mut world, _) = scheduled(|_| {});
     let (due, mut early) = (fire(&world, MINUTE), fire(&world, MINUTE));
-    early.civil_at -= 1;
+    early.wall_ms -= 1;
     assert!(world.accept(Actor::System, early).rows.is_empty());
     let rows = world.accept(Actor::System, due.clone()).rows;
     let said: Vec<_> = rows
@@ -276,7 +276,7 @@ fn a_new_rhythm_accounts_for_due_slots_and_voids_what_was_computed_from_the_old(
     let (mut world, mut set) = scheduled(|_| {});
     let (old, late) = (tick(&world), resume(&world, 3, false));
     "@hourly".clone_into(&mut set.spec.rhythm);
-    (set.civil_at, set.next_at) = (3 * MINUTE, 60 * MINUTE);
+    (set.wall_ms, set.next_at) = (3 * MINUTE, 60 * MINUTE);
     (set.old_next_at, set.old_missed) = (MINUTE, 2);
     let rows = world.accept(operator("ann"), set).rows;
     assert_eq!(
@@ -294,7 +294,7 @@ fn other_work_inherits_no_skipped_or_paused_slot() {
     let (mut world, mut set) = scheduled(|_| {});
     at(&mut world, 5 * MINUTE);
     ask(&mut world, "pause");
-    (set.spec.target, set.civil_at, set.next_at) = (Some(run("1")), 9 * MINUTE, 10 * MINUTE);
+    (set.spec.target, set.wall_ms, set.next_at) = (Some(run("1")), 9 * MINUTE, 10 * MINUTE);
     world.accept(operator("ann"), set);
     world.accept(operator("ann"), resume(&world, 9, false));
     assert_eq!(tick(&world).gaps, []);
@@ -329,7 +329,7 @@ fn a_verdict_that_stays_stale_costs_the_slot_after_three_more_tries() {
     let (mut world, _) = scheduled(|_| {});
     for minute in [1, 2] {
         let mut stale = fire(&world, minute * MINUTE);
-        stale.firings[0].verdict = Some(Box::default());
+        stale.firings[0].policy_decision = Some(Box::default());
         for expected in ["deferred", "deferred", "deferred", "skipped"] {
             let rows = world.accept(Actor::System, stale.clone()).rows;
             assert_eq!(rows[0].action, format!("schedule.{expected}"));
@@ -366,7 +366,7 @@ fn an_unknown_enum_value_in_a_schedule_halts_the_replica() {
         }))
     };
     let run = |effect| {
-        Some(Target::Run(palyra_state::leases::StartRun {
+        Some(Target::Run(palyra_state::runs::StartRun {
             effect,
             ..Default::default()
         }))

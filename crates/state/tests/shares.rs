@@ -1,7 +1,7 @@
 //! Each operator's share of the pools, the rate of jobs and runs, tokens that make tokens, and the places of operators.
 
 use palyra_state::access::{self, CreateToken, Role};
-use palyra_state::leases::{self, Manifest, ManifestEntry};
+use palyra_state::runs::{self, Manifest, ManifestEntry};
 use palyra_state::shares::{Limit, Pool, Rate, SetLimit};
 use palyra_state::{Actor, Command, Digest, approvals, dispatch, invariants, limits, schedules, tables};
 
@@ -53,7 +53,7 @@ fn grant(world: &World) -> approvals::CreateGrant {
 }
 
 /// A run that `who` has a grant for.
-fn run(world: &mut World, who: &Actor) -> leases::StartRun {
+fn run(world: &mut World, who: &Actor) -> runs::StartRun {
     let grant = grant(world);
     let (run_id, approval_id) = (grant.run_id, grant.approval_id);
     world.accept(who.clone(), grant);
@@ -65,7 +65,7 @@ fn run(world: &mut World, who: &Actor) -> leases::StartRun {
             ..Default::default()
         },
     );
-    leases::StartRun {
+    runs::StartRun {
         run_id,
         tool: "sum".to_owned(),
         ..Default::default()
@@ -82,7 +82,7 @@ fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
         }
         .into(),
         Pool::Runs => run(world, who).into(),
-        Pool::RunBytes => leases::StartRun {
+        Pool::RunBytes => runs::StartRun {
             params: piece,
             ..run(world, who)
         }
@@ -97,13 +97,13 @@ fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
                 ..Default::default()
             };
             let inputs = Some(Manifest { entries: vec![file] });
-            let start = leases::StartRun {
+            let start = runs::StartRun {
                 inputs,
                 ..run(world, who)
             };
             let run_id = start.run_id;
             world.accept(who.clone(), start);
-            leases::PutArtifact {
+            runs::PutArtifact {
                 run_id,
                 digest,
                 size,

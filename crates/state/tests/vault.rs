@@ -1,6 +1,6 @@
 //! The secrets that a run gets, and what resealing and the limits leave in the state.
 
-use palyra_state::{Code, Reject, Reply, leases, limits, vault};
+use palyra_state::{Code, Reject, Reply, limits, runs, vault};
 
 use crate::kit::World;
 use crate::script::{self, lease_script};
@@ -49,7 +49,7 @@ fn a_run_gets_new_versions_and_nothing_that_its_approval_did_not_show() {
         run(&mut world, line).unwrap();
         let id = world.id("a");
         let mut found = String::new();
-        for secret in vault::secrets_of_run(&world.state, &leases::run(&world.state, id).unwrap()) {
+        for secret in vault::secrets_of_run(&world.state, &runs::run(&world.state, id).unwrap()) {
             let binding = &secret.live().unwrap().binding;
             assert!(!binding.plain);
             found += &format!("{} {} {}", secret.name, secret.current, binding.hosts.join(","));

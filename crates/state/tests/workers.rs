@@ -5,9 +5,9 @@
 use std::path::Path;
 
 use crate::kit::{self, World, attack, commands, operator, replica, workers};
-use palyra_state::fleet::lifecycle::{TRANSITIONS, allowed, of};
-use palyra_state::fleet::{Attested, Hold, Lifecycle, Policy, Statement, Worker, diff};
-use palyra_state::{Actor, Id, fleet, leases, limits};
+use palyra_state::workers::lifecycle::{TRANSITIONS, allowed, of};
+use palyra_state::workers::{Attested, Hold, Lifecycle, Policy, Statement, Worker, diff};
+use palyra_state::{Actor, Id, limits, runs, workers};
 use prost::Message as _;
 
 fn document(path: &str) -> String {
@@ -130,7 +130,7 @@ fn a_policy_is_kept_in_order_and_what_changed_is_told_entry_by_entry() {
     policy.heartbeat_timeout = 0;
     let set = workers::set_policy(&world, policy);
     workers::ask(&mut world, set);
-    let kept = fleet::policy(&world.state).unwrap();
+    let kept = workers::policy(&world.state).unwrap();
     assert!(kept.images.is_sorted());
     assert_eq!(kept.heartbeat_timeout, limits::HEARTBEAT_TIMEOUT);
 
@@ -218,25 +218,25 @@ fn a_policy_that_cannot_be_meant_is_refused() {
 
 fn lifecycle(world: &mut World, name: &str) -> Lifecycle {
     let id = world.id(name);
-    fleet::worker(&world.state, id).unwrap().lifecycle()
+    workers::worker(&world.state, id).unwrap().lifecycle()
 }
 
 /// A worker with a lease of a run that it has begun.
-fn leased() -> (World, Actor, leases::Lease) {
+fn leased() -> (World, Actor, runs::Lease) {
     let mut world = World::born();
     let node = workers::ready(&mut world, "n1");
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Available);
     kit::fleet::grant(&mut world, "run", "echo");
-    let start = leases::StartRun {
+    let start = runs::StartRun {
         run_id: world.id("run"),
         tool: "echo".to_owned(),
-        ..leases::StartRun::default()
+        ..runs::StartRun::default()
     };
     let run_id = start.run_id;
     workers::ask(&mut world, start);
-    let lease_id = leases::run(&world.state, run_id).unwrap().lease_id.unwrap();
-    let lease = leases::lease(&world.state, lease_id).unwrap();
-    let accept = leases::Accept {
+    let lease_id = runs::run(&world.state, run_id).unwrap().lease_id.unwrap();
+    let lease = runs::lease(&world.state, lease_id).unwrap();
+    let accept = runs::Accept {
         lease_id,
         fence: lease.fence,
         epoch: lease.epoch,
@@ -245,8 +245,8 @@ fn leased() -> (World, Actor, leases::Lease) {
     (world, node, lease)
 }
 
-fn violate(world: &mut World, lease: &leases::Lease) -> fleet::Violate {
-    fleet::Violate {
+fn violate(world: &mut World, lease: &runs::Lease) -> workers::Violate {
+    workers::Violate {
         worker_id: world.id("n1"),
         lease_id: lease.id,
         fence: lease.fence,
@@ -255,12 +255,12 @@ fn violate(world: &mut World, lease: &leases::Lease) -> fleet::Violate {
     }
 }
 
-fn cleaned(lease: &leases::Lease, ok: bool) -> leases::Cleaned {
-    leases::Cleaned {
+fn cleaned(lease: &runs::Lease, ok: bool) -> runs::Cleaned {
+    runs::Cleaned {
         lease_id: lease.id,
         fence: lease.fence,
         ok,
-        ..leases::Cleaned::default()
+        ..runs::Cleaned::default()
     }
 }
 
@@ -273,7 +273,7 @@ fn a_violation_quarantines_under_a_live_fence_and_changes_nothing_under_another(
     let told = violate(&mut world, &lease);
     world.accept(node.clone(), told.clone());
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Quarantined);
-    let hold = fleet::worker(&world.state, told.worker_id)
+    let hold = workers::worker(&world.state, told.worker_id)
         .unwrap()
         .quarantine
         .unwrap();
@@ -281,8 +281,8 @@ fn a_violation_quarantines_under_a_live_fence_and_changes_nothing_under_another(
         (hold.cause.as_str(), hold.lease_id),
         ("scope_violation", Some(lease.id))
     );
-    let ending = leases::lease(&world.state, lease.id).unwrap();
-    assert_eq!(ending.end_reason(), leases::EndReason::Quarantined);
+    let ending = runs::lease(&world.state, lease.id).unwrap();
+    assert_eq!(ending.end_reason(), runs::EndReason::Quarantined);
     world.accept(node.clone(), cleaned(&lease, true));
     world.refuse("E0810", node, told);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Quarantined);
@@ -296,11 +296,11 @@ fn a_worker_that_is_lost_with_a_lease_is_orphaned_until_it_is_reconciled() {
     world.accept(replica(1), detach);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Degraded);
     world.advance(limits::HEARTBEAT_TIMEOUT);
-    let ids = fleet::due(&world.state, world.at, 10);
-    world.accept(Actor::System, fleet::Lapse { ids });
+    let ids = workers::due(&world.state, world.at, 10);
+    world.accept(Actor::System, workers::Lapse { ids });
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Orphaned);
-    let lost = leases::lease(&world.state, lease.id).unwrap();
-    assert_eq!(lost.end_reason(), leases::EndReason::WorkerLost);
+    let lost = runs::lease(&world.state, lease.id).unwrap();
+    assert_eq!(lost.end_reason(), runs::EndReason::WorkerLost);
     let attach = commands::attach(&mut world, "n1", 1, &[]);
     world.accept(node.clone(), attach);
     assert_eq!(
@@ -308,22 +308,22 @@ fn a_worker_that_is_lost_with_a_lease_is_orphaned_until_it_is_reconciled() {
         Lifecycle::Orphaned,
         "a session alone is no account"
     );
-    let clean = leases::Held {
+    let clean = runs::Held {
         lease_id: lease.id,
         fence: lease.fence,
-        state: leases::HeldState::Cleaned as i32,
+        state: runs::HeldState::Cleaned as i32,
         message: String::new(),
     };
     let report = workers::reconcile(&mut world, "n1", vec![clean]);
     world.accept(node, report);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Available);
-    assert_eq!(fleet::snapshot(&world.state).slots_used, 0);
+    assert_eq!(workers::snapshot(&world.state).slots_used, 0);
 }
 
 #[test]
 fn a_failed_cleanup_holds_a_worker_until_somebody_asks_and_it_is_clean() {
     let (mut world, node, lease) = leased();
-    let revoke = leases::RevokeLease {
+    let revoke = runs::RevokeLease {
         lease_id: lease.id,
         reason: "stop".to_owned(),
     };
@@ -333,7 +333,7 @@ fn a_failed_cleanup_holds_a_worker_until_somebody_asks_and_it_is_clean() {
     // A new statement proves what runs, not that nothing is left.
     assert_eq!(workers::attests(&mut world, "n1", &[]).refusal, None);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Failed);
-    let cleanup = fleet::Cleanup {
+    let cleanup = workers::Cleanup {
         worker_id: world.id("n1"),
         reason: "disk is back".to_owned(),
         force: false,
@@ -353,14 +353,14 @@ fn a_failed_cleanup_holds_a_worker_until_somebody_asks_and_it_is_clean() {
 #[test]
 fn an_operator_may_vouch_that_a_worker_is_clean() {
     let (mut world, node, lease) = leased();
-    let revoke = leases::RevokeLease {
+    let revoke = runs::RevokeLease {
         lease_id: lease.id,
         reason: "stop".to_owned(),
     };
     workers::ask(&mut world, revoke);
     world.accept(node, cleaned(&lease, false));
     let worker_id = world.id("n1");
-    let vouch = fleet::Cleanup {
+    let vouch = workers::Cleanup {
         worker_id,
         reason: "wiped by hand".to_owned(),
         force: true,
@@ -372,11 +372,11 @@ fn an_operator_may_vouch_that_a_worker_is_clean() {
             .iter()
             .any(|row| row.action == "worker.cleanup_vouched")
     );
-    let worker = fleet::worker(&world.state, worker_id).unwrap();
+    let worker = workers::worker(&world.state, worker_id).unwrap();
     assert!(worker.failure.is_none() && worker.unclean.is_empty());
     // Its lease is over before its deadline, and the deadline brings nothing back.
-    let over = leases::lease(&world.state, lease.id).unwrap();
-    assert_eq!(over.state(), leases::LeaseState::Ended);
+    let over = runs::lease(&world.state, lease.id).unwrap();
+    assert_eq!(over.state(), runs::LeaseState::Ended);
     assert_eq!(over.cleanup.unwrap().by, "operator/root");
     assert_eq!((worker.slots_used, worker.lifecycle()), (0, Lifecycle::Available));
 }
@@ -385,7 +385,7 @@ fn an_operator_may_vouch_that_a_worker_is_clean() {
 fn a_drain_ends_what_runs_at_its_deadline_and_force_at_once() {
     for force in [false, true] {
         let (mut world, _, lease) = leased();
-        let drain = fleet::Drain {
+        let drain = workers::Drain {
             worker_id: world.id("n1"),
             reason: "kernel".to_owned(),
             deadline_ms: 5_000,
@@ -393,15 +393,15 @@ fn a_drain_ends_what_runs_at_its_deadline_and_force_at_once() {
         };
         workers::ask(&mut world, drain);
         assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Draining);
-        let reason = |world: &World| leases::lease(&world.state, lease.id).unwrap().end_reason();
+        let reason = |world: &World| runs::lease(&world.state, lease.id).unwrap().end_reason();
         if !force {
-            assert_eq!(reason(&world), leases::EndReason::None);
-            assert_eq!(fleet::next_due(&world.state), Some(world.at + 5_000));
+            assert_eq!(reason(&world), runs::EndReason::None);
+            assert_eq!(workers::next_due(&world.state), Some(world.at + 5_000));
             world.advance(5_000);
-            let ids = fleet::due(&world.state, world.at, 10);
-            world.accept(Actor::System, fleet::Lapse { ids });
+            let ids = workers::due(&world.state, world.at, 10);
+            world.accept(Actor::System, workers::Lapse { ids });
         }
-        assert_eq!(reason(&world), leases::EndReason::Drained);
+        assert_eq!(reason(&world), runs::EndReason::Drained);
     }
 }
 
@@ -411,7 +411,7 @@ fn who_is_paired_under_the_id_of_a_worker_proves_itself_anew() {
     kit::fleet::policy(&mut world, 1);
     kit::fleet::ready(&mut world, "w1", &[]);
     let id = world.id("w1");
-    let attested = |world: &World| fleet::worker(&world.state, id).unwrap().attested.is_some();
+    let attested = |world: &World| workers::worker(&world.state, id).unwrap().attested.is_some();
     assert!(attested(&world));
     let mint = commands::mint(&mut world, "again", "ticket");
     world.accept(operator("root"), mint);

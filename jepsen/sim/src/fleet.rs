@@ -11,11 +11,11 @@ use palyra_control::Challenge;
 use palyra_pki::{PeerIdentity, Role};
 use palyra_platform as platform;
 use palyra_state::cluster::{self, Addresses};
-use palyra_state::fleet::{self as workers, Evidence, Policy, TrustedCapability};
 use palyra_state::identity::{self, NewCertificate};
 use palyra_state::nodes::{Capability, Effect};
+use palyra_state::workers::{self as workers, Evidence, Policy, TrustedCapability};
 use palyra_state::{
-    Actor, Command, Digest, Envelope, Fingerprint, Id, Read, approvals, dispatch, leases, nodes, pairing,
+    Actor, Command, Digest, Envelope, Fingerprint, Id, Read, approvals, dispatch, nodes, pairing, runs,
 };
 
 use crate::papers::{CLUSTER, Papers};
@@ -435,21 +435,21 @@ pub(crate) fn decide(approval_id: Id, allow: bool) -> Envelope {
 /// Starts a run; one that may be run `again` when its lease was lost has three attempts.
 pub(crate) fn start(run_id: Id, again: bool, ttl_ms: u64, timeout_ms: u64) -> Envelope {
     let effect = if again { Effect::Idempotent } else { Effect::Once };
-    let start = leases::StartRun {
+    let start = runs::StartRun {
         run_id,
         tool: TOOL.to_owned(),
         effect: effect as i32,
         max_attempts: if again { 3 } else { 1 },
         ttl_ms,
         timeout_ms,
-        ..leases::StartRun::default()
+        ..runs::StartRun::default()
     };
     envelope(operator(), start)
 }
 
 /// Takes a run back.
 pub(crate) fn cancel_run(run_id: Id) -> Envelope {
-    let cancel = leases::CancelRun {
+    let cancel = runs::CancelRun {
         run_id,
         reason: String::new(),
     };

@@ -10,7 +10,7 @@ use palyra_jepsen_check::Kind;
 use palyra_jepsen_check::history::Answer;
 use palyra_platform as platform;
 use palyra_state::approvals::GrantState;
-use palyra_state::leases::{self, RunState};
+use palyra_state::runs::{self, RunState};
 use palyra_state::{Id, Reply};
 use serde_json::json;
 
@@ -88,7 +88,7 @@ pub(crate) async fn ended(cluster: &Cluster, limit: Duration) -> bool {
     while platform::now() < end {
         let open = |view: &palyra_replica::View| {
             let mut open = RunState::ALL.into_iter().filter(|state| !state.is_terminal());
-            open.any(|state| !leases::runs_in_state(view, state, None, 1).is_empty())
+            open.any(|state| !runs::runs_in_state(view, state, None, 1).is_empty())
         };
         if let Some((_, false)) = cluster.read(cluster.any_member(), open).await {
             return true;
@@ -111,7 +111,7 @@ pub(crate) fn close(cluster: &Cluster, state: &dyn palyra_state::Read) {
     for run in started {
         let name = run.to_string();
         let call = cluster.invoke("run", json!({"run": name}), None, None);
-        let (kind, value) = match leases::run(state, run) {
+        let (kind, value) = match runs::run(state, run) {
             Some(found) => (
                 Kind::Ok,
                 json!({"run": name, "state": found.state().as_str(), "fence": found.fence}),

@@ -117,9 +117,9 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
     }
 }
 
-async fn create(cluster: &Cluster, number: u64, device_id: Id, civil_at: u64) -> (String, Account) {
+async fn create(cluster: &Cluster, number: u64, device_id: Id, wall_ms: u64) -> (String, Account) {
     let (name, every) = (format!("s{number}"), 1_000 * chance::between(10, 60));
-    let first = (civil_at / every + 1) * every;
+    let first = (wall_ms / every + 1) * every;
     let job = dispatch::Submit {
         device_id,
         capability: fleet::ONCE.to_owned(),
@@ -137,7 +137,7 @@ async fn create(cluster: &Cluster, number: u64, device_id: Id, civil_at: u64) ->
     let set = Set {
         name: name.clone(),
         spec,
-        civil_at,
+        wall_ms,
         next_at: first,
         ..Set::default()
     };
@@ -248,7 +248,7 @@ async fn repeat_firing(cluster: &Cluster, accounts: &BTreeMap<String, Account>) 
         ..Firing::default()
     };
     let fire = Fire {
-        civil_at: it.settled_at,
+        wall_ms: it.settled_at,
         firings: vec![firing],
     };
     if cluster

@@ -124,7 +124,7 @@ async fn configure(cluster: &Cluster, limit: u64) {
     let reserve = Reserve {
         call_id,
         model: NAME.to_owned(),
-        civil_at: EPOCH_MS,
+        wall_ms: EPOCH_MS,
         ..Reserve::default()
     };
     let _ = cluster.insist(fleet::envelope(fleet::operator(), reserve)).await;

@@ -16,7 +16,7 @@ use palyra_proto::node::v1::server_message::Body as Said;
 use palyra_proto::worker::v1 as wire;
 use palyra_proto::worker::v1::worker_message::Body as Say;
 use palyra_proto::worker::v1::worker_order::Body as Order;
-use palyra_state::fleet::{Evidence, Policy};
+use palyra_state::workers::{Evidence, Policy};
 use palyra_state::{Digest, Id};
 use palyra_tests::cluster::Cluster;
 use palyra_tests::node::{Puppet, identity, refusal};
@@ -195,8 +195,8 @@ fn on_the_wire(policy: &Policy) -> wire::FleetPolicy {
             .map(|digest| hex::encode(digest.to_bytes()))
             .collect()
     };
-    let keys = |keys: &[palyra_state::fleet::TrustedKey]| {
-        let key = |key: &palyra_state::fleet::TrustedKey| wire::TrustedKey {
+    let keys = |keys: &[palyra_state::workers::TrustedKey]| {
+        let key = |key: &palyra_state::workers::TrustedKey| wire::TrustedKey {
             name: key.name.clone(),
             public_key: key.public_key.clone(),
         };

@@ -1,7 +1,7 @@
 //! `palyra schedule next`: the coming slots, in the schedule's own zone.
 
 use clap::Args;
-use palyra_calendar::Rhythm;
+use palyra_calendar::Expression;
 use palyra_client::wall_ms;
 use palyra_proto::schedule::v1::ScheduleInfo;
 use serde::Serialize;
@@ -90,7 +90,7 @@ pub(super) fn show(global: &Global, options: &Next, schedule: Option<ScheduleInf
             it.name, it.state
         ));
     }
-    let rhythm = Rhythm::parse(
+    let rhythm = Expression::parse(
         &it.rhythm,
         &zone_name(options.zone.as_deref().or(Some(&it.zone)))?,
     )

@@ -3,7 +3,7 @@
 use palyra_proto::approval::v1 as wire;
 use palyra_state::Read;
 use palyra_state::approvals::{
-    self as records, Approval, ApprovalState, Binding, Grant, Policy, PromptOption, Scope, Subject,
+    self as records, Approval, ApprovalState, Grant, GrantScope, Policy, PromptOption, Scope, Subject,
 };
 use palyra_state::vault::Usage;
 
@@ -46,7 +46,7 @@ fn usage_info(usage: &Usage) -> String {
     format!("{} at {}{plain}", usage.name, usage.hosts.join(", "))
 }
 
-fn digest_of(binding: Option<&Binding>) -> String {
+fn digest_of(binding: Option<&GrantScope>) -> String {
     binding
         .map(|bound| bound.digest().to_string())
         .unwrap_or_default()

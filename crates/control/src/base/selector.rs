@@ -5,7 +5,7 @@
 
 use palyra_state::nodes::NodeStatus;
 use palyra_state::{
-    Code, Id, Read, Reject, approvals, cluster, dispatch, fleet, identity, leases, limits, nodes, pairing,
+    Code, Id, Read, Reject, approvals, cluster, dispatch, identity, limits, nodes, pairing, runs, workers,
 };
 
 use crate::base::error::{Error, Refusal};
@@ -272,9 +272,9 @@ pub(crate) fn worker(view: &dyn Read, selector: &str) -> Result<Id, Error> {
         ));
     }
     let mut named = in_use(view, devices_named(view, selector));
-    named.retain(|id| fleet::worker(view, *id).is_some());
+    named.retain(|id| workers::worker(view, *id).is_some());
     if named.is_empty() {
-        let found = fleet::workers_by_prefix(view, selector, SHOWN + 1);
+        let found = workers::workers_by_prefix(view, selector, SHOWN + 1);
         named = found.iter().map(|worker| worker.id).collect();
     }
     one_device(view, "worker", selector, named)
@@ -283,7 +283,7 @@ pub(crate) fn worker(view: &dyn Read, selector: &str) -> Result<Id, Error> {
 /// The run that a selector names: its id, or a prefix of one.
 pub(crate) fn run_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     by_prefix("run", selector, |first, last| {
-        let found = leases::runs_between(view, first, last, SHOWN + 1);
+        let found = runs::runs_between(view, first, last, SHOWN + 1);
         found.iter().map(|run| run.id).collect()
     })
 }
@@ -291,7 +291,7 @@ pub(crate) fn run_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
 /// The lease that a selector names: its id, or a prefix of one.
 pub(crate) fn lease_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     by_prefix("lease", selector, |first, last| {
-        let found = leases::leases_between(view, first, last, SHOWN + 1);
+        let found = runs::leases_between(view, first, last, SHOWN + 1);
         found.iter().map(|lease| lease.id).collect()
     })
 }

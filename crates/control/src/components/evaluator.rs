@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use palyra_policy::{Action, Decision, Policy, Request};
-use palyra_state::fleet::{self, Evidence, Worker};
 use palyra_state::policy::{self, Principal, Resource};
+use palyra_state::workers::{self, Evidence, Worker};
 use palyra_state::{Digest, Read, limits};
 use tokio::sync::Semaphore;
 
@@ -141,11 +141,11 @@ impl Evaluator {
         labels: &BTreeMap<String, String>,
         evidence: Evidence,
     ) -> Option<(Resource, Decision)> {
-        let free = fleet::candidates(view, &usage.name, limits::SELECTION);
-        let free = free.into_iter().filter_map(|id| fleet::worker(view, id));
+        let free = workers::candidates(view, &usage.name, limits::SELECTION);
+        let free = free.into_iter().filter_map(|id| workers::worker(view, id));
         let mut after = None;
         let pages = std::iter::from_fn(|| {
-            let page = fleet::workers(view, after, limits::SELECTION);
+            let page = workers::workers(view, after, limits::SELECTION);
             after = Some(page.last()?.id);
             Some(page)
         });

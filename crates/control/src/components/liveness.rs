@@ -14,7 +14,7 @@ use crate::components::peer_messages::Digest;
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
     /// The civil time less the boot clock, as measured last; 0 before that.
-    pub(crate) civil_offset: std::sync::atomic::AtomicU64,
+    pub(crate) wall_offset: std::sync::atomic::AtomicU64,
     known: Mutex<Known>,
     /// What is in force here of `max_staleness`, in milliseconds; 0 before it was looked up.
     pub(crate) staleness: AtomicU64,

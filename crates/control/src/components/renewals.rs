@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use palyra_state::leases::LeaseRef;
+use palyra_state::runs::LeaseRef;
 use palyra_state::{Id, limits};
 use tokio::sync::Notify;
 

@@ -1,7 +1,7 @@
 //! What an authority's rotation needs from outside: somebody who keeps keys, and somebody who shows certificates.
 //!
 //! What never lives here: files and sockets. Invariants: a key is durable before its certificate is proposed; keys
-//! leave this replica for nobody, and are sealed before they reach a [`Vault`].
+//! leave this replica for nobody, and are sealed before they reach a [`KeyStore`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +34,7 @@ pub struct Installed {
 }
 
 /// Keeps keys durably, and puts trust and certificates in force.
-pub trait Vault: Send + Sync + fmt::Debug {
+pub trait KeyStore: Send + Sync + fmt::Debug {
     /// Stores all of it durably, and puts it in force for handshakes that begin from now on.
     ///
     /// # Errors
@@ -44,19 +44,19 @@ pub trait Vault: Send + Sync + fmt::Debug {
     /// Stores a sealed key durably, beside the others.
     ///
     /// # Errors
-    /// As [`Vault::install`].
+    /// As [`KeyStore::install`].
     fn save_key(&self, name: &[u8; 32], sealed: &[u8]) -> Result<(), String>;
 
     /// The sealed keys that are stored.
     ///
     /// # Errors
-    /// As [`Vault::install`].
+    /// As [`KeyStore::install`].
     fn keys(&self) -> Result<Vec<Vec<u8>>, String>;
 
     /// Removes a key that is no use any more.
     ///
     /// # Errors
-    /// As [`Vault::install`].
+    /// As [`KeyStore::install`].
     fn forget_key(&self, name: &[u8; 32]) -> Result<(), String>;
 
     /// The key encryption keys that were found at the start.
@@ -65,28 +65,28 @@ pub trait Vault: Send + Sync + fmt::Debug {
     /// Makes sure that the next start finds this key encryption key too. May block.
     ///
     /// # Errors
-    /// As [`Vault::install`].
+    /// As [`KeyStore::install`].
     fn store_kek(&self, kek: &Kek) -> Result<(), String>;
 
     /// Seals the stored keys, and those that come later, under a key encryption key that is stored, and removes the
     /// other ones. May block.
     ///
     /// # Errors
-    /// As [`Vault::install`].
+    /// As [`KeyStore::install`].
     fn switch_kek(&self, kek: &Kek) -> Result<(), String>;
 }
 
 /// Keeps keys in memory and shows nothing: for a replica without files and sockets.
 #[derive(Debug, Default)]
-pub struct MemoryVault(Mutex<BTreeMap<KeyName, Vec<u8>>>);
+pub struct MemoryKeyStore(Mutex<BTreeMap<KeyName, Vec<u8>>>);
 
-impl MemoryVault {
+impl MemoryKeyStore {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<KeyName, Vec<u8>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Vault for MemoryVault {
+impl KeyStore for MemoryKeyStore {
     fn install(&self, _installed: &Installed) -> Result<(), String> {
         Ok(())
     }
@@ -120,7 +120,7 @@ impl Vault for MemoryVault {
 
 /// The keys of this replica's authorities, and what is in force.
 pub(crate) struct Authorities {
-    pub(crate) vault: Arc<dyn Vault>,
+    pub(crate) vault: Arc<dyn KeyStore>,
     pub(crate) inside: RwLock<Inside>,
     pub(crate) acks: Mutex<Acks>,
     /// There is something to write down.
@@ -157,7 +157,7 @@ impl fmt::Debug for Authorities {
 }
 
 impl Authorities {
-    pub(crate) fn new(vault: Arc<dyn Vault>) -> Authorities {
+    pub(crate) fn new(vault: Arc<dyn KeyStore>) -> Authorities {
         Authorities {
             vault,
             inside: RwLock::new(Inside::default()),

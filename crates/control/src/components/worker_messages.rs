@@ -4,8 +4,8 @@
 //! whatever has a request id is answered with it, once for each time that it is sent.
 
 use bytes::Bytes;
-use palyra_state::leases::{Limits, Manifest, Scope};
 use palyra_state::reply::MustEnd;
+use palyra_state::runs::{Limits, Manifest, Scope};
 use palyra_state::{Digest, Id};
 
 /// A lease, as a worker names it.

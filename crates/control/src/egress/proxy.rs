@@ -11,7 +11,7 @@ use palyra_platform as platform;
 use palyra_proto::egress::v1 as wire;
 use palyra_proto::transcode;
 use palyra_state::egress::{self, Claim};
-use palyra_state::leases::{Lease, Run};
+use palyra_state::runs::{Lease, Run};
 use palyra_state::{Digest, Id, Read, ca, cluster, vault};
 
 use super::{new_nonce, proxy_info};

@@ -23,11 +23,11 @@ impl Control {
             };
             let is_in_use = is_due() || !self.replica().look(models::providers).is_empty();
             if is_in_use
-                && let Ok(civil_at) = self.measure_civil_time().await
+                && let Ok(wall_ms) = self.measure_wall_time().await
                 && is_due()
                 && self.acts_as_leader()
             {
-                tried("model calls", self.as_system(Expire { civil_at }).await);
+                tried("model calls", self.as_system(Expire { wall_ms }).await);
             }
         }
     }

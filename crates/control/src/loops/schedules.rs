@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palyra_calendar::Rhythm;
+use palyra_calendar::Expression;
 use palyra_platform as platform;
 use palyra_state::limits;
 use palyra_state::policy::Principal;
@@ -32,7 +32,7 @@ impl Control {
                 continue;
             }
             if measured.is_none_or(|at| at.elapsed() > MEASURE) {
-                measured = self.measure_civil_time().await.ok().map(|_| platform::now());
+                measured = self.measure_wall_time().await.ok().map(|_| platform::now());
             }
             if measured.is_none() || !self.acts_as_leader() {
                 continue;
@@ -41,12 +41,12 @@ impl Control {
             if term != planned_term && self.replan().await.is_ok() {
                 planned_term = term;
             }
-            let due = schedules::due(&self.replica().view(), self.civil_estimate());
+            let due = schedules::due(&self.replica().view(), self.wall_time_estimate());
             let (is_idle, fired) = (due.is_empty(), self.fire(due).await);
             if is_idle || fired.as_ref().is_ok_and(|count| *count > 0) {
                 let ahead = next_due()
                     .unwrap_or(u64::MAX)
-                    .saturating_sub(self.civil_estimate());
+                    .saturating_sub(self.wall_time_estimate());
                 pause = Duration::from_millis(ahead).clamp(PAUSE_MIN, LOOK);
                 backoff = LOOK;
             } else {
@@ -72,11 +72,11 @@ impl Control {
         if batch.is_empty() {
             return Ok(0);
         }
-        let civil_at = self.civil_estimate();
+        let wall_ms = self.wall_time_estimate();
         let planned = self.evaluate(move |view, evaluator| {
             let mut firings = Vec::new();
             for it in batch {
-                let Some(mut firing) = plan(&it, civil_at) else {
+                let Some(mut firing) = plan(&it, wall_ms) else {
                     continue;
                 };
                 if let Some(principal) = Principal::of(view, &it.actor()).filter(|_| evaluator.in_force()) {
@@ -85,7 +85,10 @@ impl Control {
                         ..Default::default()
                     };
                     set.judge(view, evaluator, principal);
-                    firing.verdict = set.spec.target.and_then(|mut target| target.verdict().take());
+                    firing.policy_decision = set
+                        .spec
+                        .target
+                        .and_then(|mut target| target.policy_decision().take());
                 }
                 firings.push(firing);
             }
@@ -95,13 +98,13 @@ impl Control {
         if firings.is_empty() {
             Ok(0)
         } else {
-            self.as_system(Fire { civil_at, firings }).await
+            self.as_system(Fire { wall_ms, firings }).await
         }
     }
 }
 
 /// The firing that a schedule needs now, if any.
-fn plan(it: &Schedule, civil_at: u64) -> Option<Firing> {
+fn plan(it: &Schedule, wall_ms: u64) -> Option<Firing> {
     let mut firing = Firing {
         name: it.name.clone(),
         revision: it.revision,
@@ -110,18 +113,18 @@ fn plan(it: &Schedule, civil_at: u64) -> Option<Firing> {
         ..Firing::default()
     };
     if it.paused.is_empty() {
-        firing.unreadable = find_slots(it, civil_at, &mut firing).err().unwrap_or_default();
+        firing.unreadable = find_slots(it, wall_ms, &mut firing).err().unwrap_or_default();
     }
     let has_news = firing.next_at != it.next_at || !firing.unreadable.is_empty();
     (has_news || !it.waiting.is_empty() || it.is_just_restored()).then_some(firing)
 }
 
-fn find_slots(it: &Schedule, civil_at: u64, firing: &mut Firing) -> Result<(), String> {
-    let rhythm = Rhythm::parse(&it.spec.rhythm, &it.spec.zone)?;
+fn find_slots(it: &Schedule, wall_ms: u64, firing: &mut Firing) -> Result<(), String> {
+    let rhythm = Expression::parse(&it.spec.rhythm, &it.spec.zone)?;
     let next_after = |at| rhythm.next_after(at).ok_or("its rhythm has no further slot");
     firing.next_at = next_after(it.settled_at)?;
-    if firing.next_at == it.next_at && it.next_at <= civil_at {
-        (firing.slot, firing.missed) = rhythm.newest(it.next_at, civil_at);
+    if firing.next_at == it.next_at && it.next_at <= wall_ms {
+        (firing.slot, firing.missed) = rhythm.newest(it.next_at, wall_ms);
         if palyra_fault::planted("all-slots-caught-up") {
             (firing.slot, firing.missed) = (it.next_at, 0);
         }

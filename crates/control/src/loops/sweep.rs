@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
-use palyra_state::{Id, fleet, leases, limits};
+use palyra_state::{Id, limits, runs, workers};
 
 use crate::base::error::Error;
 use crate::base::limits::DIGEST_KNOCKING;
@@ -50,7 +50,7 @@ impl Control {
 
     fn until_next_lease(&self) -> Duration {
         let view = self.replica().view();
-        let nexts = [leases::next_due(&view), fleet::next_due(&view)];
+        let nexts = [runs::next_due(&view), workers::next_due(&view)];
         let next = nexts.into_iter().flatten().min().unwrap_or(u64::MAX);
         Duration::from_millis(next.saturating_sub(self.now_ms(&view)))
     }
@@ -63,7 +63,7 @@ impl Control {
                 let view = self.replica().view();
                 // Planted: what will be due when the entry is written is named already.
                 let ahead = 1_000 * u64::from(palyra_fault::planted("sweeper-decides"));
-                leases::due(&view, self.now_ms(&view) + ahead)
+                runs::due(&view, self.now_ms(&view) + ahead)
             };
             if due.leases.is_empty() && due.runs.is_empty() {
                 break;
@@ -77,11 +77,11 @@ impl Control {
     async fn recheck_workers(&self) -> Result<usize, Error> {
         let mut checked = 0;
         for _ in 0..BATCHES {
-            let ids = fleet::unchecked(&self.replica().view(), limits::RECHECK_BATCH);
+            let ids = workers::unchecked(&self.replica().view(), limits::RECHECK_BATCH);
             if ids.is_empty() {
                 break;
             }
-            checked += self.as_system(fleet::Recheck { ids }).await?;
+            checked += self.as_system(workers::Recheck { ids }).await?;
         }
         Ok(checked)
     }
@@ -94,7 +94,7 @@ impl Control {
             if ids.is_empty() {
                 break;
             }
-            let count = self.as_system(fleet::Lapse { ids }).await?;
+            let count = self.as_system(workers::Lapse { ids }).await?;
             lapsed += count;
             if count == 0 {
                 break;
@@ -115,10 +115,10 @@ impl Control {
             .chain(elsewhere.unwrap_or_default())
             .collect();
         let may = |id: &Id| {
-            let away = fleet::worker(&view, *id).is_some_and(|worker| worker.away_since != 0);
+            let away = workers::worker(&view, *id).is_some_and(|worker| worker.away_since != 0);
             !away || !(none_can_be_given_up || knocking.contains(id))
         };
-        let mut ids = fleet::due(&view, self.now_ms(&view), limits::LAPSE_BATCH * 4);
+        let mut ids = workers::due(&view, self.now_ms(&view), limits::LAPSE_BATCH * 4);
         ids.retain(may);
         ids.truncate(limits::LAPSE_BATCH);
         ids

@@ -31,12 +31,12 @@ fn window_of(typed: &str) -> Result<Window, Error> {
     })
 }
 
-fn info_of(view: &dyn Read, budget: Budget, civil_at: u64) -> wire::BudgetInfo {
+fn info_of(view: &dyn Read, budget: Budget, wall_ms: u64) -> wire::BudgetInfo {
     let mut stored = models::usages(view, &budget.name);
     stored.extend(stored.is_empty().then(Usage::default));
     let mut usages: Vec<_> = stored
         .into_iter()
-        .map(|usage| usage.at(budget.window(), civil_at))
+        .map(|usage| usage.at(budget.window(), wall_ms))
         .collect();
     usages.sort_by_key(|usage| Reverse(usage.spent));
     let usages = usages
@@ -126,7 +126,7 @@ impl Control {
         let (view, read) = self.read(request.read).await?;
         let all = models::budgets(&view)
             .into_iter()
-            .map(|budget| info_of(&view, budget, self.civil_estimate()));
+            .map(|budget| info_of(&view, budget, self.wall_time_estimate()));
         Ok(wire::ListBudgetsResponse {
             budgets: all.collect(),
             read: Some(read),

@@ -168,7 +168,7 @@ async fn extend(control: &Control, call_id: Id, wanted: u32) -> Result<u32, Erro
         Extend {
             call_id,
             wanted,
-            civil_at: control.civil_estimate(),
+            wall_ms: control.wall_time_estimate(),
         }
         .into(),
     )
@@ -222,7 +222,7 @@ impl Relay<'_> {
             task_id: *task_id,
             least: with_answer(1),
             wanted: with_answer(self.step),
-            civil_at: control.civil_time().await?,
+            wall_ms: control.wall_time().await?,
         };
         let mut cut_off = control.model_calls().cut_off.subscribe();
         let outcome = match persist(control, actor.clone(), reserve.into()).await {
@@ -251,7 +251,7 @@ impl Relay<'_> {
                 }
             }
         };
-        self.account.civil_at = control.civil_estimate();
+        self.account.wall_ms = control.wall_time_estimate();
         if let Err(error) = persist(control, control.as_replica(), self.account.clone().into()).await {
             tracing::warn!(%call_id, %error, "a model call is not settled yet");
             platform::spawn(settle_later(control.clone(), self.account.clone())).detach();
@@ -342,7 +342,7 @@ impl Relay<'_> {
         let mut answer = Answer::new(
             request,
             &self.account.call_id.to_string(),
-            self.control.civil_estimate() / 1_000,
+            self.control.wall_time_estimate() / 1_000,
         );
         let cut = loop {
             let chunk = match source.next().await {
@@ -417,7 +417,7 @@ impl Relay<'_> {
             let may_wait = began.elapsed() < CONTENTION.0;
             match control
                 .replica()
-                .look(|state| models::shortage(state, call_id, tokens, control.civil_estimate()))
+                .look(|state| models::shortage(state, call_id, tokens, control.wall_time_estimate()))
             {
                 _ if tokens <= self.reserved => {}
                 Some(refusal) if !(may_wait && is_only_held(&refusal)) => {

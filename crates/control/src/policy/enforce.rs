@@ -8,9 +8,9 @@ use std::sync::Arc;
 use palyra_platform as platform;
 use palyra_policy::{Action, Decision};
 use palyra_state::dispatch::Submit;
-use palyra_state::leases::{self, StartRun};
-use palyra_state::policy::{self, Permit, Principal, Resource, Verdict};
-use palyra_state::{Actor, Code, Command, Id, Read, approvals, cluster, fleet, limits, schedules, tasks};
+use palyra_state::policy::{self, Permit, PolicyDecision, Principal, Resource};
+use palyra_state::runs::{self, StartRun};
+use palyra_state::{Actor, Code, Command, Id, Read, approvals, cluster, limits, schedules, tasks, workers};
 
 use crate::base::error::Error;
 use crate::base::refusals::with_names;
@@ -35,9 +35,9 @@ impl Governed for Submit {
             action: Action::Invoke,
             name: self.capability.clone(),
         };
-        self.verdict = Resource::of(view, self.device_id).map(|node| {
+        self.policy_decision = Resource::of(view, self.device_id).map(|node| {
             let decision = evaluator.decide(&usage, &node);
-            verdict(evaluator, usage, Some((node, decision)))
+            policy_decision(evaluator, usage, Some((node, decision)))
         });
     }
 }
@@ -50,7 +50,7 @@ impl Governed for StartRun {
             name: self.tool.clone(),
         };
         let found = evaluator.find_worker(view, &usage, &self.labels, self.min_evidence());
-        self.verdict = Some(verdict(evaluator, usage, found));
+        self.policy_decision = Some(policy_decision(evaluator, usage, found));
     }
 }
 
@@ -76,9 +76,9 @@ macro_rules! governed_by_schedule {
         impl Governed for $command {
             fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
                 let found = schedules::schedule(view, &self.name).filter(|_| cluster::has_level_5(view));
-                self.verdict = found.and_then(|it| it.spec.target).and_then(|mut target| {
+                self.policy_decision = found.and_then(|it| it.spec.target).and_then(|mut target| {
                     judge_target(&mut target, view, evaluator, principal);
-                    target.verdict().take()
+                    target.policy_decision().take()
                 });
             }
         }
@@ -108,14 +108,18 @@ pub(crate) fn judge_target(
 }
 
 /// A run without a worker to judge may wait: it gets no lease without a permit.
-fn verdict(evaluator: &Evaluator, usage: Usage, found: Option<(Resource, Decision)>) -> Box<Verdict> {
+fn policy_decision(
+    evaluator: &Evaluator,
+    usage: Usage,
+    found: Option<(Resource, Decision)>,
+) -> Box<PolicyDecision> {
     let (node, decision) = found.unzip();
     let (allowed, reason) = match decision {
         None => (true, String::new()),
         Some(decision) if decision.allowed => (true, decision.rules.join(", ")),
         Some(decision) => (false, decision.reason()),
     };
-    Box::new(Verdict {
+    Box::new(PolicyDecision {
         version: evaluator.version,
         principal: usage.principal,
         target: node.map(|node| node.target()),
@@ -208,7 +212,7 @@ impl Control {
 fn missing_permits(view: &dyn Read, evaluator: &Evaluator) -> Vec<Permit> {
     let now = palyra_state::clock(view);
     let mut permits = Vec::new();
-    for run in leases::queue_heads(view) {
+    for run in runs::queue_heads(view) {
         let Some(principal) = run.principal.as_deref().cloned() else {
             continue;
         };
@@ -217,10 +221,10 @@ fn missing_permits(view: &dyn Read, evaluator: &Evaluator) -> Vec<Permit> {
             action: Action::Run,
             name: run.tool.clone(),
         };
-        let workers: Vec<_> = fleet::candidates(view, &run.tool, limits::WORKERS as usize)
+        let workers: Vec<_> = workers::candidates(view, &run.tool, limits::WORKERS as usize)
             .into_iter()
             .filter(|id| {
-                fleet::worker(view, *id).is_some_and(|worker| leases::suits(view, now, &worker, &run))
+                workers::worker(view, *id).is_some_and(|worker| runs::suits(view, now, &worker, &run))
             })
             .filter_map(|id| Resource::of(view, id))
             .filter(|node| evaluator.decide(&usage, node).allowed)

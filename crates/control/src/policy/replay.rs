@@ -11,9 +11,9 @@ use palyra_platform as platform;
 use palyra_policy::{Action, Decision};
 use palyra_proto::policy::v1 as wire;
 use palyra_state::access::{self, Role};
-use palyra_state::fleet::Evidence;
 use palyra_state::policy::{Principal, Resource};
 use palyra_state::tables::JOURNAL;
+use palyra_state::workers::Evidence;
 use palyra_state::{Cursor, Id, Read, Row, journal, limits};
 
 use crate::components::evaluator::{Evaluator, Usage};

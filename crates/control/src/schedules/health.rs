@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use palyra_state::dispatch::Submit;
-use palyra_state::fleet::{self, Lifecycle};
 use palyra_state::identity::{self, DeviceStatus};
-use palyra_state::leases::StartRun;
 use palyra_state::nodes::{self, NodeStatus};
 use palyra_state::policy::Principal;
 use palyra_state::rights;
+use palyra_state::runs::StartRun;
 use palyra_state::schedules::{self, Schedule, Target};
+use palyra_state::workers::{self, Lifecycle};
 use palyra_state::{Id, Read, approvals, limits};
 
 use crate::base::selector::{self, device_label};
@@ -54,7 +54,7 @@ pub(crate) struct Checker<'a> {
     evaluator: &'a Evaluator,
     /// The log's time.
     now: u64,
-    civil_at: u64,
+    wall_ms: u64,
     /// Up to two usable workers for each need, because a search may read every worker.
     workers: BTreeMap<Needs, Vec<Id>>,
 }
@@ -65,7 +65,7 @@ impl Control {
             view,
             evaluator,
             now: self.now_ms(view),
-            civil_at: self.civil_estimate(),
+            wall_ms: self.wall_time_estimate(),
             workers: BTreeMap::new(),
         }
     }
@@ -103,10 +103,10 @@ impl Checker<'_> {
             ("paused", (it.paused.clone(), fix))
         } else if !it.paused.is_empty() {
             ("paused", Problem::default())
-        } else if it.is_ahead(self.civil_at) {
+        } else if it.is_ahead(self.wall_ms) {
             let fix = format!("palyra schedule resume {name} --rewind");
             ("ahead", ("the clocks were set back".to_owned(), fix))
-        } else if it.next_at + limits::SLOT_OVERDUE <= self.civil_at {
+        } else if it.next_at + limits::SLOT_OVERDUE <= self.wall_ms {
             let problem = "an occurrence is more than a minute late";
             ("overdue", (problem.to_owned(), "palyra doctor".to_owned()))
         } else if let Some(problem) = self.approval_problem(it) {
@@ -139,7 +139,7 @@ impl Checker<'_> {
 
     fn owner_problem(&self, it: &Schedule) -> Option<Problem> {
         // Tokens expire by the log's time, and occurrences are due by civil time.
-        let next = self.now + it.next_at.saturating_sub(self.civil_at);
+        let next = self.now + it.next_at.saturating_sub(self.wall_ms);
         let cause = it.owner_problem(self.view, next)?;
         let problem = match it.expiring_token(self.view) {
             Some(token) if it.owner_problem(self.view, self.now).is_none() => {
@@ -197,7 +197,7 @@ impl Checker<'_> {
 
     fn worker_problem(&mut self, run: &StartRun) -> Option<Problem> {
         let tool = &run.tool;
-        if fleet::min_evidence(self.view, tool).is_none() {
+        if workers::min_evidence(self.view, tool).is_none() {
             let problem = format!("the worker policy does not list the tool {tool}");
             return Some((problem, "palyra worker policy set --help".to_owned()));
         }
@@ -217,8 +217,9 @@ impl Checker<'_> {
         let view = self.view;
         let needs = (run.tool.clone(), run.labels.clone(), run.min_evidence);
         self.workers.entry(needs).or_insert_with(|| {
-            let least = fleet::min_evidence(view, &run.tool).max(Some(run.min_evidence()));
-            let offers = |it: &fleet::Attested| it.tools.contains(&run.tool) && Some(it.evidence()) >= least;
+            let least = workers::min_evidence(view, &run.tool).max(Some(run.min_evidence()));
+            let offers =
+                |it: &workers::Attested| it.tools.contains(&run.tool) && Some(it.evidence()) >= least;
             let has_labels = |id: &Id| {
                 let labels = nodes::node(view, *id).unwrap_or_default().labels;
                 run.labels
@@ -227,7 +228,7 @@ impl Checker<'_> {
             };
             [Lifecycle::Available, Lifecycle::Busy, Lifecycle::Degraded]
                 .into_iter()
-                .flat_map(|state| fleet::by_lifecycle(view, state, None, limits::WORKERS as usize))
+                .flat_map(|state| workers::by_lifecycle(view, state, None, limits::WORKERS as usize))
                 .filter(|worker| worker.attested.as_ref().is_some_and(offers))
                 .map(|worker| worker.id)
                 .filter(has_labels)
@@ -240,8 +241,11 @@ impl Checker<'_> {
         let principal = Principal::of(self.view, &it.actor()).filter(|_| self.evaluator.in_force())?;
         let mut target = target.clone();
         judge_target(&mut target, self.view, self.evaluator, principal);
-        let verdict = target.verdict().take().filter(|verdict| !verdict.allowed)?;
-        let problem = format!("the access policy denies it: {}", verdict.reason);
+        let policy_decision = target
+            .policy_decision()
+            .take()
+            .filter(|policy_decision| !policy_decision.allowed)?;
+        let problem = format!("the access policy denies it: {}", policy_decision.reason);
         Some((problem, "palyra policy explain --help".to_owned()))
     }
 
@@ -250,7 +254,7 @@ impl Checker<'_> {
             let fix = format!("fix the cause, then try it: palyra schedule run {}", it.name);
             return Some((format!("its last {} occurrences failed", it.failures), fix));
         }
-        let set_at = self.civil_at.saturating_sub(self.now.saturating_sub(it.set_at));
+        let set_at = self.wall_ms.saturating_sub(self.now.saturating_sub(it.set_at));
         let lost = it.lost_in_a_row(set_at);
         (lost.len() >= IN_A_ROW).then(|| {
             let problem = format!("its last occurrences were skipped or cancelled: {}", lost[0]);

@@ -3,7 +3,7 @@
 use palyra_platform as platform;
 use palyra_proto::schedule::v1 as wire;
 use palyra_replica::View;
-use palyra_state::schedules::{self, Schedule, Slot, Target};
+use palyra_state::schedules::{self, Occurrence, Schedule, Target};
 use palyra_state::{Id, Read};
 
 use super::health::{self, Checker};
@@ -15,13 +15,13 @@ impl Control {
     /// Names of the schedules whose slot is more than a minute late.
     #[must_use]
     pub fn overdue_schedules(&self) -> Vec<String> {
-        schedules::overdue(&self.replica().view(), self.civil_estimate())
+        schedules::overdue(&self.replica().view(), self.wall_time_estimate())
     }
 
     /// Names of the schedules that have used up slots more than a minute in the future.
     #[must_use]
     pub fn schedules_ahead(&self) -> Vec<String> {
-        schedules::ahead(&self.replica().view(), self.civil_estimate())
+        schedules::ahead(&self.replica().view(), self.wall_time_estimate())
     }
 
     pub(crate) fn schedule_warnings(&self) -> impl Iterator<Item = String> {
@@ -145,7 +145,7 @@ fn target_info(view: &dyn Read, target: &Target) -> wire::ScheduleInfo {
     }
 }
 
-fn slot_info(slot: Slot) -> wire::SlotInfo {
+fn slot_info(slot: Occurrence) -> wire::SlotInfo {
     let (outcome, reason) = match slot.work {
         None => ("skipped".to_owned(), slot.outcome),
         Some(_) if slot.outcome.is_empty() => ("started".to_owned(), String::new()),

@@ -8,7 +8,7 @@ use palyra_platform as platform;
 use palyra_state::approvals::{self, GrantState};
 use palyra_state::policy::{self, Principal};
 use palyra_state::tasks::{self, Append, Entry, Kind, Spec, Task};
-use palyra_state::{Digest, Id, Read, dispatch, leases};
+use palyra_state::{Digest, Id, Read, dispatch, runs};
 use serde_json::Value;
 
 use super::agent::{self, Next, Step};
@@ -29,7 +29,7 @@ const RESULT_MAX: usize = 16 * 1024;
 
 /// What the model is told of a job or run that has ended.
 fn result_of(state: &dyn Read, id: Id) -> Option<String> {
-    let (end, error, result, tail) = match (dispatch::dispatch(state, id), leases::run(state, id)) {
+    let (end, error, result, tail) = match (dispatch::dispatch(state, id), runs::run(state, id)) {
         (Some(job), _) if job.state().is_terminal() => (
             job.state().as_str(),
             job.error.map(|error| error.message),
@@ -39,8 +39,8 @@ fn result_of(state: &dyn Read, id: Id) -> Option<String> {
         (_, Some(run)) if run.state().is_terminal() => (
             run.state().as_str(),
             run.error.map(|error| error.message),
-            leases::result(state, id),
-            leases::log_tail(state, id),
+            runs::result(state, id),
+            runs::log_tail(state, id),
         ),
         (None, None) => return Some("it has ended, and its result is forgotten".to_owned()),
         _ => return None,
@@ -175,7 +175,7 @@ impl Control {
             kind: step.kind.into(),
             tool: step.tool.clone(),
             text: step.text.clone(),
-            verdict: None,
+            policy_decision: None,
         };
         let is_governed =
             matches!(step.kind, Kind::Job | Kind::Run) && self.replica().look(policy::head).in_force;
@@ -193,9 +193,9 @@ impl Control {
                     evaluator,
                     Principal::of(view, &owner).filter(|_| evaluator.in_force())?,
                 );
-                target.verdict().take()
+                target.policy_decision().take()
             });
-            command.verdict = judged.await;
+            command.policy_decision = judged.await;
         }
         let written = self.propose(self.fresh_id(), self.as_replica(), command).await?;
         self.applied(written.receipt).await

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use palyra_proto::vault::v1::SetSecretRequest;
 use palyra_state::limits;
-use palyra_state::vault::{Binding, PLACEHOLDER};
+use palyra_state::vault::{PLACEHOLDER, SecretScope};
 
 use crate::base::error::Error;
 
@@ -46,14 +46,14 @@ pub(super) fn value(given: &str) -> Result<&str, Error> {
     ))
 }
 
-pub(super) fn binding(request: &SetSecretRequest) -> Result<Binding, Error> {
+pub(super) fn binding(request: &SetSecretRequest) -> Result<SecretScope, Error> {
     let hosts: Result<BTreeSet<_>, _> = request.hosts.iter().map(|given| host(given)).collect();
     let tools = BTreeSet::from_iter(request.tools.iter().map(|tool| tool.trim().to_owned()));
     let (header, template) = match request.header.as_str() {
         "" => ("", ""),
         given => header(given)?,
     };
-    Ok(Binding {
+    Ok(SecretScope {
         hosts: Vec::from_iter(hosts?),
         header: header.to_owned(),
         template: template.to_owned(),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_platform as platform;
-use palyra_state::fleet::{self, OpenChallenge, Policy, Worker};
+use palyra_state::workers::{self, OpenChallenge, Policy, Worker};
 use palyra_state::{Digest, Id, Read, Reply, limits};
 
 use crate::base::error::Error;
@@ -104,7 +104,7 @@ impl Control {
                 return;
             }
             let view = self.replica().view();
-            let Some(worker) = fleet::worker(&view, entry.device_id) else {
+            let Some(worker) = workers::worker(&view, entry.device_id) else {
                 return;
             };
             if worker.cleanup_at > seat.cleanup {
@@ -122,7 +122,7 @@ impl Control {
                 .as_ref()
                 .filter(|attested| attested.policy_version != 0);
             seat.statement = good.map(|attested| (attested.accepted_at, attested.expires_at));
-            let policy = fleet::policy(&view).unwrap_or_default();
+            let policy = workers::policy(&view).unwrap_or_default();
             let Some(cause) = cause(&worker, &policy, self.now_ms(&view)) else {
                 return;
             };
@@ -196,7 +196,7 @@ impl Control {
     }
 
     fn longest_statement(&self, view: &dyn Read) -> u64 {
-        let asked = fleet::policy(view).map_or(0, |policy| policy.max_attestation_life);
+        let asked = workers::policy(view).map_or(0, |policy| policy.max_attestation_life);
         if asked == 0 {
             limits::ATTESTATION_LIFE
         } else {
@@ -208,7 +208,7 @@ impl Control {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use palyra_state::fleet::{Attested, Hold, Refusal};
+    use palyra_state::workers::{Attested, Hold, Refusal};
 
     fn worker() -> Worker {
         Worker {

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use palyra_state::leases::{self, Lease, LeaseState};
 use palyra_state::reply::MustEnd;
+use palyra_state::runs::{self, Lease, LeaseState};
 use palyra_state::{Code, Digest, Id, Read, Reject, Row};
 
 use super::session::digest_of;
@@ -58,11 +58,11 @@ impl Control {
             }
             // Looked at under the lock, so that an older view cannot undo what a newer one has told.
             let view = self.replica().view();
-            let offers: BTreeSet<Id> = leases::offers(&view, entry.device_id, entry.epoch())
+            let offers: BTreeSet<Id> = runs::offers(&view, entry.device_id, entry.epoch())
                 .iter()
                 .map(|lease| lease.id)
                 .collect();
-            let ends = leases::to_end(&view, entry.device_id);
+            let ends = runs::to_end(&view, entry.device_id);
             seat.offered.retain(|id| offers.contains(id));
             seat.told.retain(|id| ends.iter().any(|end| end.lease_id == *id));
             let mut fits = true;
@@ -83,11 +83,11 @@ impl Control {
     /// The lease as it is offered, if it still is.
     pub(crate) fn lease_offer(&self, entry: &Entry, id: Id) -> Option<ToWorker> {
         let view = self.replica().view();
-        let lease = leases::lease(&view, id)?;
+        let lease = runs::lease(&view, id)?;
         let wanted = lease.state() == LeaseState::Granted
             && lease.worker_id == entry.device_id
             && lease.epoch == entry.epoch();
-        let run = leases::run(&view, lease.run_id).filter(|_| wanted)?;
+        let run = runs::run(&view, lease.run_id).filter(|_| wanted)?;
         let now = self.now_ms(&view);
         let remaining_ms = lease.deadline_at.saturating_sub(now);
         if remaining_ms == 0 {
@@ -104,7 +104,7 @@ impl Control {
             run_remaining_ms: run.deadline_at.saturating_sub(now),
             effect: run.effect().as_str(),
             tool: run.tool,
-            params: leases::params(&view, run.id).unwrap_or_default(),
+            params: runs::params(&view, run.id).unwrap_or_default(),
             inputs: run.inputs,
             scope: run.scope,
             limits: run.limits,
@@ -164,11 +164,11 @@ impl Control {
 /// A lease that a worker must end, with the reason that its end had. One that it has finished itself is not
 /// told: it is cleaning up; when its deadline has passed without a word of it, it is.
 fn worth_telling(view: &dyn Read, mut end: MustEnd) -> Option<MustEnd> {
-    let Some(lease) = leases::lease(view, end.lease_id) else {
+    let Some(lease) = runs::lease(view, end.lease_id) else {
         return Some(end);
     };
     let over = lease.state() == LeaseState::Ended;
-    let finished = lease.end_reason() == leases::EndReason::Finished;
+    let finished = lease.end_reason() == runs::EndReason::Finished;
     if finished && !over {
         return None;
     }
@@ -192,7 +192,7 @@ fn no_chunk(ask: ChunkAsk, error: &Error) -> Chunk {
 /// The live lease that a worker names, if it is its own and the fence is the present one.
 pub(super) fn own_lease(view: &dyn Read, entry: &Entry, named: &LeaseName) -> Result<Lease, Error> {
     let id = parse_id("lease_id", &named.id)?;
-    let found = leases::lease(view, id).ok_or_else(|| Reject::new(Code::NoSuchLease, [&id]))?;
+    let found = runs::lease(view, id).ok_or_else(|| Reject::new(Code::NoSuchLease, [&id]))?;
     if found.worker_id != entry.device_id {
         return Err(Reject::new(Code::LeaseForeign, [&id]).into());
     }
@@ -210,13 +210,13 @@ pub(super) fn own_lease(view: &dyn Read, entry: &Entry, named: &LeaseName) -> Re
 /// The piece of a whole file of a run that begins at `offset`, with the file's size.
 pub(crate) fn piece(view: &dyn Read, run_id: Id, digest: Digest, offset: u64) -> Result<(u64, Bytes), Error> {
     let none = || Error::from(Reject::new(Code::NoSuchFile, [&run_id, &digest]));
-    let file = leases::artifact(view, run_id, digest)
+    let file = runs::artifact(view, run_id, digest)
         .filter(|file| file.complete)
         .ok_or_else(none)?;
     if file.size == 0 && offset == 0 {
         return Ok((0, Bytes::new()));
     }
-    let chunk = leases::artifact_chunk(view, run_id, digest, offset).filter(|_| offset < file.size);
+    let chunk = runs::artifact_chunk(view, run_id, digest, offset).filter(|_| offset < file.size);
     let chunk = chunk.ok_or_else(|| {
         let next = format!("ask for a multiple of {}", palyra_state::limits::ARTIFACT_CHUNK);
         Error::invalid(

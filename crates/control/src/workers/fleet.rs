@@ -3,8 +3,8 @@
 //! What never lives here: what follows from a decision (`apply`). Invariant: a selector names exactly one worker.
 
 use palyra_proto::worker::v1 as wire;
-use palyra_state::fleet::{self as records, Attested, Hold, Refusal, Statement, Worker};
-use palyra_state::leases::{self, RunState};
+use palyra_state::runs::{self, RunState};
+use palyra_state::workers::{self as records, Attested, Hold, Refusal, Statement, Worker};
 use palyra_state::{Code, Command, Digest, Id, Read, Reject, Reply, nodes, tables};
 use prost::Message as _;
 
@@ -70,7 +70,7 @@ impl Control {
         request: wire::GetFleetRequest,
     ) -> Result<wire::GetFleetResponse, Error> {
         let (view, info) = self.read(request.read).await?;
-        let mut leases = leases::totals(&view);
+        let mut leases = runs::totals(&view);
         leases.runs.resize(RunState::ALL.len(), 0);
         let workers = records::snapshot(&view);
         let by_state = RunState::ALL.iter().zip(&leases.runs);
@@ -225,7 +225,7 @@ impl Control {
 
 fn whole_worker(view: &dyn Read, id: Id) -> Result<wire::WorkerInfo, Error> {
     let record = records::worker(view, id).ok_or_else(|| Reject::new(Code::NoSuchWorker, [&id]))?;
-    let leases = leases::live_of(view, id);
+    let leases = runs::live_of(view, id);
     Ok(wire::WorkerInfo {
         leases: leases.into_iter().map(|lease| lease_info(view, lease)).collect(),
         ..worker_info(view, record, true)
@@ -275,7 +275,7 @@ fn attestation_info(attested: Attested, whole: bool) -> wire::AttestationInfo {
     let statement = Statement::decode(attested.statement.clone()).unwrap_or_default();
     let hex = |bytes: &[u8]| Digest::from_slice(bytes).map_or_else(String::new, |digest| digest.to_string());
     let kept = |bytes: bytes::Bytes| if whole { bytes } else { bytes::Bytes::new() };
-    let capability = |claimed: palyra_state::fleet::ClaimedCapability| wire::ClaimedCapability {
+    let capability = |claimed: palyra_state::workers::ClaimedCapability| wire::ClaimedCapability {
         name: claimed.name,
         authority: claimed.authority,
     };

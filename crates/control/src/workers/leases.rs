@@ -1,7 +1,7 @@
 //! Leases, for operators: look, and revoke.
 
 use palyra_proto::run::v1 as wire;
-use palyra_state::leases::{self as records, Cleanup, Lease, RevokeLease};
+use palyra_state::runs::{self as records, Cleanup, Lease, RevokeLease};
 use palyra_state::{Code, Id, Read, Reject, tables};
 
 use crate::base::caller::Caller;

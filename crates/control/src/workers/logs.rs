@@ -10,7 +10,7 @@ use std::time::Duration;
 use palyra_platform as platform;
 use palyra_proto::run::v1 as wire;
 use palyra_state::Id;
-use palyra_state::leases::{self, Run};
+use palyra_state::runs::{self, Run};
 
 use super::delivery::own_lease;
 use super::runs::{run_of, whole_run};
@@ -105,13 +105,13 @@ impl Control {
 
     /// The replica that holds the session of the worker that has, or had, a run.
     fn holder(&self, run: &Run) -> Option<u64> {
-        let lease = leases::lease(&self.replica().view(), run.lease_id?)?;
+        let lease = runs::lease(&self.replica().view(), run.lease_id?)?;
         (lease.replica_id != 0).then_some(lease.replica_id)
     }
 
     async fn run_moves(&self, id: Id, seen: &Run, wait: Duration) -> Result<(), Error> {
         let look = || {
-            let now = leases::run(&self.replica().view(), id);
+            let now = runs::run(&self.replica().view(), id);
             let moved = now.is_none_or(|now| now.state != seen.state || now.fence != seen.fence);
             ((), moved)
         };
@@ -129,7 +129,7 @@ impl Control {
             let progress = piece.progress.as_ref();
             progress.map(|progress| (progress.percent, progress.message.clone()))
         };
-        let stand = || leases::run(&self.replica().view(), id).map(|run| (run.state, run.fence));
+        let stand = || runs::run(&self.replica().view(), id).map(|run| (run.state, run.fence));
         let (before, stood) = (word(&self.workers().outputs.after(id, after)), stand());
         let look = || {
             let piece = self.workers().outputs.after(id, after);

@@ -1,7 +1,7 @@
 //! What workers are held to, for operators: look, and change with the difference shown.
 
 use palyra_proto::worker::v1 as wire;
-use palyra_state::fleet::{self as records, Change, Evidence, Policy, TrustedCapability, TrustedKey};
+use palyra_state::workers::{self as records, Change, Evidence, Policy, TrustedCapability, TrustedKey};
 use palyra_state::{Code, Digest, Reject, Reply};
 
 use crate::base::caller::Caller;

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use palyra_platform as platform;
-use palyra_state::leases::{LeaseRef, Renew};
 use palyra_state::reply::Renewal;
+use palyra_state::runs::{LeaseRef, Renew};
 use palyra_state::{Id, Reply, limits};
 
 use super::delivery::own_lease;
@@ -161,7 +161,7 @@ impl Control {
     /// Planted: what the answer would be if the entry were applied now.
     fn as_if_renewed(&self, lease_id: Id) -> Renewal {
         let view = self.replica().view();
-        let ttl = palyra_state::leases::lease(&view, lease_id).map_or(0, |known| known.ttl);
+        let ttl = palyra_state::runs::lease(&view, lease_id).map_or(0, |known| known.ttl);
         Renewal {
             lease_id,
             deadline_at: self.now_ms(&view) + ttl,

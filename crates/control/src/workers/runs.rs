@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use palyra_proto::run::v1 as wire;
 use palyra_state::dispatch::Effect;
-use palyra_state::fleet::Evidence;
-use palyra_state::leases::{self, Attempt, CancelRun, PutArtifact, Run, RunState, StartRun, Waits};
+use palyra_state::runs::{self, Attempt, CancelRun, PutArtifact, Run, RunState, StartRun, Waits};
+use palyra_state::workers::Evidence;
 use palyra_state::{Code, Id, Read, Reject, Reply, limits, tables};
 
 use super::delivery::piece;
@@ -58,7 +58,7 @@ pub(crate) fn start_of(request: wire::StartRequest, run_id: Id) -> Result<StartR
         timeout_ms: request.timeout_ms,
         min_evidence: min_evidence as i32,
         labels: request.labels,
-        verdict: None,
+        policy_decision: None,
     })
 }
 
@@ -187,7 +187,7 @@ impl Control {
         let (view, info) = self.read(request.read).await?;
         // Runs that had an earlier attempt on the worker are listed too.
         query.ids = selector::node_if_named(&view, &request.worker_id)?.map(|worker| {
-            let runs = leases::runs_of_worker(&view, worker, limits::RUNS_ENDED as usize);
+            let runs = runs::runs_of_worker(&view, worker, limits::RUNS_ENDED as usize);
             runs.iter().map(|run| run.id).collect()
         });
         let mut found = self.search(&view, query).await;
@@ -224,7 +224,7 @@ impl Control {
         let wait = bounded_wait(request.wait_ms.into(), Duration::ZERO, DISPATCH_WAIT_MAX);
         let seen = self.waiters().until(id, wait, || {
             let view = self.replica().view();
-            let over = leases::run(&view, id).is_none_or(|run| moved(run.state()));
+            let over = runs::run(&view, id).is_none_or(|run| moved(run.state()));
             (view, over || self.check_fresh().is_err())
         });
         let view = seen.await?;
@@ -263,7 +263,7 @@ impl Control {
     /// The run that a selector names. What is no full id, or is not known here, is looked up in a linearizable
     /// view.
     pub(super) async fn find_run(&self, id: &str) -> Result<Id, Error> {
-        let known = Id::parse(id).filter(|id| leases::run(&self.replica().view(), *id).is_some());
+        let known = Id::parse(id).filter(|id| runs::run(&self.replica().view(), *id).is_some());
         if let Some(id) = known {
             return Ok(id);
         }
@@ -283,22 +283,22 @@ fn bad_state(text: &str) -> Error {
 }
 
 pub(super) fn run_of(view: &dyn Read, id: Id) -> Result<Run, Error> {
-    leases::run(view, id).ok_or_else(|| Reject::new(Code::NoSuchRun, [&id]).into())
+    runs::run(view, id).ok_or_else(|| Reject::new(Code::NoSuchRun, [&id]).into())
 }
 
 /// A run with its parameters, result and last lines.
 pub(super) fn whole_run(view: &dyn Read, id: Id) -> Result<wire::RunInfo, Error> {
     Ok(wire::RunInfo {
-        params: leases::params(view, id).unwrap_or_default(),
-        result: leases::result(view, id).unwrap_or_default(),
-        log_tail: leases::log_tail(view, id).unwrap_or_default(),
+        params: runs::params(view, id).unwrap_or_default(),
+        result: runs::result(view, id).unwrap_or_default(),
+        log_tail: runs::log_tail(view, id).unwrap_or_default(),
         ..run_info(view, run_of(view, id)?)
     })
 }
 
 /// The part of a run that says what it waits for.
 fn wait_info(view: &dyn Read, record: &Run) -> wire::RunInfo {
-    let waits = leases::waits_for(view, record);
+    let waits = runs::waits_for(view, record);
     let (mut missing, mut fence_past_at) = (Vec::new(), 0);
     let waits_for = match waits {
         Waits::Nothing => String::new(),

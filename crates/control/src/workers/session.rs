@@ -8,8 +8,8 @@
 use std::sync::Arc;
 
 use palyra_state::dispatch::Failure;
-use palyra_state::leases::{self, Held, HeldState, Outcome};
-use palyra_state::{Code, Digest, Id, Reject, Reply, fleet, limits};
+use palyra_state::runs::{self, Held, HeldState, Outcome};
+use palyra_state::{Code, Digest, Id, Reject, Reply, limits, workers};
 
 use crate::base::caller::Caller;
 use crate::base::error::worker::WorkerRefusal;
@@ -160,7 +160,7 @@ impl Control {
                 public_key,
                 signature,
             } => {
-                let attest = fleet::Attest {
+                let attest = workers::Attest {
                     worker_id: entry.device_id,
                     epoch: entry.epoch(),
                     statement,
@@ -173,7 +173,7 @@ impl Control {
             Statement::Accept(lease) => {
                 let (lease_id, fence) = (parse_id("lease_id", &lease.id)?, lease.fence);
                 let epoch = entry.epoch();
-                let accept = leases::Accept {
+                let accept = runs::Accept {
                     lease_id,
                     fence,
                     epoch,
@@ -226,7 +226,7 @@ impl Control {
             return Err(Error::invalid("held", cause, next));
         }
         let held: Result<Vec<Held>, Error> = held.into_iter().map(held_lease).collect();
-        let reconcile = leases::Reconcile {
+        let reconcile = runs::Reconcile {
             worker_id: entry.device_id,
             epoch: entry.epoch(),
             held: held?,
@@ -262,7 +262,7 @@ impl Control {
         caller: &Caller,
         entry: &Arc<Entry>,
         (id, request_id): (Id, &str),
-        attest: fleet::Attest,
+        attest: workers::Attest,
     ) -> Result<Option<ToWorker>, Error> {
         // What is asked from now on is another statement.
         entry.worker.lock().shown = None;
@@ -300,11 +300,11 @@ impl Control {
         digest: &[u8],
         (size, offset): (u64, u64),
         chunk: bytes::Bytes,
-    ) -> Result<leases::PutArtifact, Error> {
+    ) -> Result<runs::PutArtifact, Error> {
         let lease_id = parse_id("lease_id", &lease.id)?;
-        let found = leases::lease(&self.replica().view(), lease_id)
+        let found = runs::lease(&self.replica().view(), lease_id)
             .ok_or_else(|| Reject::new(Code::NoSuchLease, [&lease_id]))?;
-        Ok(leases::PutArtifact {
+        Ok(runs::PutArtifact {
             run_id: found.run_id,
             digest: digest_of(digest)?,
             size,
@@ -362,7 +362,7 @@ fn held_lease(held: HeldLease) -> Result<Held, Error> {
     })
 }
 
-fn finish(lease: &LeaseName, finished: Finished) -> Result<leases::Finish, Error> {
+fn finish(lease: &LeaseName, finished: Finished) -> Result<runs::Finish, Error> {
     let outcome = Outcome::parse(&finished.outcome).ok_or_else(|| {
         let shown: String = finished.outcome.chars().take(32).collect();
         Error::invalid(
@@ -378,7 +378,7 @@ fn finish(lease: &LeaseName, finished: Finished) -> Result<leases::Finish, Error
         code: finished.error_code,
         message: finished.error_message,
     });
-    Ok(leases::Finish {
+    Ok(runs::Finish {
         lease_id: parse_id("lease_id", &lease.id)?,
         fence: lease.fence,
         outcome: outcome as i32,
@@ -397,8 +397,8 @@ fn violation(
     lease: &LeaseName,
     kind: String,
     message: String,
-) -> Result<fleet::Violate, Error> {
-    Ok(fleet::Violate {
+) -> Result<workers::Violate, Error> {
+    Ok(workers::Violate {
         worker_id,
         lease_id: parse_id("lease_id", &lease.id)?,
         fence: lease.fence,
@@ -407,8 +407,8 @@ fn violation(
     })
 }
 
-fn clean(lease: &LeaseName, cleaned: CleanedUp) -> Result<leases::Cleaned, Error> {
-    Ok(leases::Cleaned {
+fn clean(lease: &LeaseName, cleaned: CleanedUp) -> Result<runs::Cleaned, Error> {
+    Ok(runs::Cleaned {
         lease_id: parse_id("lease_id", &lease.id)?,
         fence: lease.fence,
         ok: cleaned.ok,

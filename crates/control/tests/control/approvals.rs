@@ -36,7 +36,7 @@ fn ask(tool: &str) -> CreateGrantRequest {
     }
 }
 
-fn verdict(id: &str, decision: &str) -> DecideRequest {
+fn policy_decision(id: &str, decision: &str) -> DecideRequest {
     DecideRequest {
         id: id.to_owned(),
         decision: decision.to_owned(),
@@ -84,13 +84,15 @@ async fn who_waits_hears_of_the_decision_of_another() {
                 .await
         })
     };
-    let own = control.decide_approval(&anna, verdict(&id, "allow")).await;
+    let own = control
+        .decide_approval(&anna, policy_decision(&id, "allow"))
+        .await;
     assert_eq!(code(&own.unwrap_err()), Some(Code::FourEyes));
     // By the beginning of its id, as people name it, and twice under one request id.
     let decide = DecideRequest {
         request_id: crate::support::fresh_id().to_string(),
         scope: "timeboxed".to_owned(),
-        ..verdict(&id[..20], "allow")
+        ..policy_decision(&id[..20], "allow")
     };
     let decided = control
         .decide_approval(&bob, decide.clone())
@@ -161,7 +163,9 @@ async fn what_nobody_decides_ends_by_itself() {
         .grant
         .unwrap();
     assert_eq!(grant.state, GrantState::Expired.as_str());
-    let late = control.decide_approval(&root, verdict(&id, "allow")).await;
+    let late = control
+        .decide_approval(&root, policy_decision(&id, "allow"))
+        .await;
     let late = code(&late.unwrap_err());
     assert!(
         matches!(late, Some(Code::ApprovalExpired | Code::ApprovalDecided)),
@@ -182,7 +186,7 @@ async fn what_a_removed_operator_had_allowed_counts_no_more() {
         .unwrap();
     let id = asked.approval_id.clone();
     control
-        .decide_approval(&bob, verdict(&id, "allow"))
+        .decide_approval(&bob, policy_decision(&id, "allow"))
         .await
         .unwrap();
     soon(control.remove_operator(
@@ -233,7 +237,7 @@ async fn a_pairing_is_decided_as_an_approval() {
     assert!(page[0].prompt.as_ref().unwrap().summary.contains(&accepted.sas));
     let id = page[0].id.clone();
     let own = control
-        .decide_approval(&cluster.operator(), verdict(&id, "allow"))
+        .decide_approval(&cluster.operator(), policy_decision(&id, "allow"))
         .await;
     assert_eq!(
         code(&own.unwrap_err()),
@@ -243,19 +247,19 @@ async fn a_pairing_is_decided_as_an_approval() {
     let bob = operator(&cluster, "bob").await;
     let wide = DecideRequest {
         scope: "timeboxed".to_owned(),
-        ..verdict(&id, "allow")
+        ..policy_decision(&id, "allow")
     };
     let wide = control.decide_approval(&bob, wide).await;
     assert!(matches!(wide.unwrap_err(), Error::Invalid { field: "scope", .. }));
     let wrong = DecideRequest {
         sas: "000 000 0".to_owned(),
-        ..verdict(&id, "allow")
+        ..policy_decision(&id, "allow")
     };
     let wrong = control.decide_approval(&bob, wrong).await;
     assert_eq!(code(&wrong.unwrap_err()), Some(Code::SasMismatch));
     let right = DecideRequest {
         sas: accepted.sas.clone(),
-        ..verdict(&id, "allow")
+        ..policy_decision(&id, "allow")
     };
     let decided = control
         .decide_approval(&bob, right)

@@ -13,9 +13,9 @@ use palyra_proto::worker::v1::{
 use palyra_replica::Replica;
 use palyra_state::access::Role;
 use palyra_state::approvals::{CreateGrant, Decide, Risk, Scope};
-use palyra_state::fleet::{self, Evidence};
-use palyra_state::leases::{self, Lease};
 use palyra_state::reply::MustEnd;
+use palyra_state::runs::{self, Lease};
+use palyra_state::workers::{self, Evidence};
 use palyra_state::{Actor, Command, Digest, Envelope, Fingerprint, Id, Reply};
 use prost::Message as _;
 
@@ -137,8 +137,8 @@ impl Cluster {
 
     pub(crate) fn lease_of(&self, run: &RunInfo) -> Lease {
         let view = self.replica.view();
-        let id = leases::run(&view, id_of(&run.id)).and_then(|run| run.lease_id);
-        leases::lease(&view, id.unwrap()).unwrap()
+        let id = runs::run(&view, id_of(&run.id)).and_then(|run| run.lease_id);
+        runs::lease(&view, id.unwrap()).unwrap()
     }
 }
 
@@ -256,8 +256,8 @@ impl Hand {
     }
 
     /// What it says of itself over a challenge.
-    pub(crate) fn statement(&self, challenge: &Challenge, slots: u32) -> fleet::Statement {
-        fleet::Statement {
+    pub(crate) fn statement(&self, challenge: &Challenge, slots: u32) -> workers::Statement {
+        workers::Statement {
             cluster_id: challenge.cluster_id.to_bytes().to_vec().into(),
             worker_id: self.id().to_bytes().to_vec().into(),
             nonce: bytes(challenge.nonce),
@@ -265,7 +265,7 @@ impl Hand {
             build: bytes(digest("build")),
             artifact: bytes(digest("artifact")),
             evidence: Evidence::SelfReported as u32,
-            capabilities: vec![fleet::ClaimedCapability {
+            capabilities: vec![workers::ClaimedCapability {
                 name: TOOL.to_owned(),
                 authority: AUTHORITY.to_owned(),
             }],
@@ -274,11 +274,11 @@ impl Hand {
             issued_at: challenge.now_ms,
             expires_at: challenge.now_ms + challenge.max_life_ms,
             slots,
-            ..fleet::Statement::default()
+            ..workers::Statement::default()
         }
     }
 
-    pub(crate) fn signed(&self, statement: &fleet::Statement) -> Statement {
+    pub(crate) fn signed(&self, statement: &workers::Statement) -> Statement {
         let encoded = statement.encode_to_vec();
         Statement::Attest {
             signature: sign_statement(&self.machine.key, &encoded).unwrap().into(),

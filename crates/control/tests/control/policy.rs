@@ -6,7 +6,7 @@ use palyra_proto::dispatch::v1::InvokeRequest;
 use palyra_proto::policy::v1 as wire;
 use palyra_proto::run::v1::StartRequest;
 use palyra_state::access::{Role, TokenKind};
-use palyra_state::{Code, Id, leases, policy};
+use palyra_state::{Code, Id, policy, runs};
 
 use crate::hands::{self, Hand, TOOL};
 use crate::levels::upgrade;
@@ -179,7 +179,7 @@ async fn runs_go_only_to_workers_that_the_newest_policy_permits() {
     let newcomer = Hand::ready(&cluster, "ours-2", 1).await;
     assert_eq!(newcomer.offered().await.run_id, runs[1]);
     assert_eq!(
-        leases::run(&cluster.replica.view(), runs[2]).unwrap().worker_id,
+        runs::run(&cluster.replica.view(), runs[2]).unwrap().worker_id,
         None
     );
 

@@ -90,7 +90,7 @@ async fn fire(cluster: &Cluster, name: &str) -> Option<Id> {
         ..Firing::default()
     };
     let command = Fire {
-        civil_at: it.next_at,
+        wall_ms: it.next_at,
         firings: vec![firing],
     };
     propose(&cluster.replica, Actor::System, command).await;

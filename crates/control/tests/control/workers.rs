@@ -10,8 +10,8 @@ use palyra_proto::run::v1::{
     GetArtifactRequest, GetRunRequest, PutArtifactRequest, RunLogsRequest, StartRequest, WaitRunRequest,
 };
 use palyra_proto::worker::v1::{SetPolicyRequest, WorkerRequest};
-use palyra_state::fleet::{self, Lifecycle};
-use palyra_state::leases::{self, LeaseState, RunState};
+use palyra_state::runs::{self, LeaseState, RunState};
+use palyra_state::workers::{self, Lifecycle};
 use palyra_state::{Id, Read};
 
 use crate::hands::{Hand, cleaned, finish, held, policy};
@@ -19,7 +19,7 @@ use crate::requests::{VIEWER, id_of, origin, request};
 use crate::support::{Cluster, quick, soon, until};
 
 fn lifecycle(view: &dyn Read, id: Id) -> Lifecycle {
-    fleet::worker(view, id).unwrap().lifecycle()
+    workers::worker(view, id).unwrap().lifecycle()
 }
 
 async fn run_ends(control: &Control, id: Id) -> RunState {
@@ -78,7 +78,7 @@ async fn from_report_to_cleanup() {
         RunState::Succeeded
     );
     let view = cluster.replica.view();
-    let ended = leases::lease(&view, Id::parse(&lease.id).unwrap()).unwrap();
+    let ended = runs::lease(&view, Id::parse(&lease.id).unwrap()).unwrap();
     assert_eq!(ended.state(), LeaseState::Ended);
     assert_eq!(lifecycle(&view, hand.id()), Lifecycle::Available);
     let seen = cluster
@@ -199,14 +199,14 @@ async fn files_go_in_and_out_in_pieces() {
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
     let input: Vec<u8> = (0..300_000u32).map(|at| at as u8).collect();
-    let entry = |path: &str, bytes: &[u8]| leases::ManifestEntry {
+    let entry = |path: &str, bytes: &[u8]| runs::ManifestEntry {
         path: path.to_owned(),
         digest: palyra_state::Digest::of(bytes),
         size: bytes.len() as u64,
         stored: true,
         executable: false,
     };
-    let inputs = leases::Manifest {
+    let inputs = runs::Manifest {
         entries: vec![entry("in.bin", &input)],
     };
     let digest: Bytes = inputs.entries[0].digest.to_bytes().to_vec().into();
@@ -276,7 +276,7 @@ async fn files_go_in_and_out_in_pieces() {
     let Statement::Finish(lease, mut finished) = finish(&lease) else {
         panic!("no finish")
     };
-    finished.outputs = Some(leases::Manifest {
+    finished.outputs = Some(runs::Manifest {
         entries: vec![entry("out.json", out)],
     });
     hand.accepted(Statement::Finish(lease.clone(), finished)).await;
@@ -304,7 +304,7 @@ async fn a_silent_worker_loses_its_lease_and_gets_nothing_until_it_is_clean() {
     // It renews nothing: the leader ends the lease, not before its time.
     let id = Id::parse(&lease.id).unwrap();
     until(&cluster.replica, |view| {
-        leases::lease(view, id).is_some_and(|lease| lease.state() == LeaseState::Ended)
+        runs::lease(view, id).is_some_and(|lease| lease.state() == LeaseState::Ended)
     })
     .await;
     let ended = cluster.lease_of(&run);
@@ -452,13 +452,13 @@ async fn a_revoked_worker_is_out_and_its_leases_end() {
     .unwrap();
     assert!(soon(reading).await.unwrap(), "it was not told");
     assert!(hand.says(finish(&lease)).await.is_err());
-    let found = leases::lease(&cluster.replica.view(), Id::parse(&lease.id).unwrap()).unwrap();
+    let found = runs::lease(&cluster.replica.view(), Id::parse(&lease.id).unwrap()).unwrap();
     assert!(!found.is_live(), "{found:?}");
     // Whoever proposes in its name at a replica that has not heard of it is refused by the log.
-    let late = leases::Finish {
+    let late = runs::Finish {
         lease_id: found.id,
         fence: found.fence,
-        ..leases::Finish::default()
+        ..runs::Finish::default()
     };
     let actor = palyra_state::Actor::Node {
         device_id: hand.id(),
@@ -520,7 +520,7 @@ async fn a_change_of_leader_moves_no_deadline_and_loses_no_answer() {
     let run = one.run(StartRequest::default()).await;
     let lease = hand.takes().await;
     let id = Id::parse(&lease.id).unwrap();
-    let before = leases::lease(&two.replica.view(), id).unwrap();
+    let before = runs::lease(&two.replica.view(), id).unwrap();
     one.bus.isolate(1);
     soon(async {
         while !two.replica.leads() && !three.replica.leads() {
@@ -528,7 +528,7 @@ async fn a_change_of_leader_moves_no_deadline_and_loses_no_answer() {
         }
     })
     .await;
-    let after = leases::lease(&two.replica.view(), id).unwrap();
+    let after = runs::lease(&two.replica.view(), id).unwrap();
     assert_eq!(
         (after.deadline_at, after.fence),
         (before.deadline_at, before.fence)
@@ -582,6 +582,6 @@ async fn what_is_not_decided_is_no_refusal() {
 
 impl Cluster {
     fn lease_count(&self) -> u64 {
-        leases::totals(&self.replica.view()).live
+        runs::totals(&self.replica.view()).live
     }
 }

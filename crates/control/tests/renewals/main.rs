@@ -22,8 +22,8 @@ use std::time::Duration;
 use futures::future::{BoxFuture, join_all};
 use palyra_control::{Control, FromWorker, LeaseName, Outbound, Outgoing, ToWorker};
 use palyra_platform::{self as platform, AbortHandle, Hooks, IoVerdict};
-use palyra_state::leases::{self, LeaseState, StartRun};
 use palyra_state::nodes;
+use palyra_state::runs::{self, LeaseState, StartRun};
 
 use hands::{Hand, TOOL, named, policy, propose};
 use support::{Cluster, quick, until};
@@ -149,7 +149,7 @@ async fn ten_thousand_leases() {
             join_all(chunk.iter().map(|number| start(*number))).await;
         }
     }
-    let totals = leases::totals(&one.replica.view());
+    let totals = runs::totals(&one.replica.view());
     assert_eq!(totals.live, LEASES, "{totals:?}");
     // Each has been renewed once at least when this is over.
     platform::sleep(RENEW).await;
@@ -176,7 +176,7 @@ async fn ten_thousand_leases() {
     let mut after = None;
     let mut seen = 0;
     loop {
-        let page = leases::leases(&view, after, 1_000);
+        let page = runs::leases(&view, after, 1_000);
         let Some(last) = page.last() else { break };
         after = Some(last.id);
         seen += page.len() as u64;

@@ -1,22 +1,22 @@
 //! Binds a grant to the run that its approver saw.
 //!
-//! A [`Binding`] holds one digest for each part of a [`StartRun`], so that a refusal can name the part that differs.
+//! A [`GrantScope`] holds one digest for each part of a [`StartRun`], so that a refusal can name the part that differs.
 //! The approval and the grant each keep a copy. The run itself is stored beside the approval, for display only.
 
 use prost::Message as _;
 
 use super::{Approval, Grant, Subject, policy};
 use crate::ids::{Digest, Id};
-use crate::leases::StartRun;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
+use crate::runs::StartRun;
 use crate::tables::{APPROVAL_RUNS, APPROVAL_RUNS_LARGE, TASKS, Text};
 use crate::txn::Txn;
 use crate::{cluster, limits};
 
 /// The run that a grant may start. An option that is left out and its default have the same digest.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Binding {
+pub struct GrantScope {
     /// Digest of the parameters, without the white space between JSON tokens.
     #[prost(message, required, tag = "1")]
     pub params: Digest,
@@ -51,10 +51,10 @@ pub struct RunSize {
     pub bytes: u64,
 }
 
-impl Binding {
+impl GrantScope {
     /// The binding of a run. It leaves out the lease's TTL, which the worker policy limits.
     #[must_use]
-    pub fn of(run: &StartRun) -> Binding {
+    pub fn of(run: &StartRun) -> GrantScope {
         let digest = |bytes: Vec<u8>| Digest::of(&bytes);
         let limits = run.limits.unwrap_or_default();
         let worker = StartRun {
@@ -67,13 +67,13 @@ impl Binding {
             max_attempts: run.attempts(),
             ..StartRun::default()
         };
-        Binding {
+        GrantScope {
             params: digest(compact(&run.params)),
             inputs: digest(run.inputs.clone().unwrap_or_default().encode_to_vec()),
             network: limits.network,
             scope: digest(run.scope.clone().unwrap_or_default().encode_to_vec()),
             limits: digest(
-                crate::leases::Limits {
+                crate::runs::Limits {
                     network: false,
                     ..limits
                 }
@@ -92,7 +92,7 @@ impl Binding {
     }
 
     /// The parts of `asked` that this binding does not permit.
-    fn differences(&self, asked: &Binding) -> Vec<&'static str> {
+    fn differences(&self, asked: &GrantScope) -> Vec<&'static str> {
         let parts = [
             ("parameters", self.params != asked.params),
             ("input files", self.inputs != asked.inputs),
@@ -110,8 +110,8 @@ impl Binding {
     }
 
     /// Whether a standing decision on this run covers `asked`: only the parameters and input files may differ.
-    pub(super) fn covers(&self, asked: &Binding) -> bool {
-        let relaxed = Binding {
+    pub(super) fn covers(&self, asked: &GrantScope) -> bool {
+        let relaxed = GrantScope {
             params: asked.params,
             inputs: asked.inputs,
             ..self.clone()
@@ -157,7 +157,7 @@ pub(super) fn check_run(grant: &Grant, run: &StartRun) -> Result<(), Reject> {
     let Some(bound) = &grant.binding else {
         return Ok(());
     };
-    let differences = bound.differences(&Binding::of(run));
+    let differences = bound.differences(&GrantScope::of(run));
     if differences.is_empty() {
         return Ok(());
     }
@@ -188,10 +188,10 @@ pub(super) fn bind(
     run: &StartRun,
 ) -> Result<(), Reject> {
     let (approval_id, asker) = (approval.id, approval.requested_by.as_str());
-    approval.binding = Some(Box::new(Binding::of(run)));
+    approval.binding = Some(Box::new(GrantScope::of(run)));
     approval.prompt.summary = super::summary::bound_summary(origin, run, approval_id);
     let run = StartRun {
-        verdict: None,
+        policy_decision: None,
         ..run.clone()
     };
     let bytes = run.encoded_len() as u64;

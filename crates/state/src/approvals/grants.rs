@@ -1,6 +1,6 @@
 //! Grants: asked for, used once, taken back.
 
-use super::binding::{self, Binding, is_forbidden, task_of_session};
+use super::binding::{self, GrantScope, is_forbidden, task_of_session};
 use super::store::{count_live, forget, is_live, live_of, put_approval, put_grant, standing_of};
 use super::{
     Approval, ApprovalState, CreateGrant, Grant, GrantState, RevokeGrant, Subject, approval, decide, grant,
@@ -8,11 +8,11 @@ use super::{
 };
 use crate::actor::Actor;
 use crate::ids::Id;
-use crate::leases::StartRun;
 use crate::reject::{Code, Reject};
 use crate::reply::{GrantCreated, Reply};
+use crate::runs::StartRun;
 use crate::txn::Txn;
-use crate::{check, leases, limits, vault};
+use crate::{check, limits, runs, vault};
 
 /// A grant by hand must not use the decisions that were made for the runs of a task.
 pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
@@ -24,7 +24,7 @@ pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result
             return Err(check::invalid("the run", &"its id or tool is not the grant's"));
         }
         // Nobody is asked to approve a run that could not start.
-        Some(run) => leases::check_start(txn, run)?,
+        Some(run) => runs::check_start(txn, run)?,
         None if policy(txn).forbid_unbound() => return Err(Reject::new(Code::GrantUnbound, [&command.tool])),
         None => {}
     }
@@ -67,7 +67,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, 
         created_at: txn.now,
         expires_at: txn.now + ttl,
         secrets: vault::usages_of_tool(txn, &command.tool),
-        binding: command.run.as_deref().map(|run| Box::new(Binding::of(run))),
+        binding: command.run.as_deref().map(|run| Box::new(GrantScope::of(run))),
         ..Grant::default()
     };
     let asker = txn.actor.to_string();
@@ -130,7 +130,7 @@ fn check_run(txn: &mut Txn<'_>, run_id: Id) -> Result<(), Reject> {
             [&run_id, &grant_id, &state.as_str()],
         ))
     };
-    if let Some(run) = leases::run(txn, run_id) {
+    if let Some(run) = runs::run(txn, run_id) {
         return taken(run.grant_id, GrantState::Used);
     }
     let Some(known) = grant_of_run(txn, run_id) else {
@@ -341,7 +341,7 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, command: &RevokeGrant) -> Result<Reply, 
         GrantState::Active | GrantState::Used => end(txn, found, GrantState::Revoked, &command.reason),
     }
     if command.cancel_run && was_used {
-        leases::cancel_by_grant(txn, run_id, &command.reason);
+        runs::cancel_by_grant(txn, run_id, &command.reason);
     }
     Ok(Reply::done())
 }

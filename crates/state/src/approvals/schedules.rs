@@ -8,9 +8,9 @@ use super::{
     decide, grants, policy,
 };
 use crate::ids::Id;
-use crate::leases::StartRun;
 use crate::read::Read;
 use crate::reject::{Code, Reject};
+use crate::runs::StartRun;
 use crate::schedules::Schedule;
 use crate::txn::Txn;
 use crate::{check, cluster, limits, vault};

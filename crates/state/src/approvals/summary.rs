@@ -2,7 +2,7 @@
 
 use super::binding::compact;
 use crate::ids::Id;
-use crate::leases::{Limits, Scope, StartRun};
+use crate::runs::{Limits, Scope, StartRun};
 use crate::{check, limits};
 
 /// Everything that a grant binds, as names and values. The long values come last, so that a cut hides the least.

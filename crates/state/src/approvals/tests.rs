@@ -102,8 +102,8 @@ fn ended(txn: &mut Txn<'_>, state: GrantState) {
     });
 }
 
-fn resize() -> crate::leases::StartRun {
-    crate::leases::StartRun {
+fn resize() -> crate::runs::StartRun {
+    crate::runs::StartRun {
         run_id: id(2),
         tool: "resize".to_owned(),
         ..Default::default()

@@ -21,7 +21,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
 use crate::{
-    Command, access, approvals, ca, check, cluster, dispatch, journal, leases, meta, pairing, tables, vault,
+    Command, access, approvals, ca, check, cluster, dispatch, journal, meta, pairing, runs, tables, vault,
 };
 
 /// No cluster keeps up so many log entries or leases a millisecond over its life. Indexes stay below 2^53, which JSON
@@ -126,7 +126,7 @@ pub fn restore(
         ("state_hash", meta.state_hash.to_string()),
     ];
     meta.clock = meta.clock.max(at_ms);
-    let reached = last.index.max(leases::totals(base).last_fence);
+    let reached = last.index.max(runs::totals(base).last_fence);
     meta.index = (reached + JUMP).max(JUMP + (meta.clock - born.created_at) * ENTRIES_PER_MS);
     meta.term = last.term + 1;
 
@@ -276,13 +276,13 @@ fn end_single_uses(txn: &mut Txn<'_>) -> Result<(), Reject> {
         }
     }
     // Queued runs go first, or the end of a lease would start one.
-    let queued = leases::runs_in_state(txn, leases::RunState::Queued, None, usize::MAX);
+    let queued = runs::runs_in_state(txn, runs::RunState::Queued, None, usize::MAX);
     for id in queued
         .iter()
         .map(|run| run.id)
         .chain(tables::RUNS_DUE.due(txn, u64::MAX - 1, usize::MAX))
     {
-        leases::cancel_by_grant(txn, id, REASON);
+        runs::cancel_by_grant(txn, id, REASON);
     }
     crate::schedules::on_restore(txn);
     dispatch::on_restore(txn, REASON);

@@ -65,7 +65,7 @@ fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
         super::Priority::Normal => String::new(),
         other => other.as_str().to_owned(),
     };
-    let [token, role, version, rule] = policy::audit(txn, command.verdict.as_deref());
+    let [token, role, version, rule] = policy::audit(txn, command.policy_decision.as_deref());
     txn.emit(
         "dispatch.submitted",
         id,

@@ -10,7 +10,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{PolicySet, Reply};
 use crate::tables::{EGRESS_POLICY, EGRESS_PROXIES};
 use crate::txn::Txn;
-use crate::{check, fleet, leases, limits, vault};
+use crate::{check, limits, runs, vault, workers};
 
 /// Each attestation of a worker reads all proxies.
 const PROXIES: usize = 32;
@@ -99,7 +99,7 @@ fn trust(txn: &mut Txn<'_>, command: &TrustProxy) -> Result<(), Reject> {
     if !check::is_short_name(&name) {
         return bad_name("is not of lower-case letters, digits, dots and dashes");
     }
-    let has_key = fleet::policy(txn).is_some_and(|policy| policy.proxy(&name).is_some());
+    let has_key = workers::policy(txn).is_some_and(|policy| policy.proxy(&name).is_some());
     if has_key || others.iter().any(|other| other.name == name) {
         return bad_name("is that of another proxy");
     }
@@ -133,7 +133,7 @@ fn trust(txn: &mut Txn<'_>, command: &TrustProxy) -> Result<(), Reject> {
 }
 
 fn check_no_worker(txn: &Txn<'_>, device_id: Id) -> Result<(), Reject> {
-    match fleet::worker(txn, device_id) {
+    match workers::worker(txn, device_id) {
         Some(_) => Err(check::invalid(
             "the proxy",
             &"it is a worker, and no secret may reach a worker",
@@ -159,7 +159,7 @@ fn attest(txn: &mut Txn<'_>, command: &AttestProxy) -> Result<(), Reject> {
         &command.build.to_bytes(),
         &command.address,
     );
-    if !fleet::verifies(
+    if !workers::verifies(
         &command.public_key,
         ATTESTATION_LABEL,
         &signed,
@@ -198,16 +198,16 @@ fn printable(text: &str) -> String {
 
 fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
     let (before, run) = command.claim.check_report(txn, txn.now)?;
-    let is_free = fleet::worker(txn, before.worker_id).is_some_and(|worker| worker.quarantine.is_none());
+    let is_free = workers::worker(txn, before.worker_id).is_some_and(|worker| worker.quarantine.is_none());
     // A lease that was ended by a quarantine must not bring it back after an operator has lifted it.
-    let is_late = is_free && before.end_reason() != leases::EndReason::Quarantined;
+    let is_late = is_free && before.end_reason() != runs::EndReason::Quarantined;
     let quarantines = command.counts && (before.is_live() || is_late);
     if !quarantines && before.refusals >= REFUSALS {
         return Ok(());
     }
     let mut lease = before.clone();
     lease.refusals += 1;
-    leases::put_lease(txn, Some(&before), &lease);
+    runs::put_lease(txn, Some(&before), &lease);
     let [scheme, host, code, rule] =
         [&command.scheme, &command.host, &command.code, &command.rule].map(|text| printable(text));
     let cause = printable(&command.cause);
@@ -234,10 +234,10 @@ fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
             message: format!("{message}; see `palyra egress log`"),
         };
         // Another attempt would quarantine the next worker too.
-        leases::fail(txn, &lease, &run, failure);
+        runs::fail(txn, &lease, &run, failure);
     }
     if quarantines {
-        fleet::hold_back(txn, lease.worker_id, QUARANTINE_CAUSE, &message, Some(lease.id));
+        workers::hold_back(txn, lease.worker_id, QUARANTINE_CAUSE, &message, Some(lease.id));
     }
     Ok(())
 }
@@ -251,7 +251,7 @@ fn use_secret(txn: &mut Txn<'_>, command: &UseSecret) -> Result<(), Reject> {
     let mut lease = before.clone();
     lease.secrets_used.insert(0, command.entry());
     lease.secrets_used.truncate(USES);
-    leases::put_lease(txn, Some(&before), &lease);
+    runs::put_lease(txn, Some(&before), &lease);
     vault::note_use(txn, &command.name);
     txn.emit(
         "secret.used",

@@ -14,7 +14,7 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Reply, Revoked};
 use crate::txn::Txn;
-use crate::{check, fleet, limits, nodes, tables};
+use crate::{check, limits, nodes, tables, workers};
 
 /// A device that was removed.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -109,7 +109,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, command: &RemoveDevice) -> Result<Reply,
     txn.delete(&tables::DEVICES, id);
     rename(txn, id, &known.name, "");
     nodes::forget(txn, id);
-    fleet::forget(txn, id);
+    workers::forget(txn, id);
     Ok(answer(known.revoked_index, false, cancelled))
 }
 

@@ -14,7 +14,7 @@ use crate::reply::{Reply, Revoked};
 use crate::rights::{self, Loss};
 use crate::tables;
 use crate::txn::Txn;
-use crate::{ca, check, cluster, dispatch, fleet, limits, nodes, pairing};
+use crate::{ca, check, cluster, dispatch, limits, nodes, pairing, workers};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -167,7 +167,7 @@ fn rename_device(txn: &mut Txn<'_>, command: &RenameDevice) -> Result<Reply, Rej
         [("before", before), ("name", name.to_owned())],
     );
     // A worker that gets an earlier name back has its earlier permits again.
-    crate::leases::fill(txn, id);
+    crate::runs::fill(txn, id);
     Ok(Reply::done())
 }
 
@@ -402,7 +402,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, device: &mut Device, reason: &str) -> u3
         ],
     );
     nodes::close_session(txn, id, "revoked");
-    fleet::on_revoked(txn, id);
+    workers::on_revoked(txn, id);
     let cancelled = dispatch::cancel_all(txn, id, "revoked");
     pairing::end_pending(txn, id, "the device was revoked");
     cancelled

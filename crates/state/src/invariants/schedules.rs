@@ -2,7 +2,7 @@
 
 use super::{Findings, all, keys};
 use crate::read::Read;
-use crate::{dispatch, leases, tables};
+use crate::{dispatch, runs, tables};
 
 pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     let (mut listed, mut active) = (0, 0);
@@ -15,7 +15,7 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
         );
         let is_open = |id| {
             dispatch::dispatch(r, id).is_some_and(|job| !job.state().is_terminal())
-                || leases::run(r, id).is_some_and(|run| !run.state().is_terminal())
+                || runs::run(r, id).is_some_and(|run| !run.state().is_terminal())
         };
         findings.expect(
             "a schedule waits for no work that has ended",

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::{Findings, all, keys};
 use crate::apply::Applied;
-use crate::fleet::{self, Lifecycle, Totals, Worker, lifecycle};
 use crate::read::Read;
 use crate::tables::{self, Text};
+use crate::workers::{self, Lifecycle, Totals, Worker, lifecycle};
 use crate::{identity, limits, meta, nodes};
 
 /// Keys that an index should have.
@@ -45,7 +45,7 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
             format!("{table}: {} rows instead of {}", is.len(), should.len())
         });
     }
-    let sums = fleet::totals(r);
+    let sums = workers::totals(r);
     let counted = if sums.by_lifecycle.is_empty() && workers.is_empty() {
         Totals::default()
     } else {
@@ -57,7 +57,7 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
         workers.len() as u64 <= limits::WORKERS,
         || workers.len().to_string(),
     );
-    if fleet::policy(r).is_none() {
+    if workers::policy(r).is_none() {
         let admitted = workers.iter().any(|worker| checked(worker) != 0);
         findings.expect("without a policy nobody is admitted", !admitted, String::new);
     }
@@ -72,7 +72,7 @@ fn checked(worker: &Worker) -> u64 {
 
 fn check_one(r: &dyn Read, worker: &Worker, findings: &mut Findings) {
     let name = worker.id.to_string();
-    let (clock, policy) = (meta::clock(r), fleet::policy(r));
+    let (clock, policy) = (meta::clock(r), workers::policy(r));
     let version = policy.as_ref().map_or(0, |policy| policy.version);
     let (state, _) = lifecycle::of(worker, clock, version);
     // Time and a new policy change what a record comes to without writing it: then it waits for `Lapse` or
@@ -88,7 +88,7 @@ fn check_one(r: &dyn Read, worker: &Worker, findings: &mut Findings) {
         "who waits for time is due",
         &name,
         worker.due_at,
-        fleet::due_at(worker),
+        workers::due_at(worker),
     );
     if let Some(node) = nodes::node(r, worker.id) {
         findings.equal(
@@ -144,14 +144,14 @@ impl Expected {
                 .insert(tables::WORKERS_CHECKED.key((checked(worker), id))[1..].to_vec());
             self.totals.admitted += 1;
         }
-        if let (Some(place), Some(attested)) = (fleet::ready_place(worker), &worker.attested) {
+        if let (Some(place), Some(attested)) = (workers::ready_place(worker), &worker.attested) {
             for tool in &attested.tools {
                 self.ready
                     .insert(tables::WORKERS_READY.key((Text(tool), place))[1..].to_vec());
             }
         }
         self.totals.by_lifecycle[worker.lifecycle() as usize] += 1;
-        self.totals.slots += fleet::slots_of(worker);
+        self.totals.slots += workers::slots_of(worker);
         self.totals.slots_used += u64::from(worker.slots_used);
     }
 }
@@ -160,7 +160,7 @@ impl Expected {
 /// statement that somebody asked for; a nonce that was open is closed or stays.
 pub(super) fn check_step(before: &dyn Read, after: &dyn Read, applied: &Applied, findings: &mut Findings) {
     for old in all(before, &tables::WORKERS) {
-        let Some(new) = fleet::worker(after, old.id) else {
+        let Some(new) = workers::worker(after, old.id) else {
             let barred = identity::device(after, old.id).is_none();
             // Leases of a device that was removed run out by themselves.
             let forgettable = barred || (old.slots_used == 0 && old.lifecycle() == Lifecycle::Offline);

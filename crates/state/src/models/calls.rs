@@ -22,23 +22,23 @@ struct Account {
 }
 
 impl Account {
-    fn open(r: &dyn Read, budget: Budget, holder: &str, civil_at: u64) -> Account {
+    fn open(r: &dyn Read, budget: Budget, holder: &str, wall_ms: u64) -> Account {
         let stored = BUDGET_USAGE.get(r, (Text(&budget.name), holder));
         let usage = Usage {
             holder: holder.to_owned(),
             ..stored.unwrap_or_default()
         }
-        .at(budget.window(), civil_at);
+        .at(budget.window(), wall_ms);
         Account { budget, usage }
     }
 
     /// The accounts of a call, without those whose budget was removed or counts something else by now.
-    fn of(r: &dyn Read, call: &Call, civil_at: u64) -> Vec<Account> {
+    fn of(r: &dyn Read, call: &Call, wall_ms: u64) -> Vec<Account> {
         let open = |charge: &Charge| {
             let budget = BUDGETS
                 .get(r, charge.budget.as_str())
                 .filter(|budget| budget.serial == charge.serial)?;
-            Some(Account::open(r, budget, &charge.holder, civil_at))
+            Some(Account::open(r, budget, &charge.holder, wall_ms))
         };
         call.charges.iter().filter_map(open).collect()
     }
@@ -96,9 +96,9 @@ impl Account {
 
 /// Why an open call cannot hold so many tokens in all.
 #[must_use]
-pub fn shortage(r: &dyn Read, call_id: Id, tokens: u32, civil_at: u64) -> Option<Reject> {
+pub fn shortage(r: &dyn Read, call_id: Id, tokens: u32, wall_ms: u64) -> Option<Reject> {
     let call = MODEL_CALLS.get(r, call_id)?;
-    Account::of(r, &call, civil_at)
+    Account::of(r, &call, wall_ms)
         .into_iter()
         .find_map(|mut account| {
             account.budget.requests = None;
@@ -174,7 +174,7 @@ pub(super) fn reserve(txn: &mut Txn<'_>, command: &Reserve) -> Result<Reply, Rej
         } else {
             ""
         };
-        Account::open(txn, budget, holder, command.civil_at)
+        Account::open(txn, budget, holder, command.wall_ms)
     };
     let mut accounts: Vec<_> = budgets(txn).into_iter().filter(applies).map(open).collect();
     // A lasting refusal comes first, so that the client does not wait for a passing one in vain.
@@ -200,7 +200,7 @@ pub(super) fn extend(txn: &mut Txn<'_>, command: &Extend) -> Reply {
         return Reply::Counted(Counted { count: 0 });
     };
     txn.delete(&MODEL_CALLS_DUE, (call.deadline_at, call.id));
-    let accounts = Account::of(txn, &call, command.civil_at);
+    let accounts = Account::of(txn, &call, command.wall_ms);
     hold(txn, call, accounts, command.wanted)
 }
 
@@ -224,7 +224,7 @@ pub(super) fn settle(txn: &mut Txn<'_>, command: &Settle) {
     let Some(call) = MODEL_CALLS.get(txn, command.call_id) else {
         return;
     };
-    for mut account in Account::of(txn, &call, command.civil_at) {
+    for mut account in Account::of(txn, &call, command.wall_ms) {
         account.usage.reserved -= u64::from(call.reserved);
         account.usage.spent += u64::from(command.tokens);
         account.store(txn);
@@ -255,7 +255,7 @@ pub(super) fn expire(txn: &mut Txn<'_>, command: &Expire) -> Reply {
             is_estimate: true,
             provider: String::new(),
             outcome: "unknown".to_owned(),
-            civil_at: command.civil_at,
+            wall_ms: command.wall_ms,
         };
         settle(txn, &lost);
     }

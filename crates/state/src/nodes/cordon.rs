@@ -8,7 +8,7 @@ use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
-use crate::{check, fleet, leases, limits, tables};
+use crate::{check, limits, runs, tables, workers};
 
 /// The record of a cordon.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -57,7 +57,7 @@ pub(super) fn cordon(txn: &mut Txn<'_>, command: &Cordon) -> Result<Reply, Rejec
         }));
         txn.put(&tables::NODES, id, &found);
         txn.emit("node.cordoned", id, [("reason", command.reason.clone())]);
-        fleet::on_cordon(txn, id, true);
+        workers::on_cordon(txn, id, true);
     }
     Ok(Reply::done())
 }
@@ -68,8 +68,8 @@ pub(super) fn uncordon(txn: &mut Txn<'_>, command: &Uncordon) -> Result<Reply, R
     if found.cordon.take().is_some() {
         txn.put(&tables::NODES, id, &found);
         txn.emit("node.uncordoned", id, [("reason", command.reason.clone())]);
-        fleet::on_cordon(txn, id, false);
-        leases::fill(txn, id);
+        workers::on_cordon(txn, id, false);
+        runs::fill(txn, id);
     }
     Ok(Reply::done())
 }

@@ -11,7 +11,7 @@ use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::{Attached, Counted, Registered, Reply};
 use crate::txn::Txn;
-use crate::{check, cluster, dispatch, fleet, leases, limits, tables};
+use crate::{check, cluster, dispatch, limits, runs, tables, workers};
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
     match action {
@@ -83,7 +83,7 @@ fn register(txn: &mut Txn<'_>, command: &Register) -> Result<Reply, Reject> {
     );
     // More may run now, and its labels may be others.
     dispatch::fill(txn, id);
-    leases::fill(txn, id);
+    runs::fill(txn, id);
     Ok(Reply::Registered(Registered {
         generation: changed.generation,
         changed: true,
@@ -222,7 +222,7 @@ fn attach(txn: &mut Txn<'_>, command: &Attach) -> Result<Reply, Reject> {
             ("fallback", command.fallback.clone()),
         ],
     );
-    fleet::on_attach(txn, id);
+    workers::on_attach(txn, id);
     let attempts = command.held_attempts.iter().copied().chain(std::iter::repeat(0));
     let held = command.held.iter().copied().zip(attempts).collect();
     let moved = dispatch::on_attach(txn, id, &held);
@@ -392,7 +392,7 @@ fn close(txn: &mut Txn<'_>, node: &mut Node, to: NodeStatus, reason: &str, due_a
             ("status", to.as_str().to_owned()),
         ],
     );
-    fleet::on_detach(txn, id, node.last_seen_at);
+    workers::on_detach(txn, id, node.last_seen_at);
 }
 
 fn lapse(txn: &mut Txn<'_>, command: &Lapse) -> Result<Reply, Reject> {

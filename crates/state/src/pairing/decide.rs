@@ -12,7 +12,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{Approved, Reply};
 use crate::rights::{self, Kind};
 use crate::txn::Txn;
-use crate::{ca, check, fleet, limits, nodes, tables};
+use crate::{ca, check, limits, nodes, tables, workers};
 
 /// Writes a new, pending request.
 pub(super) fn insert(txn: &mut Txn<'_>, new: &Request) {
@@ -131,7 +131,7 @@ pub(super) fn approve(txn: &mut Txn<'_>, command: &Approve) -> Result<Reply, Rej
         // Whoever pairs a known device again has lost its key, or somebody else has it.
         identity::revoke_all(txn, CertificateKind::Node, &subject);
         nodes::close_session(txn, device_id, "paired again");
-        fleet::on_paired_again(txn, device_id);
+        workers::on_paired_again(txn, device_id);
     } else {
         nodes::count_device(txn)?;
         ca::device_trusted(txn, device_id);

@@ -4,15 +4,15 @@ use std::ops::ControlFlow;
 
 use prost::Message as _;
 
-use super::{Action, Head, Permit, Principal, Resource, Revision, Target, Verdict, head, revision};
+use super::{Action, Head, Permit, PolicyDecision, Principal, Resource, Revision, Target, head, revision};
 use crate::access::{self, Role};
 use crate::actor::Actor;
 use crate::dispatch::Submit;
 use crate::ids::{Digest, Id};
-use crate::leases::{self, Run, StartRun};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{PolicySet, Reply};
+use crate::runs::{self, Run, StartRun};
 use crate::tables::{POLICY_HEAD, POLICY_PERMITS, POLICY_VERSIONS};
 use crate::txn::Txn;
 use crate::{check, limits};
@@ -93,27 +93,34 @@ fn target_of(r: &dyn Read, id: Id) -> Option<Target> {
 }
 
 /// The verdict, if its inputs are those of the state; nothing when no policy is in force.
-fn current<'a>(txn: &Txn<'_>, verdict: Option<&'a Verdict>) -> Result<Option<&'a Verdict>, Reject> {
+fn current<'a>(
+    txn: &Txn<'_>,
+    policy_decision: Option<&'a PolicyDecision>,
+) -> Result<Option<&'a PolicyDecision>, Reject> {
     let head = head(txn);
-    let is_current = verdict.map_or(!head.in_force, |verdict| {
+    let is_current = policy_decision.map_or(!head.in_force, |policy_decision| {
         head.in_force
-            && verdict.version == head.version
-            && Principal::of(txn, txn.actor).as_ref() == Some(&verdict.principal)
-            && verdict
+            && policy_decision.version == head.version
+            && Principal::of(txn, txn.actor).as_ref() == Some(&policy_decision.principal)
+            && policy_decision
                 .target
                 .is_none_or(|target| target_of(txn, target.id) == Some(target))
     });
-    if is_current { Ok(verdict) } else { Err(stale()) }
+    if is_current {
+        Ok(policy_decision)
+    } else {
+        Err(stale())
+    }
 }
 
-fn denied(verdict: &Verdict, request: &str, flags: &str) -> Reject {
+fn denied(policy_decision: &PolicyDecision, request: &str, flags: &str) -> Reject {
     Reject::new(
         Code::AccessDenied,
         [
-            &verdict.version,
-            &verdict.principal,
+            &policy_decision.version,
+            &policy_decision.principal,
             &request,
-            &verdict.reason,
+            &policy_decision.reason,
             &flags,
         ],
     )
@@ -122,11 +129,15 @@ fn denied(verdict: &Verdict, request: &str, flags: &str) -> Reject {
 /// Refuses a dispatch unless a current verdict allows it, or no policy is in force.
 pub(crate) fn check_invoke(txn: &Txn<'_>, submit: &Submit) -> Result<(), Reject> {
     let (name, id) = (&submit.capability, submit.device_id);
-    match current(txn, submit.verdict.as_deref())? {
-        Some(verdict) if verdict.target.is_none_or(|target| target.id != id) => Err(stale()),
-        Some(verdict) if !verdict.allowed => {
+    match current(txn, submit.policy_decision.as_deref())? {
+        Some(policy_decision) if policy_decision.target.is_none_or(|target| target.id != id) => Err(stale()),
+        Some(policy_decision) if !policy_decision.allowed => {
             let flags = format!("--capability {name} --node {id}");
-            Err(denied(verdict, &format!("invoke {name} on node {id}"), &flags))
+            Err(denied(
+                policy_decision,
+                &format!("invoke {name} on node {id}"),
+                &flags,
+            ))
         }
         _ => Ok(()),
     }
@@ -134,12 +145,16 @@ pub(crate) fn check_invoke(txn: &Txn<'_>, submit: &Submit) -> Result<(), Reject>
 
 /// Refuses a run unless a current verdict allows it, or no policy is in force.
 pub(crate) fn check_run(txn: &Txn<'_>, start: &StartRun) -> Result<(), Reject> {
-    match current(txn, start.verdict.as_deref())? {
-        Some(verdict) if !verdict.allowed => {
+    match current(txn, start.policy_decision.as_deref())? {
+        Some(policy_decision) if !policy_decision.allowed => {
             let mut flags = format!("--tool {}", start.tool);
-            flags.extend(verdict.target.map(|target| format!(" --node {}", target.id)));
+            flags.extend(
+                policy_decision
+                    .target
+                    .map(|target| format!(" --node {}", target.id)),
+            );
             Err(denied(
-                verdict,
+                policy_decision,
                 &format!("run {} on any worker that fits", start.tool),
                 &flags,
             ))
@@ -157,15 +172,20 @@ pub(crate) fn check_rename(txn: &Txn<'_>) -> Result<(), Reject> {
 }
 
 /// Journal details of an accepted dispatch or run. A dry run needs the token, which the row's actor does not name.
-pub(crate) fn audit(txn: &Txn<'_>, verdict: Option<&Verdict>) -> [(&'static str, String); 4] {
+pub(crate) fn audit(txn: &Txn<'_>, policy_decision: Option<&PolicyDecision>) -> [(&'static str, String); 4] {
     let by_token =
         matches!(txn.actor, Actor::Operator { fingerprint, .. } if access::is_token_key(*fingerprint));
     let principal = by_token.then(|| Principal::of(txn, txn.actor)).flatten();
     let (role, token) = principal
         .map(|by| (by.role().as_str().to_owned(), by.token))
         .unwrap_or_default();
-    let (version, rule) = verdict
-        .map(|verdict| (verdict.version.to_string(), verdict.reason.clone()))
+    let (version, rule) = policy_decision
+        .map(|policy_decision| {
+            (
+                policy_decision.version.to_string(),
+                policy_decision.reason.clone(),
+            )
+        })
         .unwrap_or_default();
     [
         ("token", token),
@@ -224,7 +244,7 @@ pub(crate) fn add_permits(txn: &mut Txn<'_>, principal: &Principal, tool: &str, 
         txn.emit("policy.permitted", head.version, detail);
     }
     for worker in workers {
-        leases::fill(txn, worker.id);
+        runs::fill(txn, worker.id);
     }
 }
 

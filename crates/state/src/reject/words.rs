@@ -3,18 +3,18 @@
 use super::Class;
 use super::texts::Code;
 
-mod fleet;
 mod later;
-mod leases;
 pub(super) mod reworded;
+mod runs;
+mod workers;
 
 /// Class, message and next step of a code.
 pub(super) type Text = (Code, Class, &'static str, &'static str);
 
 /// Of every code, in the order of the codes.
 pub(super) const TEXTS: &[Text] = &join::<
-    { CORE.len() + fleet::TEXTS.len() + leases::TEXTS.len() + later::TEXTS.len() },
->([CORE, fleet::TEXTS, leases::TEXTS, later::TEXTS]);
+    { CORE.len() + workers::TEXTS.len() + runs::TEXTS.len() + later::TEXTS.len() },
+>([CORE, workers::TEXTS, runs::TEXTS, later::TEXTS]);
 
 const fn join<const N: usize>(parts: [&[Text]; 4]) -> [Text; N] {
     let mut all = [CORE[0]; N];

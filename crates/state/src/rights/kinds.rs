@@ -6,10 +6,10 @@ use super::APPROVED_RUN;
 use crate::access::Role;
 use crate::approvals::{self, ApprovalState, GrantState, RevokeGrant, Subject};
 use crate::ids::{Fingerprint, Id};
-use crate::leases::{self, RunState};
 use crate::pairing::{self, CodeStatus, RevokeCode};
 use crate::policy::{self, Principal};
 use crate::read::Read;
+use crate::runs::{self, RunState};
 use crate::txn::Txn;
 use crate::{Command, cluster, dispatch, schedules, tables, tasks};
 
@@ -162,7 +162,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
             })
             .collect(),
         Kind::Run => (tables::RUNS_DUE.due(r, u64::MAX, ALL).into_iter())
-            .filter_map(|id| leases::run(r, id))
+            .filter_map(|id| runs::run(r, id))
             .map(|it| {
                 let is_active = it.state() != RunState::Cancelling;
                 Open::new(it.id, &it.requested_by, it.submitted_at, is_active).with(token_of(&it.schedule))
@@ -196,12 +196,7 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
 fn approved_run(r: &dyn Read, run_id: Id) -> Option<Open> {
     let id = format!("{APPROVED_RUN}{run_id}");
     let approver = super::origin(r, Kind::Decision, &id)?.operator;
-    Some(Open::new(
-        id,
-        &approver,
-        leases::run(r, run_id)?.submitted_at,
-        true,
-    ))
+    Some(Open::new(id, &approver, runs::run(r, run_id)?.submitted_at, true))
 }
 
 /// Stops one record, and returns a few words about it. Returns nothing if it could not have started anything.
@@ -256,8 +251,8 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
             None => approvals::void(txn, id?, reason),
             Some(run) => {
                 let waits =
-                    |run: &leases::Run| matches!(run.state(), RunState::AwaitingInput | RunState::Queued);
-                let run = leases::run(txn, Id::parse(run)?).filter(waits)?;
+                    |run: &runs::Run| matches!(run.state(), RunState::AwaitingInput | RunState::Queued);
+                let run = runs::run(txn, Id::parse(run)?).filter(waits)?;
                 cancel_run(txn, run.id, reason)
             }
         },
@@ -276,7 +271,7 @@ fn cancel_job(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
 }
 
 fn cancel_run(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
-    let run = leases::run(txn, id).filter(|run| run.state() != RunState::Cancelling)?;
-    leases::cancel_by_grant(txn, id, reason);
+    let run = runs::run(txn, id).filter(|run| run.state() != RunState::Cancelling)?;
+    runs::cancel_by_grant(txn, id, reason);
     Some(run.tool)
 }

@@ -1,14 +1,14 @@
 //! How slots start, wait and are skipped, and what the end of their work does.
 
 use super::store::{new_id, put};
-use super::{Fire, Firing, Gap, Overlap, Schedule, Slot, Target, Waiting, schedule, schedules};
+use super::{Fire, Firing, Gap, Occurrence, Overlap, Schedule, Target, Waiting, schedule, schedules};
 use crate::access::owner::loss_of_rights;
 use crate::dispatch::{self, Dispatch, Submit};
 use crate::ids::Id;
-use crate::leases::{self, Run, StartRun};
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::rights::{self, Kind};
+use crate::runs::{self, Run, StartRun};
 use crate::txn::Txn;
 use crate::{Command, approvals, check, limits, tables};
 
@@ -32,7 +32,7 @@ pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
             continue;
         };
         match txn.nested(txn.actor, |txn| {
-            fire_one(txn, it.clone(), firing, command.civil_at)
+            fire_one(txn, it.clone(), firing, command.wall_ms)
         }) {
             Ok(has_changed) => count += u32::from(has_changed),
             // A stale verdict undoes its firing, which the leader then proposes anew.
@@ -51,9 +51,9 @@ pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
 }
 
 /// Whether anything has changed.
-fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, civil_at: u64) -> Result<bool, Reject> {
+fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, wall_ms: u64) -> Result<bool, Reject> {
     if it.is_just_restored() {
-        it.restored_at = civil_at.max(it.settled_at);
+        it.restored_at = wall_ms.max(it.settled_at);
         txn.emit(
             "schedule.restored",
             &it.name,
@@ -66,8 +66,8 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, civil_at: u64)
     }
     let is_valid = it.paused.is_empty() && firing.next_at > firing.slot.max(firing.settled_at);
     let mut replaces = false;
-    if is_valid && firing.slot > firing.settled_at && firing.slot <= civil_at {
-        replaces = take_slot(txn, &mut it, firing, civil_at);
+    if is_valid && firing.slot > firing.settled_at && firing.slot <= wall_ms {
+        replaces = take_slot(txn, &mut it, firing, wall_ms);
     } else if is_valid && firing.slot == 0 && firing.next_at != it.next_at {
         let detail = [
             ("from", it.next_at.to_string()),
@@ -86,7 +86,7 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, civil_at: u64)
     }
     // The end of that work writes the schedule too, so it comes last.
     if let Some(id) = it.current.filter(|_| replaces) {
-        leases::cancel_by_grant(txn, id, REPLACED);
+        runs::cancel_by_grant(txn, id, REPLACED);
         if dispatch::dispatch(txn, id).is_some_and(|job| !job.state().is_terminal()) {
             Command::from(dispatch::Cancel {
                 dispatch_id: id,
@@ -99,8 +99,8 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, civil_at: u64)
 }
 
 /// Uses up the due slots, of which the newest may wait for its start. Says whether it replaces the current work.
-fn take_slot(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, civil_at: u64) -> bool {
-    let (at, late) = (firing.slot, civil_at.saturating_sub(it.next_at));
+fn take_slot(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, wall_ms: u64) -> bool {
+    let (at, late) = (firing.slot, wall_ms.saturating_sub(it.next_at));
     if late >= limits::SLOT_OVERDUE {
         txn.emit("schedule.overdue", &it.name, [("late_ms", late.to_string())]);
     }
@@ -122,7 +122,7 @@ fn take_slot(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, civil_at: u6
     let is_busy = it.current.is_some() || !it.waiting.is_empty();
     let refusal = match it.spec.overlap() {
         _ if at <= it.restored_at => Some(RESTORED),
-        _ if civil_at - at > it.spec.start_within => Some(TOO_LATE),
+        _ if wall_ms - at > it.spec.start_within => Some(TOO_LATE),
         Overlap::Forbid if is_busy => Some(BUSY),
         Overlap::QueueOne if it.waiting.iter().any(|one| !one.by_hand) => Some(QUEUE_TAKEN),
         _ => None,
@@ -162,7 +162,7 @@ fn start(txn: &mut Txn<'_>, it: &mut Schedule, slot: Waiting, firing: &Firing) -
             it.current_by_hand = slot.by_hand;
             remember(
                 it,
-                Slot {
+                Occurrence {
                     at: slot.at,
                     work: Some(id),
                     outcome: String::new(),
@@ -216,7 +216,7 @@ fn begin(txn: &mut Txn<'_>, it: &Schedule, id: Id, firing: &Firing) -> Result<()
         .target
         .clone()
         .ok_or_else(|| stopped(it, "it has no work"))?;
-    target.verdict().clone_from(&firing.verdict);
+    target.policy_decision().clone_from(&firing.policy_decision);
     rights::act_for(txn, Kind::Schedule, &it.name);
     if let Some(approval_id) = it.approval_id {
         approvals::grant_for_schedule(txn, approval_id, new_id(txn, it, "grant"), id, &it.owner)?;
@@ -225,7 +225,7 @@ fn begin(txn: &mut Txn<'_>, it: &Schedule, id: Id, firing: &Firing) -> Result<()
     let schedule = it.name.clone();
     if let Some(job) = dispatch::dispatch(txn, id) {
         txn.put(&tables::DISPATCHES, id, &Dispatch { schedule, ..job });
-    } else if let Some(run) = leases::run(txn, id) {
+    } else if let Some(run) = runs::run(txn, id) {
         txn.put(&tables::RUNS, id, &Run { schedule, ..run });
     }
     Ok(())
@@ -243,7 +243,7 @@ pub(super) fn check_owner(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
         .map_or(Ok(()), |cause| Err(stopped(it, cause)))
 }
 
-fn remember(it: &mut Schedule, slot: Slot) {
+fn remember(it: &mut Schedule, slot: Occurrence) {
     if it.history.len() >= limits::SLOTS_KEPT {
         // The slot under way stays, however many are skipped behind it.
         it.history.remove(usize::from(it.history[0].outcome.is_empty()));
@@ -288,7 +288,7 @@ pub(super) fn count_skipped(txn: &mut Txn<'_>, it: &mut Schedule, at: u64, count
     };
     remember(
         it,
-        Slot {
+        Occurrence {
             at,
             work: None,
             outcome,

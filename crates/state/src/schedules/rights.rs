@@ -4,7 +4,7 @@ use super::store::put;
 use super::{Schedule, Target, fire, schedule};
 use crate::access::owner::caller;
 use crate::ids::Id;
-use crate::policy::{self, Resource, Verdict};
+use crate::policy::{self, PolicyDecision, Resource};
 use crate::read::Read;
 use crate::reject::Reject;
 use crate::rights::{self, Kind};
@@ -83,11 +83,15 @@ pub(super) fn reclaim(txn: &mut Txn<'_>, it: &Schedule) -> Result<(), Reject> {
 }
 
 /// Refuses a caller whom the access policy would not let start the schedule's work directly.
-pub(super) fn check_caller(txn: &Txn<'_>, it: &Schedule, verdict: Option<&Verdict>) -> Result<(), Reject> {
+pub(super) fn check_caller(
+    txn: &Txn<'_>,
+    it: &Schedule,
+    policy_decision: Option<&PolicyDecision>,
+) -> Result<(), Reject> {
     let Some(mut target) = it.spec.target.clone().filter(|_| cluster::has_level_5(txn)) else {
         return Ok(());
     };
-    *target.verdict() = verdict.cloned().map(Box::new);
+    *target.policy_decision() = policy_decision.cloned().map(Box::new);
     match target {
         // There is no verdict about a node that is not registered, and no job starts on it.
         Target::Job(job) if Resource::of(txn, job.device_id).is_none() => Ok(()),

@@ -109,7 +109,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     }
     let ((who, token), mut spec) = (caller(txn)?, command.spec.clone());
     if let Some(target) = &mut spec.target {
-        *target.verdict() = None;
+        *target.policy_decision() = None;
     }
     if (&spec, &who.operator, token) == (&it.spec, &it.owner, it.token) && fire::check_owner(txn, &it).is_ok()
     {
@@ -125,7 +125,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     leave_spec(txn, &mut it, &spec, command);
     (it.spec, it.owner, it.token) = (spec, who.operator, token);
     (it.revision, it.set_at, it.failures) = (txn.index, txn.now, 0);
-    ask_again(txn, &mut it, command.civil_at)?;
+    ask_again(txn, &mut it, command.wall_ms)?;
     Ok(it)
 }
 
@@ -141,7 +141,7 @@ fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
     if keeps_rhythm && it.paused.is_empty() {
         return;
     }
-    if it.paused.is_empty() && (1..=command.civil_at).contains(&it.next_at) {
+    if it.paused.is_empty() && (1..=command.wall_ms).contains(&it.next_at) {
         // A firing that came in between has counted the missed slots.
         let missed = if command.old_next_at == it.next_at {
             command.old_missed
@@ -151,21 +151,21 @@ fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
         it.due += missed + 1;
         fire::count_skipped(txn, it, it.next_at, missed + 1, CHANGED);
     }
-    plan(it, command.civil_at, command.next_at);
+    plan(it, command.wall_ms, command.next_at);
 }
 
 /// A civil time that has gone back brings no slot twice: the leader then plans anew from `settled_at`.
-fn plan(it: &mut Schedule, civil_at: u64, next_at: u64) {
-    it.settled_at = it.settled_at.max(civil_at);
+fn plan(it: &mut Schedule, wall_ms: u64, next_at: u64) {
+    it.settled_at = it.settled_at.max(wall_ms);
     it.next_at = next_at.max(it.settled_at.saturating_add(1));
 }
 
-fn ask_again(txn: &mut Txn<'_>, it: &mut Schedule, civil_at: u64) -> Result<(), Reject> {
+fn ask_again(txn: &mut Txn<'_>, it: &mut Schedule, wall_ms: u64) -> Result<(), Reject> {
     approvals::end_of_schedule(txn, it.approval_id.take(), "its schedule was changed");
     if let Some(Target::Run(run)) = &it.spec.target {
         let id = new_id(txn, it, "approval");
         approvals::open_for_schedule(txn, id, it, run)?;
-        (it.approval_id, it.undecided_at) = (Some(id), civil_at);
+        (it.approval_id, it.undecided_at) = (Some(id), wall_ms);
     }
     Ok(())
 }
@@ -187,7 +187,7 @@ fn check_revision(it: &Schedule, revision: u64) -> Result<(), Reject> {
 
 /// Makes the slots after the civil time due again. The new revision voids the firings that are on their way.
 fn rewind(txn: &mut Txn<'_>, it: &mut Schedule, command: &Resume) {
-    let now = command.civil_at;
+    let now = command.wall_ms;
     fire::drop_waiting(txn, it, "the schedule was rewound");
     let detail = [
         ("from", it.settled_at.to_string()),
@@ -206,23 +206,23 @@ fn resume(txn: &mut Txn<'_>, command: &Resume) -> Result<Schedule, Reject> {
     reclaim(txn, &it)?;
     fire::check_owner(txn, &it)?;
     check_revision(&it, command.revision)?;
-    check_caller(txn, &it, command.verdict.as_deref())?;
-    if command.rewind && it.is_ahead(command.civil_at) {
+    check_caller(txn, &it, command.policy_decision.as_deref())?;
+    if command.rewind && it.is_ahead(command.wall_ms) {
         rewind(txn, &mut it, command);
     }
     if it
         .approval_id
         .is_some_and(|id| approvals::allows_schedule(txn, id, txn.now).is_none())
     {
-        ask_again(txn, &mut it, command.civil_at)?;
+        ask_again(txn, &mut it, command.wall_ms)?;
     }
     if !it.paused.is_empty() {
         let gap = Gap {
             from: it.next_at,
-            to: command.civil_at,
+            to: command.wall_ms,
         };
         fire::add_gap(&mut it, gap);
-        plan(&mut it, command.civil_at, command.next_at);
+        plan(&mut it, command.wall_ms, command.next_at);
         (it.paused, it.failures) = (String::new(), 0);
         txn.emit(
             "schedule.resumed",
@@ -260,7 +260,7 @@ fn enqueue(txn: &mut Txn<'_>, it: &mut Schedule, slots: &[Waiting]) -> Result<()
 
 fn trigger(txn: &mut Txn<'_>, command: &Trigger) -> Result<Schedule, Reject> {
     let mut it = owned(txn, &command.name, &command.reason)?;
-    check_caller(txn, &it, command.verdict.as_deref())?;
+    check_caller(txn, &it, command.policy_decision.as_deref())?;
     if it.approval_id.is_some() && approvals::policy(txn).four_eyes {
         return Err(fire::stopped(
             &it,
@@ -268,7 +268,7 @@ fn trigger(txn: &mut Txn<'_>, command: &Trigger) -> Result<Schedule, Reject> {
         ));
     }
     let slot = Waiting {
-        at: command.civil_at,
+        at: command.wall_ms,
         by_hand: true,
         gap: None,
     };
@@ -303,7 +303,7 @@ fn check_reach(txn: &Txn<'_>, it: &Schedule, first: u64, command: &Backfill) -> 
     if let Some(approval) = approval.filter(|_| approvals::policy(txn).four_eyes) {
         // The decision bears the log's time, so only its age compares with civil time.
         let age = txn.now.saturating_sub(approval.decided_at);
-        if first <= command.civil_at.saturating_sub(age).max(it.undecided_at) {
+        if first <= command.wall_ms.saturating_sub(age).max(it.undecided_at) {
             let cause = "four eyes are required, and cover no slot before the decision; use a later --from";
             return Err(fire::stopped(it, cause));
         }
@@ -314,7 +314,7 @@ fn check_reach(txn: &Txn<'_>, it: &Schedule, first: u64, command: &Backfill) -> 
 fn backfill(txn: &mut Txn<'_>, command: &Backfill) -> Result<Schedule, Reject> {
     let (mut it, slots) = (owned(txn, &command.name, "")?, &command.slots);
     check_revision(&it, command.revision)?;
-    check_caller(txn, &it, command.verdict.as_deref())?;
+    check_caller(txn, &it, command.policy_decision.as_deref())?;
     // Each slot keeps its piece of the gap, so that the pieces join again when the backfill is cut short.
     let mut end = None;
     let piece = |&at: &u64| {

@@ -46,15 +46,15 @@ fn due_names(r: &dyn Read, from: u64, until: u64, limit: usize) -> Vec<String> {
 
 /// Names of the schedules that are not paused and are ahead of this civil time; see [`Schedule::is_ahead`].
 #[must_use]
-pub fn ahead(r: &dyn Read, civil_at: u64) -> Vec<String> {
-    let from = SCHEDULES_SETTLED.key(civil_at.saturating_add(limits::SLOT_OVERDUE));
+pub fn ahead(r: &dyn Read, wall_ms: u64) -> Vec<String> {
+    let from = SCHEDULES_SETTLED.key(wall_ms.saturating_add(limits::SLOT_OVERDUE));
     names(r, &from, &SCHEDULES_SETTLED.key(u64::MAX), usize::MAX)
 }
 
 /// A batch of the schedules that have something to start at this civil time.
 #[must_use]
-pub fn due(r: &dyn Read, civil_at: u64) -> Vec<Schedule> {
-    due_names(r, 0, civil_at, limits::FIRE_BATCH)
+pub fn due(r: &dyn Read, wall_ms: u64) -> Vec<Schedule> {
+    due_names(r, 0, wall_ms, limits::FIRE_BATCH)
         .iter()
         .filter_map(|name| schedule(r, name))
         .collect()
@@ -62,8 +62,8 @@ pub fn due(r: &dyn Read, civil_at: u64) -> Vec<Schedule> {
 
 /// Names of the schedules whose next slot is overdue at this civil time.
 #[must_use]
-pub fn overdue(r: &dyn Read, civil_at: u64) -> Vec<String> {
-    due_names(r, 1, civil_at.saturating_sub(limits::SLOT_OVERDUE), usize::MAX)
+pub fn overdue(r: &dyn Read, wall_ms: u64) -> Vec<String> {
+    due_names(r, 1, wall_ms.saturating_sub(limits::SLOT_OVERDUE), usize::MAX)
 }
 
 /// The civil time at which the leader has to look next.

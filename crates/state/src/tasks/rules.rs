@@ -89,7 +89,7 @@ fn start(txn: &mut Txn<'_>, command: &Start) -> Result<Reply, Reject> {
         ..command.spec.clone()
     };
     for target in spec.tools.iter_mut().filter_map(|tool| tool.target.as_mut()) {
-        *target.verdict() = None;
+        *target.policy_decision() = None;
     }
     let mut it = Task {
         id: command.task_id,

@@ -5,11 +5,11 @@ use super::{Append, Kind, Task, Tool, spec};
 use crate::approvals::{self, CreateGrant, RevokeGrant, Risk};
 use crate::dispatch::{self, Submit};
 use crate::ids::Id;
-use crate::leases::StartRun;
 use crate::reject::{Code, Reject};
+use crate::runs::StartRun;
 use crate::schedules::Target;
 use crate::txn::Txn;
-use crate::{Command, check, cluster, leases, limits, rights};
+use crate::{Command, check, cluster, limits, rights, runs};
 
 /// Bytes of a function's name in the OpenAI API.
 const NAME_MAX: usize = 64;
@@ -100,10 +100,10 @@ pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Resul
 fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &Append) -> Result<Id, Reject> {
     rights::act_for(txn, rights::Kind::Task, it.id);
     let (Kind::Approval, Target::Run(run)) = (command.kind(), &target) else {
-        target.verdict().clone_from(&command.verdict);
+        target.policy_decision().clone_from(&command.policy_decision);
         let started = match target {
             // The command `StartRun` refuses a task's grant.
-            Target::Run(run) => leases::start_run(txn, &run_with(run, id, &command.text)),
+            Target::Run(run) => runs::start_run(txn, &run_with(run, id, &command.text)),
             job @ Target::Job(_) => work(job, id, &command.text).apply(txn),
         };
         return started.map(|_| id);
@@ -134,7 +134,7 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
 /// Cancels a job, or a run with its grant and approval.
 pub(super) fn stop(txn: &mut Txn<'_>, work: Id) {
     let reason = "its task does not wait for it any more".to_owned();
-    leases::cancel_by_grant(txn, work, &reason);
+    runs::cancel_by_grant(txn, work, &reason);
     // Work that has ended already is refused, and needs no stop.
     let _ = match approvals::grant_of_run(txn, work) {
         Some(grant) => {

@@ -1,7 +1,7 @@
 //! Changes of secrets.
 
 use super::{
-    Action, Binding, DestroyVersion, RemoveSecret, Secret, SetSecret, UseVersion, Version, keks, rekey,
+    Action, DestroyVersion, RemoveSecret, Secret, SecretScope, SetSecret, UseVersion, Version, keks, rekey,
     secret, secrets_of_tool,
 };
 use crate::reject::{Code, Reject};
@@ -80,7 +80,7 @@ fn replaced(txn: &Txn<'_>, command: &SetSecret) -> Result<Secret, Reject> {
     }
 }
 
-fn completed(given: &Binding, replaced: Option<&Version>) -> Binding {
+fn completed(given: &SecretScope, replaced: Option<&Version>) -> SecretScope {
     let mut binding = replaced.map(|it| it.binding.clone()).unwrap_or_default();
     binding.plain = given.plain || (binding.plain && given.hosts.is_empty());
     if !given.hosts.is_empty() {
@@ -96,7 +96,7 @@ fn completed(given: &Binding, replaced: Option<&Version>) -> Binding {
     binding
 }
 
-fn check_binding(binding: &Binding) -> Result<(), Reject> {
+fn check_binding(binding: &SecretScope) -> Result<(), Reject> {
     if binding.hosts.is_empty() || binding.header.is_empty() || binding.tools.is_empty() {
         return Err(Reject::new(Code::SecretUnbound, []));
     }
@@ -228,7 +228,14 @@ fn unlist(txn: &mut Txn<'_>, record: &Secret) {
     }
 }
 
-fn say(txn: &mut Txn<'_>, action: &'static str, name: &str, version: u64, binding: &Binding, reason: &str) {
+fn say(
+    txn: &mut Txn<'_>,
+    action: &'static str,
+    name: &str,
+    version: u64,
+    binding: &SecretScope,
+    reason: &str,
+) {
     txn.emit(
         action,
         name,

@@ -1,8 +1,8 @@
 //! Who judges: the rows and answers of apply are held against what is known of each lease from rows and
 //! answers alone, and against the programs that run.
 
-use palyra_state::leases::{self, LeaseRef};
 use palyra_state::reply::Reply;
+use palyra_state::runs::{self, LeaseRef};
 use palyra_state::{Actor, Command, Id, invariants};
 
 use super::{Known, Letter, Program, Sim};
@@ -98,8 +98,8 @@ impl Sim {
     }
 
     /// The program begins, unless its time is over or the worker was restarted meanwhile.
-    pub(super) fn begin(&mut self, machine: usize, accept: &leases::Accept) {
-        let lease = leases::lease(&self.world.state, accept.lease_id).unwrap();
+    pub(super) fn begin(&mut self, machine: usize, accept: &runs::Accept) {
+        let lease = runs::lease(&self.world.state, accept.lease_id).unwrap();
         let mine = &self.machines[machine];
         if mine.epoch != accept.epoch
             || mine.programs.contains_key(&lease.id)

@@ -1,6 +1,6 @@
 //! The fields of commands about workers.
 
-use palyra_state::fleet::{self, Policy};
+use palyra_state::workers::{self, Policy};
 use palyra_state::{Actor, Command, limits};
 
 use super::{Field, Stage, by_replica, root, text};
@@ -27,7 +27,7 @@ pub(super) const FLEET: &[Field] = &[
         limits::REASON_MAX,
         "E0906",
         |stage, size| {
-            root(fleet::SetPolicy {
+            root(workers::SetPolicy {
                 reason: text(size),
                 ..workers::set_policy(&stage.world, attack::policy())
             })
@@ -94,7 +94,7 @@ pub(super) const FLEET: &[Field] = &[
         limits::REASON_MAX,
         "E0906",
         |stage, size| {
-            root(fleet::Quarantine {
+            root(workers::Quarantine {
                 worker_id: worker(stage),
                 reason: text(size),
             })
@@ -105,7 +105,7 @@ pub(super) const FLEET: &[Field] = &[
         limits::REASON_MAX,
         "E0906",
         |stage, size| {
-            root(fleet::Reverify {
+            root(workers::Reverify {
                 worker_id: worker(stage),
                 reason: text(size),
             })
@@ -116,10 +116,10 @@ pub(super) const FLEET: &[Field] = &[
         limits::REASON_MAX,
         "E0906",
         |stage, size| {
-            root(fleet::Drain {
+            root(workers::Drain {
                 worker_id: worker(stage),
                 reason: text(size),
-                ..fleet::Drain::default()
+                ..workers::Drain::default()
             })
         },
     ),
@@ -128,10 +128,10 @@ pub(super) const FLEET: &[Field] = &[
         limits::DRAIN_MAX as usize,
         "E0906",
         |stage, size| {
-            root(fleet::Drain {
+            root(workers::Drain {
                 worker_id: worker(stage),
                 deadline_ms: size as u64,
-                ..fleet::Drain::default()
+                ..workers::Drain::default()
             })
         },
     ),
@@ -141,7 +141,7 @@ pub(super) const FLEET: &[Field] = &[
         "E0907",
         |stage, size| {
             let ids = vec![worker(stage); size];
-            by_replica(fleet::Lapse { ids })
+            by_replica(workers::Lapse { ids })
         },
     ),
     (
@@ -150,7 +150,7 @@ pub(super) const FLEET: &[Field] = &[
         "E0907",
         |stage, size| {
             let ids = vec![worker(stage); size];
-            by_replica(fleet::Recheck { ids })
+            by_replica(workers::Recheck { ids })
         },
     ),
 ];

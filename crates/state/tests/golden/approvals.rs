@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palyra_state::approvals::{
-    Approval, ApprovalState, Binding, CreateGrant, Decide, Expire, Grant, GrantOfRun, GrantState, Policy,
+    Approval, ApprovalState, CreateGrant, Decide, Expire, Grant, GrantOfRun, GrantScope, GrantState, Policy,
     Prompt, PromptOption, RevokeGrant, Risk, RunSize, Scope, SetPolicy, Subject, Totals, Withdraw,
 };
 use palyra_state::{Accepted, Actor, Answer, Command, Envelope, Reply, Seen, access, decode, reply, tables};
@@ -96,7 +96,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
 /// The fields of level 5. The binding's bytes also fix how its digests are computed.
 fn bound_records(all: &mut BTreeMap<String, Vec<u8>>, approval: Approval, grant: Grant) {
     let run = crate::grants::run(id(3));
-    let (binding, note) = (Some(Box::new(Binding::of(&run))), text("thumbnails"));
+    let (binding, note) = (Some(Box::new(GrantScope::of(&run))), text("thumbnails"));
     add(
         all,
         "record.approval_bound",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palyra_state::allowlist::Allowlist;
 use palyra_state::egress::{Claim, Policy, Proxy, RemoveProxy, SetPolicy};
-use palyra_state::{Actor, Command, Envelope, leases};
+use palyra_state::{Actor, Command, Envelope, runs};
 
 use super::records::{add, id, text};
 use crate::kit::{World, egress};
@@ -37,7 +37,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         address: attest.address.clone(),
         attested_until: 4,
     };
-    let lease = leases::Lease {
+    let lease = runs::Lease {
         secrets_used: vec![text("api@2")],
         refusals: 3,
         ..Default::default()

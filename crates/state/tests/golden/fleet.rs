@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use palyra_state::fleet::{
+use palyra_state::workers::{
     Attest, Attested, Challenge, ClaimedCapability, Cleanup, Drain, EgressBinding, Evidence, HardwareQuote,
     Hold, Lapse, Lifecycle, OpenChallenge, Policy, Quarantine, Reap, Recheck, Refusal, Release, Reverify,
     SetPolicy, Severity, Statement, Totals, TrustedCapability, TrustedKey, Violate, Worker,

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use palyra_state::dispatch::{Effect, Failure};
-use palyra_state::fleet::Evidence;
-use palyra_state::leases::{self, EndReason, HeldState, Lease, LeaseState, Outcome, Run, RunState};
 use palyra_state::reply::{self, Reply};
+use palyra_state::runs::{self, EndReason, HeldState, Lease, LeaseState, Outcome, Run, RunState};
+use palyra_state::workers::Evidence;
 use palyra_state::{Code, Command, Digest, Reject, tables};
 
 use super::records::{add, id, text};
 
-fn manifest() -> leases::Manifest {
-    leases::Manifest {
-        entries: vec![leases::ManifestEntry {
+fn manifest() -> runs::Manifest {
+    runs::Manifest {
+        entries: vec![runs::ManifestEntry {
             path: text("in/a"),
             digest: Digest::of(b"a"),
             size: 1,
@@ -23,16 +23,16 @@ fn manifest() -> leases::Manifest {
     }
 }
 
-fn scope() -> leases::Scope {
-    leases::Scope {
+fn scope() -> runs::Scope {
+    runs::Scope {
         root: text("repo"),
         allowed: vec![text("src")],
         read_only: vec![text("lib")],
     }
 }
 
-fn limits() -> leases::Limits {
-    leases::Limits {
+fn limits() -> runs::Limits {
+    runs::Limits {
         memory_bytes: 1,
         processes: 2,
         disk_bytes: 3,
@@ -49,8 +49,8 @@ fn failure() -> Failure {
     }
 }
 
-fn lease_ref() -> leases::LeaseRef {
-    leases::LeaseRef {
+fn lease_ref() -> runs::LeaseRef {
+    runs::LeaseRef {
         lease_id: id(2),
         fence: 3,
         worker_id: id(4),
@@ -58,8 +58,8 @@ fn lease_ref() -> leases::LeaseRef {
     }
 }
 
-fn start() -> leases::StartRun {
-    leases::StartRun {
+fn start() -> runs::StartRun {
+    runs::StartRun {
         run_id: id(1),
         tool: text("build"),
         params: Bytes::from_static(b"{}"),
@@ -72,12 +72,12 @@ fn start() -> leases::StartRun {
         timeout_ms: 4,
         min_evidence: Evidence::Hardware as i32,
         labels: BTreeMap::from([(text("site"), text("lab"))]),
-        verdict: None,
+        policy_decision: None,
     }
 }
 
-fn finish() -> leases::Finish {
-    leases::Finish {
+fn finish() -> runs::Finish {
+    runs::Finish {
         lease_id: id(2),
         fence: 3,
         outcome: Outcome::Failed as i32,
@@ -95,7 +95,7 @@ fn finish() -> leases::Finish {
 pub(super) fn commands() -> Vec<Command> {
     vec![
         start().into(),
-        leases::PutArtifact {
+        runs::PutArtifact {
             run_id: id(1),
             digest: Digest::of(b"a"),
             size: 1,
@@ -105,23 +105,23 @@ pub(super) fn commands() -> Vec<Command> {
             fence: 3,
         }
         .into(),
-        leases::CancelRun {
+        runs::CancelRun {
             run_id: id(1),
             reason: text("no"),
         }
         .into(),
-        leases::Accept {
+        runs::Accept {
             lease_id: id(2),
             fence: 3,
             epoch: 4,
         }
         .into(),
-        leases::Renew {
+        runs::Renew {
             leases: vec![lease_ref()],
         }
         .into(),
         finish().into(),
-        leases::Cleaned {
+        runs::Cleaned {
             lease_id: id(2),
             fence: 3,
             ok: true,
@@ -130,20 +130,20 @@ pub(super) fn commands() -> Vec<Command> {
             removed_bytes: 5,
         }
         .into(),
-        leases::RevokeLease {
+        runs::RevokeLease {
             lease_id: id(2),
             reason: text("no"),
         }
         .into(),
-        leases::Expire {
+        runs::Expire {
             leases: vec![id(2)],
             runs: vec![id(1)],
         }
         .into(),
-        leases::Reconcile {
+        runs::Reconcile {
             worker_id: id(4),
             epoch: 5,
-            held: vec![leases::Held {
+            held: vec![runs::Held {
                 lease_id: id(2),
                 fence: 3,
                 state: HeldState::Unclean as i32,
@@ -178,7 +178,7 @@ fn run() -> Run {
         limits: Some(limits()),
         exit_code: Some(-9),
         error: Some(failure()),
-        attempts: vec![leases::Attempt {
+        attempts: vec![runs::Attempt {
             number: 1,
             lease_id: id(8),
             worker_id: id(9),
@@ -224,7 +224,7 @@ fn lease() -> Lease {
         ended_by: text("system"),
         ending_at: 17,
         ended_at: 18,
-        cleanup: Some(leases::Cleanup {
+        cleanup: Some(runs::Cleanup {
             at: 1,
             ok: true,
             message: text("all of it"),
@@ -244,7 +244,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "record.run", &run());
     add(all, "record.lease", &lease());
     add(all, "record.slot", &lease_ref());
-    let artifact = leases::Artifact {
+    let artifact = runs::Artifact {
         digest: Digest::of(b"a"),
         size: 1,
         received: 1,
@@ -252,7 +252,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         fence: 5,
     };
     add(all, "record.artifact", &artifact);
-    let totals = leases::Totals {
+    let totals = runs::Totals {
         live: 1,
         ended: 2,
         last_fence: 3,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use palyra_state::policy::{Head, Permit, Principal, Remove, Resource, Revision, Set, Verdict};
-use palyra_state::{Actor, Command, Envelope, dispatch, leases};
+use palyra_state::policy::{Head, Permit, PolicyDecision, Principal, Remove, Resource, Revision, Set};
+use palyra_state::{Actor, Command, Envelope, dispatch, runs};
 
 use super::records::{add, id, text};
 
@@ -20,7 +20,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         labels: [(text("zone"), text("b"))].into(),
     };
     records(all, &principal);
-    let verdict = Some(Box::new(Verdict {
+    let policy_decision = Some(Box::new(PolicyDecision {
         version: 2,
         principal: principal.clone(),
         target: Some(node.target()),
@@ -43,11 +43,11 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         workers: vec![node.target()],
     };
     let submit = dispatch::Submit {
-        verdict: verdict.clone(),
+        policy_decision: policy_decision.clone(),
         ..Default::default()
     };
-    let start = leases::StartRun {
-        verdict,
+    let start = runs::StartRun {
+        policy_decision,
         ..Default::default()
     };
     let commands: [(Command, &str); 5] = [
@@ -78,7 +78,7 @@ fn records(all: &mut BTreeMap<String, Vec<u8>>, principal: &Principal) {
         reason: text("audit"),
     };
     add(all, "policy_revision", &revision);
-    let run = leases::Run {
+    let run = runs::Run {
         principal: Some(Box::new(principal.clone())),
         ..Default::default()
     };

@@ -32,13 +32,13 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         ..Default::default()
     };
     add(all, "record.join_token.revoked", &revoked);
-    let (token_id, reason, verdict) = (id(2), text("leaked"), || Some(Box::default()));
+    let (token_id, reason, policy_decision) = (id(2), text("leaked"), || Some(Box::default()));
     let commands: [(&str, Command); 4] = [
         ("", cluster::RevokeJoinToken { token_id, reason }.into()),
         (
             ".with_verdict",
             Trigger {
-                verdict: verdict(),
+                policy_decision: policy_decision(),
                 ..Default::default()
             }
             .into(),
@@ -46,7 +46,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         (
             ".with_verdict",
             Backfill {
-                verdict: verdict(),
+                policy_decision: policy_decision(),
                 ..Default::default()
             }
             .into(),
@@ -54,7 +54,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
         (
             ".with_verdict",
             Resume {
-                verdict: verdict(),
+                policy_decision: policy_decision(),
                 ..Default::default()
             }
             .into(),

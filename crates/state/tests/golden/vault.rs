@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use palyra_state::vault::*;
-use palyra_state::{Accepted, Actor, Command, Digest, Envelope, Reply, approvals, leases, reply};
+use palyra_state::{Accepted, Actor, Command, Digest, Envelope, Reply, approvals, reply, runs};
 
 use super::records::{add, id, text};
 
-fn binding() -> Binding {
-    Binding {
+fn binding() -> SecretScope {
+    SecretScope {
         hosts: vec![text("a.example")],
         header: text("Authorization"),
         template: text("Bearer {}"),
@@ -124,7 +124,7 @@ fn records(all: &mut BTreeMap<String, Vec<u8>>) {
         ..Default::default()
     };
     add(all, "grant.with_secrets", &grant);
-    let run = leases::Run {
+    let run = runs::Run {
         secrets,
         ..Default::default()
     };

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use p256::ecdsa::signature::Signer as _;
 use p256::ecdsa::{Signature, SigningKey};
-use palyra_state::fleet::{
+use palyra_state::workers::{
     self, ClaimedCapability, EgressBinding, Evidence, HardwareQuote, Policy, Statement, TrustedCapability,
     TrustedKey, statement,
 };

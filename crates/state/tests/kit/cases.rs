@@ -3,7 +3,7 @@
 //! Needs `crate::kit` and `crate::script`. Invariant: nothing of a case depends on where or when it is
 //! played.
 
-use palyra_state::{Applied, Envelope, MemRead, Position, apply, leases, nodes};
+use palyra_state::{Applied, Envelope, MemRead, Position, apply, nodes, runs};
 
 use crate::kit::{World, id_at};
 use crate::script::{self, duration, lease_script};
@@ -80,7 +80,7 @@ fn looked_up(world: &mut World, line: &str) -> String {
         Some((key, name)) => {
             let id = world.id(name);
             let epoch = nodes::node(&world.state, id).map(|node| node.last_epoch);
-            let fence = leases::lease(&world.state, id).map(|lease| lease.fence);
+            let fence = runs::lease(&world.state, id).map(|lease| lease.fence);
             let number = epoch.or(fence).unwrap_or_else(|| panic!("{line}"));
             format!("{key}={number}")
         }

@@ -85,7 +85,7 @@ fn submit(world: &World, step: &Step, device_id: Id) -> dispatch::Submit {
         timeout_ms: u64::from(step.actor) * 1_000,
         priority: i32::from(step.actor % 3),
         max_attempts: u32::from(step.actor.is_multiple_of(4)),
-        verdict: None,
+        policy_decision: None,
     }
 }
 

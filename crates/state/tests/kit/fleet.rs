@@ -1,12 +1,12 @@
 //! Workers that may be given work, and grants, for tests of leases.
 
-use palyra_state::{Actor, approvals, fleet, leases};
+use palyra_state::{Actor, approvals, runs, workers};
 
 use super::{World, attack, commands, operator, workers};
 
 /// The policy that honest workers meet, with so many slots of each.
 pub fn policy(world: &mut World, slots: u32) {
-    let policy = fleet::Policy {
+    let policy = workers::Policy {
         leases_per_worker: slots,
         max_lease_ttl: 60_000,
         ..attack::policy()
@@ -17,17 +17,17 @@ pub fn policy(world: &mut World, slots: u32) {
 
 /// The policy from now on wants no more of any worker than its own word.
 pub fn lax(world: &mut World) {
-    let mut lax = fleet::policy(&world.state).unwrap();
+    let mut lax = workers::policy(&world.state).unwrap();
     for capability in &mut lax.capabilities {
-        capability.min_evidence = fleet::Evidence::SelfReported as i32;
+        capability.min_evidence = workers::Evidence::SelfReported as i32;
     }
     let set = workers::set_policy(world, lax);
     world.accept(operator("root"), set);
 }
 
 /// What a worker says it holds, in its present session.
-pub fn report(world: &mut World, name: &str, held: Vec<leases::Held>) {
-    let report = leases::Reconcile {
+pub fn report(world: &mut World, name: &str, held: Vec<runs::Held>) {
+    let report = runs::Reconcile {
         worker_id: world.id(name),
         epoch: workers::epoch(world, name),
         held,
@@ -37,7 +37,7 @@ pub fn report(world: &mut World, name: &str, held: Vec<leases::Held>) {
 }
 
 /// A session of this worker, in which it says what it holds.
-pub fn attach(world: &mut World, name: &str, held: Vec<leases::Held>) {
+pub fn attach(world: &mut World, name: &str, held: Vec<runs::Held>) {
     let node = world.node(name);
     let attach = commands::attach(world, name, 1, &[]);
     world.accept(node, attach);

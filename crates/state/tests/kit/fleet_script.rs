@@ -1,6 +1,6 @@
 //! The commands about workers, as scripts write them.
 
-use palyra_state::{Command, fleet};
+use palyra_state::{Command, workers};
 
 use super::Args;
 use crate::kit::{attack, workers};
@@ -24,7 +24,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
             if args.has("on").is_some() {
                 set.expected_version = args.number("on");
             }
-            fleet::SetPolicy { reason, ..set }.into()
+            workers::SetPolicy { reason, ..set }.into()
         }
         "fleet.open_challenge" => workers::challenge(args.world, &worker).into(),
         "fleet.attest" => {
@@ -34,23 +34,23 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
             let shown = attack::forge(&at, &attack::key(&worker), &steps);
             workers::attest(args.world, &worker, shown).into()
         }
-        "fleet.quarantine" => fleet::Quarantine { worker_id, reason }.into(),
-        "fleet.reverify" => fleet::Reverify { worker_id, reason }.into(),
-        "fleet.release" => fleet::Release { worker_id, reason }.into(),
-        "fleet.drain" => fleet::Drain {
+        "fleet.quarantine" => workers::Quarantine { worker_id, reason }.into(),
+        "fleet.reverify" => workers::Reverify { worker_id, reason }.into(),
+        "fleet.release" => workers::Release { worker_id, reason }.into(),
+        "fleet.drain" => workers::Drain {
             worker_id,
             reason,
             deadline_ms: args.number("deadline") * 1_000,
             force,
         }
         .into(),
-        "fleet.cleanup" => fleet::Cleanup {
+        "fleet.cleanup" => workers::Cleanup {
             worker_id,
             reason,
             force,
         }
         .into(),
-        "fleet.violate" => fleet::Violate {
+        "fleet.violate" => workers::Violate {
             worker_id,
             lease_id: args.id("lease"),
             fence: args.number("fence"),
@@ -58,9 +58,9 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
             message: args.text("message"),
         }
         .into(),
-        "fleet.lapse" => fleet::Lapse { ids: args.ids("ids") }.into(),
-        "fleet.recheck" => fleet::Recheck { ids: args.ids("ids") }.into(),
-        "fleet.reap" => fleet::Reap {
+        "fleet.lapse" => workers::Lapse { ids: args.ids("ids") }.into(),
+        "fleet.recheck" => workers::Recheck { ids: args.ids("ids") }.into(),
+        "fleet.reap" => workers::Reap {
             older_than_ms: args.number("older") * 1_000,
         }
         .into(),

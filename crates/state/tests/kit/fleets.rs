@@ -1,7 +1,7 @@
 //! The part of a random history that is about workers.
 
 use bytes::Bytes;
-use palyra_state::{Actor, Command, Id, fleet, identity, nodes};
+use palyra_state::{Actor, Command, Id, identity, nodes, workers};
 
 use super::Step;
 use super::lives::{renewal, shown};
@@ -40,28 +40,28 @@ pub(super) fn begin(world: &mut World) {
 }
 
 pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
-    if fleet::policy(&world.state).is_none() {
+    if workers::policy(&world.state).is_none() {
         let set = workers::set_policy(world, attack::policy());
         return (operator("root"), set.into());
     }
-    let due = fleet::due(&world.state, world.at, 50);
-    let unchecked = fleet::unchecked(&world.state, 20);
+    let due = workers::due(&world.state, world.at, 50);
+    let unchecked = workers::unchecked(&world.state, 20);
     match step.actor % 16 {
-        0 | 6 | 7 if !due.is_empty() => return (Actor::System, fleet::Lapse { ids: due }.into()),
+        0 | 6 | 7 if !due.is_empty() => return (Actor::System, workers::Lapse { ids: due }.into()),
         1 | 4 | 5 if !unchecked.is_empty() => {
-            return (Actor::System, fleet::Recheck { ids: unchecked }.into());
+            return (Actor::System, workers::Recheck { ids: unchecked }.into());
         }
         2 => return (operator("root"), policy(world, step).into()),
         3 => {
             let older_than_ms = u64::from(step.one) * 100_000 + 1;
-            return (Actor::System, fleet::Reap { older_than_ms }.into());
+            return (Actor::System, workers::Reap { older_than_ms }.into());
         }
         _ => {}
     }
     // Few, so that what they go through has several steps.
     let name = format!("n{}", step.two % 2);
     let worker_id = world.id(&name);
-    let held = fleet::worker(&world.state, worker_id).unwrap_or_default();
+    let held = workers::worker(&world.state, worker_id).unwrap_or_default();
     let waits = held.quarantine.is_some() && held.reverify_at == 0;
     match step.kind % 3 {
         _ if waits && step.one > 0 => asked(world, step, worker_id),
@@ -70,7 +70,7 @@ pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
     }
 }
 
-fn policy(world: &World, step: &Step) -> fleet::SetPolicy {
+fn policy(world: &World, step: &Step) -> workers::SetPolicy {
     let mut policy = attack::policy();
     policy.leases_per_worker = u32::from(step.one) + 1;
     policy.heartbeat_timeout = 5_000;
@@ -110,7 +110,7 @@ fn attests(world: &mut World, step: &Step, name: &str) -> (Actor, Command) {
         let attach = crate::kit::commands::attach(world, name, 1, &[]);
         return (node, attach.into());
     }
-    let known = fleet::worker(&world.state, worker_id).unwrap_or_default();
+    let known = workers::worker(&world.state, worker_id).unwrap_or_default();
     if known.reconciled_epoch == 0 && step.one > 1 {
         return (node, workers::reconcile(world, name, Vec::new()).into());
     }
@@ -127,30 +127,30 @@ fn attests(world: &mut World, step: &Step, name: &str) -> (Actor, Command) {
 /// What operators ask of a worker, and what it tells of a lease.
 fn asked(world: &World, step: &Step, worker_id: Id) -> (Actor, Command) {
     let reason = "spring".to_owned();
-    let held = fleet::worker(&world.state, worker_id).unwrap_or_default();
+    let held = workers::worker(&world.state, worker_id).unwrap_or_default();
     if (held.cordoned && step.one > 0) || step.actor % 16 == 6 {
         return super::cordon_command(world, step, worker_id);
     }
     let command = match step.actor % 8 {
-        _ if held.quarantine.is_some() && step.one > 1 => fleet::Reverify { worker_id, reason }.into(),
-        _ if held.drain.is_some() && step.one > 1 => fleet::Release { worker_id, reason }.into(),
-        _ if !held.unclean.is_empty() || held.failure.is_some() => fleet::Cleanup {
+        _ if held.quarantine.is_some() && step.one > 1 => workers::Reverify { worker_id, reason }.into(),
+        _ if held.drain.is_some() && step.one > 1 => workers::Release { worker_id, reason }.into(),
+        _ if !held.unclean.is_empty() || held.failure.is_some() => workers::Cleanup {
             worker_id,
             reason,
             force: step.one > 2,
         }
         .into(),
-        0 | 1 => fleet::Quarantine { worker_id, reason }.into(),
-        2 | 3 => fleet::Reverify { worker_id, reason }.into(),
-        4 | 5 => fleet::Drain {
+        0 | 1 => workers::Quarantine { worker_id, reason }.into(),
+        2 | 3 => workers::Reverify { worker_id, reason }.into(),
+        4 | 5 => workers::Drain {
             worker_id,
             reason,
             deadline_ms: u64::from(step.one) * 1_000,
             force: step.one == 0,
         }
         .into(),
-        6 => fleet::Release { worker_id, reason }.into(),
-        _ => fleet::Cleanup {
+        6 => workers::Release { worker_id, reason }.into(),
+        _ => workers::Cleanup {
             worker_id,
             reason,
             force: step.one > 2,

@@ -10,7 +10,7 @@ use std::path::Path;
 use bytes::{Buf, BufMut, Bytes};
 use palyra_state::cluster::{ReplicaStatus, SetReplicaStatus};
 use palyra_state::dispatch::Outcome;
-use palyra_state::{Id, MemRead, access, approvals, leases, nodes};
+use palyra_state::{Id, MemRead, access, approvals, nodes, runs};
 
 use super::{World, commands, fleet, operator, replica};
 
@@ -107,8 +107,8 @@ fn workers(world: &mut World) {
         let start = start(world, &run);
         world.accept(operator("root"), start);
         let run_id = world.id(&run);
-        let lease = leases::leases_of_run(&world.state, run_id).remove(0);
-        let accept = leases::Accept {
+        let lease = runs::leases_of_run(&world.state, run_id).remove(0);
+        let accept = runs::Accept {
             lease_id: lease.id,
             fence: lease.fence,
             epoch: lease.epoch,
@@ -124,15 +124,15 @@ fn workers(world: &mut World) {
     }
 }
 
-fn start(world: &mut World, run: &str) -> leases::StartRun {
-    leases::StartRun {
+fn start(world: &mut World, run: &str) -> runs::StartRun {
+    runs::StartRun {
         run_id: world.id(run),
         tool: "lint".to_owned(),
         params: Bytes::from_static(b"{}"),
         effect: palyra_state::dispatch::Effect::Idempotent as i32,
         ttl_ms: 60_000,
         timeout_ms: 3_600_000,
-        ..leases::StartRun::default()
+        ..runs::StartRun::default()
     }
 }
 

@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use palyra_state::dispatch::{Effect, Failure};
-use palyra_state::fleet::Evidence;
-use palyra_state::leases::{self, HeldState, Manifest, ManifestEntry, Outcome};
+use palyra_state::runs::{self, HeldState, Manifest, ManifestEntry, Outcome};
+use palyra_state::workers::Evidence;
 use palyra_state::{Actor, Command, Digest, Id, nodes};
 
 use super::Args;
@@ -13,7 +13,7 @@ use crate::kit::{World, commands, fleet};
 
 /// Gives every lease its name, `run/attempt`.
 pub(crate) fn name_all(world: &mut World) {
-    for lease in leases::leases(&world.state, None, usize::MAX) {
+    for lease in runs::leases(&world.state, None, usize::MAX) {
         let run = world.names.iter().find(|(_, id)| **id == lease.run_id);
         if let Some((run, _)) = run {
             let name = format!("{run}/{}", lease.attempt);
@@ -85,7 +85,7 @@ pub(crate) fn named_lease(args: &mut Args<'_>, name: &str) -> (Id, u64) {
         return (args.world.id(name), 0);
     };
     let run_id = args.world.id(run);
-    let of_run = leases::leases_of_run(&args.world.state, run_id);
+    let of_run = runs::leases_of_run(&args.world.state, run_id);
     let attempt: u32 = attempt.parse().expect(name);
     let found = of_run.into_iter().find(|lease| lease.attempt == attempt);
     let found = found.unwrap_or_else(|| panic!("{name} is not leased"));
@@ -108,10 +108,10 @@ pub(super) fn lease(args: &mut Args<'_>) -> (Id, u64) {
     (id, said.unwrap_or(fence))
 }
 
-fn start(args: &mut Args<'_>) -> leases::StartRun {
+fn start(args: &mut Args<'_>) -> runs::StartRun {
     let labels = args.text("labels");
     let labels = labels.split(',').filter_map(|pair| pair.split_once(':'));
-    leases::StartRun {
+    runs::StartRun {
         run_id: args.id("run"),
         tool: args.text("tool"),
         params: Bytes::from_static(b"{}"),
@@ -119,7 +119,7 @@ fn start(args: &mut Args<'_>) -> leases::StartRun {
         effect: Effect::parse(&args.has("effect").unwrap_or_else(|| "once".to_owned())).expect(args.line)
             as i32,
         max_attempts: args.number("attempts") as u32,
-        limits: args.has("network").map(|_| leases::Limits {
+        limits: args.has("network").map(|_| runs::Limits {
             network: true,
             ..Default::default()
         }),
@@ -129,11 +129,11 @@ fn start(args: &mut Args<'_>) -> leases::StartRun {
         labels: labels
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect(),
-        ..leases::StartRun::default()
+        ..runs::StartRun::default()
     }
 }
 
-fn put(args: &mut Args<'_>) -> leases::PutArtifact {
+fn put(args: &mut Args<'_>) -> runs::PutArtifact {
     let (_, bytes) = sized(&args.text("file"));
     let offset = args.number("offset") as usize;
     let end = bytes.len().min(offset + palyra_state::limits::ARTIFACT_CHUNK);
@@ -142,7 +142,7 @@ fn put(args: &mut Args<'_>) -> leases::PutArtifact {
         chunk[0] ^= 1;
     }
     let from = args.has("lease").map(|_| lease(args));
-    leases::PutArtifact {
+    runs::PutArtifact {
         run_id: args.id("run"),
         digest: Digest::of(&bytes),
         size: bytes.len() as u64,
@@ -153,10 +153,10 @@ fn put(args: &mut Args<'_>) -> leases::PutArtifact {
     }
 }
 
-fn finish(args: &mut Args<'_>) -> leases::Finish {
+fn finish(args: &mut Args<'_>) -> runs::Finish {
     let (lease_id, fence) = lease(args);
     let outcome = Outcome::parse(&args.text("outcome")).expect(args.line);
-    leases::Finish {
+    runs::Finish {
         lease_id,
         fence,
         outcome: outcome as i32,
@@ -167,12 +167,12 @@ fn finish(args: &mut Args<'_>) -> leases::Finish {
             code,
             message: String::new(),
         }),
-        ..leases::Finish::default()
+        ..runs::Finish::default()
     }
 }
 
 /// `run/1:running,run/2:cleaned`.
-fn held(args: &mut Args<'_>) -> Vec<leases::Held> {
+fn held(args: &mut Args<'_>) -> Vec<runs::Held> {
     let list = args.text("held");
     let said = args.has("fence").map(|_| args.number("fence"));
     let list = list.split(',').filter_map(|held| held.split_once(':'));
@@ -185,7 +185,7 @@ fn held(args: &mut Args<'_>) -> Vec<leases::Held> {
             "unclean" => HeldState::Unclean,
             other => panic!("{other}"),
         };
-        leases::Held {
+        runs::Held {
             lease_id,
             fence: said.unwrap_or(fence),
             state: state as i32,
@@ -196,21 +196,21 @@ fn held(args: &mut Args<'_>) -> Vec<leases::Held> {
 }
 
 /// `leases=a/1`, of the worker that is named.
-fn renew(args: &mut Args<'_>) -> leases::Renew {
+fn renew(args: &mut Args<'_>) -> runs::Renew {
     let names = args.text("leases");
     let said = args.has("fence").map(|_| args.number("fence"));
     let worker_id = args.id("worker");
     let epoch = epoch(args, worker_id);
     let wish = |name: &str| {
         let (lease_id, fence) = named_lease(args, name);
-        leases::LeaseRef {
+        runs::LeaseRef {
             lease_id,
             fence: said.unwrap_or(fence),
             worker_id,
             epoch,
         }
     };
-    leases::Renew {
+    runs::Renew {
         leases: names.split(',').map(wish).collect(),
     }
 }
@@ -219,16 +219,16 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
     match name {
         "leases.start_run" => start(args).into(),
         "leases.put_artifact" => put(args).into(),
-        "leases.cancel_run" => leases::CancelRun {
+        "leases.cancel_run" => runs::CancelRun {
             run_id: args.id("run"),
             reason: args.text("reason"),
         }
         .into(),
         "leases.accept" => {
             let (lease_id, fence) = lease(args);
-            let found = leases::lease(&args.world.state, lease_id).unwrap_or_default();
+            let found = runs::lease(&args.world.state, lease_id).unwrap_or_default();
             let epoch = epoch(args, found.worker_id);
-            leases::Accept {
+            runs::Accept {
                 lease_id,
                 fence,
                 epoch,
@@ -239,16 +239,16 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
         "leases.finish" => finish(args).into(),
         "leases.cleaned" => {
             let (lease_id, fence) = lease(args);
-            leases::Cleaned {
+            runs::Cleaned {
                 lease_id,
                 fence,
                 ok: args.text("ok") != "no",
                 message: args.text("message"),
-                ..leases::Cleaned::default()
+                ..runs::Cleaned::default()
             }
             .into()
         }
-        "leases.revoke_lease" => leases::RevokeLease {
+        "leases.revoke_lease" => runs::RevokeLease {
             lease_id: lease(args).0,
             reason: args.text("reason"),
         }
@@ -256,7 +256,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
         "leases.expire" => {
             let names = args.text("leases");
             let names = names.split(',').filter(|name| !name.is_empty());
-            leases::Expire {
+            runs::Expire {
                 leases: names.map(|name| named_lease(args, name).0).collect(),
                 runs: args.ids("runs"),
             }
@@ -264,7 +264,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
         }
         "leases.reconcile" => {
             let worker_id = args.id("worker");
-            leases::Reconcile {
+            runs::Reconcile {
                 worker_id,
                 epoch: epoch(args, worker_id),
                 held: held(args),

@@ -43,25 +43,25 @@ pub fn project(name: &str, member: &str) -> SetProject {
     }
 }
 
-pub fn reserve(number: u64, civil_at: u64) -> Reserve {
+pub fn reserve(number: u64, wall_ms: u64) -> Reserve {
     Reserve {
         call_id: call(number),
         model: "m".to_owned(),
         least: 100,
         wanted: 600,
-        civil_at,
+        wall_ms,
         ..Reserve::default()
     }
 }
 
-pub fn settle(number: u64, tokens: u32, civil_at: u64) -> Settle {
+pub fn settle(number: u64, tokens: u32, wall_ms: u64) -> Settle {
     Settle {
         call_id: call(number),
         tokens,
         is_estimate: true,
         provider: "one".to_owned(),
         outcome: "cut".to_owned(),
-        civil_at,
+        wall_ms,
     }
 }
 
@@ -96,11 +96,11 @@ pub fn command(verb: &str, number: u64) -> Command {
         "extend" => Extend {
             call_id: call(number),
             wanted: 900,
-            civil_at: 1,
+            wall_ms: 1,
         }
         .into(),
         "settle" => settle(number, 50, 1).into(),
-        "expire" => Expire { civil_at: 1 }.into(),
+        "expire" => Expire { wall_ms: 1 }.into(),
         _ => panic!("no such command: {verb}"),
     }
 }

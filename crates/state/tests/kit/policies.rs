@@ -1,9 +1,9 @@
 //! The access policy in random histories.
 
-use palyra_state::{Actor, Command, Id, fleet, leases, policy};
+use palyra_state::{Actor, Command, Id, policy, runs, workers};
 
 use super::{Step, later};
-use crate::kit::policy::{judge, target, verdict};
+use crate::kit::policy::{judge, policy_decision, target};
 use crate::kit::{World, operator};
 
 /// A permit for a run that waits, or seldom a change of the policy. Steps of runs and workers, which are rare, stay.
@@ -21,10 +21,10 @@ pub(super) fn command(world: &World, step: &Step) -> Option<(Actor, Command)> {
         };
         return Some(later(world, operator("root"), change));
     }
-    let run = leases::queue_heads(&world.state)
+    let run = runs::queue_heads(&world.state)
         .pop()
         .filter(|_| step.two < 3 && step.kind < 164)?;
-    let free = *fleet::candidates(&world.state, &run.tool, 1).first()?;
+    let free = *workers::candidates(&world.state, &run.tool, 1).first()?;
     let permit = policy::Permit {
         version: head.version,
         principal: *run.principal?,
@@ -38,7 +38,7 @@ pub(super) fn command(world: &World, step: &Step) -> Option<(Actor, Command)> {
 pub(super) fn judged(world: &World, actor: Actor, mut command: Command) -> (Actor, Command) {
     if policy::head(&world.state).in_force {
         judge(&mut command, |node| {
-            verdict(world, &actor, node.unwrap_or(Id::ZERO))
+            policy_decision(world, &actor, node.unwrap_or(Id::ZERO))
         });
     }
     (actor, command)

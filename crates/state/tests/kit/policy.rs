@@ -1,7 +1,7 @@
 //! Verdicts as a replica would reach them, without Cedar.
 
-use palyra_state::policy::{self, Principal, Resource, Target, Verdict};
-use palyra_state::{Actor, Command, Id, dispatch, leases};
+use palyra_state::policy::{self, PolicyDecision, Principal, Resource, Target};
+use palyra_state::{Actor, Command, Id, dispatch, runs};
 
 use super::World;
 
@@ -10,8 +10,8 @@ pub fn target(world: &World, id: Id) -> Option<Target> {
 }
 
 /// A current verdict that allows.
-pub fn verdict(world: &World, actor: &Actor, node: Id) -> Verdict {
-    Verdict {
+pub fn policy_decision(world: &World, actor: &Actor, node: Id) -> PolicyDecision {
+    PolicyDecision {
         version: policy::head(&world.state).version,
         principal: Principal::of(&world.state, actor).unwrap_or_default(),
         target: target(world, node),
@@ -21,16 +21,16 @@ pub fn verdict(world: &World, actor: &Actor, node: Id) -> Verdict {
 }
 
 /// Gives a dispatch or a run the verdict that `judge` makes of its node; a run has none.
-pub fn judge(command: &mut Command, judge: impl FnOnce(Option<Id>) -> Verdict) {
+pub fn judge(command: &mut Command, judge: impl FnOnce(Option<Id>) -> PolicyDecision) {
     match command {
         Command::Dispatch(dispatch::Command {
             action: Some(dispatch::Action::Submit(submit)),
         }) => {
-            submit.verdict = Some(Box::new(judge(Some(submit.device_id))));
+            submit.policy_decision = Some(Box::new(judge(Some(submit.device_id))));
         }
-        Command::Leases(leases::Command {
-            action: Some(leases::Action::StartRun(start)),
-        }) => start.verdict = Some(Box::new(judge(None))),
+        Command::Runs(runs::Command {
+            action: Some(runs::Action::StartRun(start)),
+        }) => start.policy_decision = Some(Box::new(judge(None))),
         _ => {}
     }
 }

@@ -4,7 +4,7 @@ use palyra_state::policy::{self, Principal};
 use palyra_state::{Actor, Command, Digest};
 
 use super::{Args, actor_of};
-use crate::kit::policy::{judge, target, verdict};
+use crate::kit::policy::{judge, policy_decision, target};
 
 pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
     let expected_version = args.has("expect").map(|_| args.number("expect"));
@@ -38,13 +38,13 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
     }
 }
 
-/// `verdict=VERSION on=NODE`, with `deny=CAUSE`, and `stale=node` or `stale=role` for an input that has changed since.
-pub(crate) fn add_verdict(args: &mut Args<'_>, actor: &Actor, command: &mut Command) {
+/// `policy_decision=VERSION on=NODE`, with `deny=CAUSE`, and `stale=node` or `stale=role` for an input that has changed since.
+pub(crate) fn add_policy_decision(args: &mut Args<'_>, actor: &Actor, command: &mut Command) {
     if args.has("verdict").is_none() {
         return;
     }
     let node = args.id("on");
-    let mut made = verdict(args.world, actor, node);
+    let mut made = policy_decision(args.world, actor, node);
     made.version = args.number("verdict");
     if let Some(cause) = args.has("deny") {
         (made.allowed, made.reason) = (false, cause);

@@ -1,8 +1,8 @@
 //! Egress in random histories.
 
 use palyra_state::egress::{Claim, RemoveProxy, proxy};
-use palyra_state::leases::LeaseState;
-use palyra_state::{Actor, Command, cluster, leases, tables};
+use palyra_state::runs::LeaseState;
+use palyra_state::{Actor, Command, cluster, runs, tables};
 
 use super::Step;
 use crate::kit::{World, egress, fleet, operator};
@@ -18,11 +18,11 @@ pub(crate) fn begin_leases(world: &mut World) {
     let worker = fleet::ready(world, "busy", &["slots 2"]);
     for name in ["first", "second"] {
         fleet::grant(world, name, "lint");
-        let start = leases::StartRun {
+        let start = runs::StartRun {
             run_id: world.id(name),
             tool: "lint".to_owned(),
             params: "{}".into(),
-            limits: Some(leases::Limits {
+            limits: Some(runs::Limits {
                 network: true,
                 ..Default::default()
             }),
@@ -34,7 +34,7 @@ pub(crate) fn begin_leases(world: &mut World) {
     for lease in tables::LEASES.list(&world.state, (), usize::MAX) {
         world.accept(
             worker.clone(),
-            leases::Accept {
+            runs::Accept {
                 lease_id: lease.id,
                 fence: lease.fence,
                 epoch: lease.epoch,

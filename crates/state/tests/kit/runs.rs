@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use palyra_state::dispatch::{Effect, Failure};
-use palyra_state::leases::{
+use palyra_state::runs::{
     self, HeldState, Lease, LeaseState, Manifest, ManifestEntry, Outcome, Run, RunState,
 };
-use palyra_state::{Actor, Command, Digest, Id, approvals, fleet, nodes};
+use palyra_state::{Actor, Command, Digest, Id, approvals, nodes, workers};
 
 use super::Step;
 use super::lives::shown;
@@ -83,7 +83,7 @@ fn report(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
     let name = format!("n{}", step.two);
     let worker_id = world.id(&name);
     let session = nodes::node(&world.state, worker_id).and_then(|node| node.session)?;
-    let known = fleet::worker(&world.state, worker_id).unwrap_or_default();
+    let known = workers::worker(&world.state, worker_id).unwrap_or_default();
     if known.reconciled_epoch == session.epoch && step.actor % 16 != 3 {
         return None;
     }
@@ -136,7 +136,7 @@ fn progress(world: &mut World, lease: &Lease, step: &Step) -> (Actor, Command) {
         return (actor, piece(lease.run_id, step, Some(lease)));
     }
     if step.kind % 5 == 4 && step.actor % 8 != 2 {
-        let violate = fleet::Violate {
+        let violate = workers::Violate {
             worker_id: lease.worker_id,
             lease_id: lease.id,
             fence: lease.fence,

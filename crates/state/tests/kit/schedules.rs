@@ -34,14 +34,14 @@ pub fn set(world: &mut World, device: &str) -> Set {
         name: "tick".to_owned(),
         spec,
         replace: true,
-        civil_at: 1,
+        wall_ms: 1,
         next_at: MINUTE,
         ..Set::default()
     }
 }
 
 /// What a leader proposes at this civil time.
-pub fn fire(world: &World, civil_at: u64) -> Fire {
+pub fn fire(world: &World, wall_ms: u64) -> Fire {
     let it = tick(world);
     let mut firing = Firing {
         name: it.name,
@@ -50,12 +50,12 @@ pub fn fire(world: &World, civil_at: u64) -> Fire {
         next_at: it.next_at,
         ..Firing::default()
     };
-    if civil_at >= it.next_at {
-        (firing.slot, firing.missed) = (civil_at - civil_at % MINUTE, (civil_at - it.next_at) / MINUTE);
+    if wall_ms >= it.next_at {
+        (firing.slot, firing.missed) = (wall_ms - wall_ms % MINUTE, (wall_ms - it.next_at) / MINUTE);
         firing.next_at = firing.slot + MINUTE;
     }
     Fire {
-        civil_at,
+        wall_ms,
         firings: vec![firing],
     }
 }
@@ -68,27 +68,27 @@ pub fn command(world: &mut World, verb: &str, device: &str) -> Command {
         "resume" => Resume {
             name,
             reason,
-            civil_at: it.next_at + 1,
+            wall_ms: it.next_at + 1,
             next_at: it.next_at + MINUTE,
             revision: it.revision,
             rewind: true,
-            verdict: None,
+            policy_decision: None,
         }
         .into(),
         "trigger" => Trigger {
             name,
             reason,
-            civil_at: it.settled_at + 1,
-            verdict: None,
+            wall_ms: it.settled_at + 1,
+            policy_decision: None,
         }
         .into(),
         "backfill" => Backfill {
             name,
             slots: it.gaps.iter().take(1).map(|gap| gap.from).collect(),
             revision: it.revision,
-            civil_at: it.next_at,
+            wall_ms: it.next_at,
             include_restored: true,
-            verdict: None,
+            policy_decision: None,
         }
         .into(),
         "remove" => Remove { name, reason }.into(),

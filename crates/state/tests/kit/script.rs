@@ -36,7 +36,7 @@ pub(crate) fn parse(world: &mut World, line: &str) -> (Actor, Command, Option<St
     let mut args = Args { world, args, line };
     let request = args.has("req");
     let mut command = command_of(&mut args, name);
-    policy_script::add_verdict(&mut args, &actor, &mut command);
+    policy_script::add_policy_decision(&mut args, &actor, &mut command);
     (actor, command, request)
 }
 

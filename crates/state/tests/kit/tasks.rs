@@ -1,6 +1,6 @@
 //! Tasks of the model `m`, whose tool `sum` is a run.
 
-use palyra_state::leases::StartRun;
+use palyra_state::runs::StartRun;
 use palyra_state::schedules::Target;
 use palyra_state::tasks::{Append, Cancel, Claim, Kind, Spec, Start, Task, Tool};
 use palyra_state::{Actor, Command, limits, tables};
@@ -51,7 +51,7 @@ pub fn append(world: &World, kind: Kind) -> Append {
         kind: kind.into(),
         tool: "sum".to_owned(),
         text: "[1,2]".to_owned(),
-        verdict: None,
+        policy_decision: None,
     }
 }
 

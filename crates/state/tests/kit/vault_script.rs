@@ -13,7 +13,7 @@ pub(crate) fn command(args: &Args<'_>, command: &str) -> Command {
         "vault.set_secret" => Command::from(SetSecret {
             name,
             replaces: version,
-            binding: Binding {
+            binding: SecretScope {
                 hosts: list("hosts"),
                 header: args.text("header"),
                 template: PLACEHOLDER.to_owned(),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use palyra_state::identity::{NewCertificate, RenewCertificate};
-use palyra_state::{Actor, Applied, Command, Digest, Reply, cluster, fleet, leases, nodes, reply};
+use palyra_state::{Actor, Applied, Command, Digest, Reply, cluster, nodes, reply, runs, workers};
 
 use super::attack::{self, Shown, Situation};
 use super::{World, certificate, commands, operator};
@@ -17,10 +17,10 @@ pub fn worker_certificate(name: &str, number: u64) -> NewCertificate {
 }
 
 /// The policy, set on top of the present one.
-pub fn set_policy(world: &World, policy: fleet::Policy) -> fleet::SetPolicy {
-    fleet::SetPolicy {
+pub fn set_policy(world: &World, policy: workers::Policy) -> workers::SetPolicy {
+    workers::SetPolicy {
         policy,
-        expected_version: fleet::policy(&world.state).map_or(0, |known| known.version),
+        expected_version: workers::policy(&world.state).map_or(0, |known| known.version),
         reason: "spring".to_owned(),
     }
 }
@@ -46,8 +46,8 @@ pub fn epoch(world: &mut World, name: &str) -> u64 {
     nodes::node(&world.state, id).map_or(0, |node| node.last_epoch)
 }
 
-pub fn challenge(world: &mut World, name: &str) -> fleet::OpenChallenge {
-    fleet::OpenChallenge {
+pub fn challenge(world: &mut World, name: &str) -> workers::OpenChallenge {
+    workers::OpenChallenge {
         worker_id: world.id(name),
         epoch: epoch(world, name),
         nonce: Digest::of(format!("challenge at {}", world.index).as_bytes()),
@@ -71,7 +71,7 @@ pub fn challenged(world: &mut World, name: &str) -> Situation {
 /// The situation of a worker now, over the nonce of its open challenge.
 pub fn situation(world: &mut World, name: &str) -> Situation {
     let worker_id = world.id(name);
-    let open = fleet::worker(&world.state, worker_id).and_then(|worker| worker.challenge);
+    let open = workers::worker(&world.state, worker_id).and_then(|worker| worker.challenge);
     Situation {
         cluster_id: cluster::cluster(&world.state).map_or_else(Default::default, |born| born.cluster_id),
         worker_id,
@@ -80,8 +80,8 @@ pub fn situation(world: &mut World, name: &str) -> Situation {
     }
 }
 
-pub fn attest(world: &mut World, name: &str, shown: Shown) -> fleet::Attest {
-    fleet::Attest {
+pub fn attest(world: &mut World, name: &str, shown: Shown) -> workers::Attest {
+    workers::Attest {
         worker_id: world.id(name),
         epoch: epoch(world, name),
         statement: shown.statement,
@@ -115,13 +115,13 @@ pub fn ask(world: &mut World, command: impl Into<Command>) -> Applied {
 /// Whether a worker's statement counts.
 pub fn is_admitted(world: &mut World, name: &str) -> bool {
     let id = world.id(name);
-    let attested = fleet::worker(&world.state, id).and_then(|worker| worker.attested);
+    let attested = workers::worker(&world.state, id).and_then(|worker| worker.attested);
     attested.is_some_and(|attested| attested.policy_version != 0)
 }
 
 /// What a worker holds, in its present session: nothing but what is named.
-pub fn reconcile(world: &mut World, name: &str, held: Vec<leases::Held>) -> leases::Reconcile {
-    leases::Reconcile {
+pub fn reconcile(world: &mut World, name: &str, held: Vec<runs::Held>) -> runs::Reconcile {
+    runs::Reconcile {
         worker_id: world.id(name),
         epoch: epoch(world, name),
         held,
@@ -130,7 +130,7 @@ pub fn reconcile(world: &mut World, name: &str, held: Vec<leases::Held>) -> leas
 
 /// A worker of this name that may be given work.
 pub fn ready(world: &mut World, name: &str) -> Actor {
-    if fleet::policy(&world.state).is_none() {
+    if workers::policy(&world.state).is_none() {
         let set = set_policy(world, attack::policy());
         ask(world, set);
     }

@@ -2,7 +2,7 @@
 
 use palyra_proto::run::v1 as wire;
 use palyra_state::Digest;
-use palyra_state::leases::{Limits, Manifest, ManifestEntry, Scope};
+use palyra_state::runs::{Limits, Manifest, ManifestEntry, Scope};
 
 use crate::base::error::Error;
 

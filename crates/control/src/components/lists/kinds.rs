@@ -4,9 +4,9 @@ use std::ops::ControlFlow;
 
 use palyra_state::approvals::{self, ApprovalState};
 use palyra_state::dispatch::State;
-use palyra_state::fleet::Lifecycle;
-use palyra_state::leases::{LeaseState, RunState};
 use palyra_state::nodes::NodeStatus;
+use palyra_state::runs::{LeaseState, RunState};
+use palyra_state::workers::Lifecycle;
 use palyra_state::{Id, Read, tables};
 
 use super::directory::{Entry, read_all};

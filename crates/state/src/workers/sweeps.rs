@@ -10,10 +10,10 @@ use super::rules::hold_back;
 use super::store::{by_lifecycle, delete, policy as present, worker};
 use super::{Attested, Lapse, Lifecycle, Policy, Reap, Recheck, Statement, Worker, verify};
 use crate::ids::Id;
-use crate::leases::{self, EndReason};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
+use crate::runs::{self, EndReason};
 use crate::txn::Txn;
 use crate::{check, egress, limits};
 
@@ -55,7 +55,7 @@ fn lapse_one(txn: &mut Txn<'_>, due: &Worker) -> u32 {
         .as_ref()
         .is_some_and(|drain| !drain.over && now >= drain.until)
     {
-        ended += leases::end_all(txn, id, EndReason::Drained);
+        ended += runs::end_all(txn, id, EndReason::Drained);
         change(txn, id, |worker| {
             if let Some(drain) = worker.drain.as_mut() {
                 drain.over = true;
@@ -64,8 +64,8 @@ fn lapse_one(txn: &mut Txn<'_>, due: &Worker) -> u32 {
         txn.emit("worker.drained", id, [("leases_ended", ended.to_string())]);
     }
     if due.lost_at != 0 && now >= due.lost_at {
-        let held = leases::is_held(txn, id);
-        let lost = leases::end_all(txn, id, EndReason::WorkerLost);
+        let held = runs::is_held(txn, id);
+        let lost = runs::end_all(txn, id, EndReason::WorkerLost);
         change(txn, id, |worker| {
             worker.lost_at = 0;
             worker.orphaned |= held;
@@ -158,7 +158,7 @@ fn keep(txn: &mut Txn<'_>, id: Id, version: u64, passed: verify::Passed) {
             attested.expires_at = passed.expires_at;
         }
     });
-    leases::fill(txn, id);
+    runs::fill(txn, id);
 }
 
 /// How many admitted workers would not be under this policy: for what only asks. Reads them all, and checks

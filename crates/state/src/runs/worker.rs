@@ -20,7 +20,7 @@ use crate::reject::{Code, Reject};
 use crate::reply::{LeasesRenewed, Renewal, Reply};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{check, fleet, limits};
+use crate::{check, limits, workers};
 
 /// The lease of the worker that asks, with this fence.
 fn of_actor(txn: &Txn<'_>, id: Id, fence: u64) -> Result<Lease, Reject> {
@@ -189,7 +189,7 @@ pub(super) fn finish(txn: &mut Txn<'_>, command: &Finish) -> Result<Reply, Rejec
     begin(txn, &found, EndReason::Finished);
     // A result with this code may be told after a restart; a refusal is of this session.
     if code == STOPPED && command.outcome() == Outcome::Refused {
-        fleet::note_stopping(txn, found.worker_id);
+        workers::note_stopping(txn, found.worker_id);
     }
     Ok(Reply::done())
 }
@@ -311,7 +311,7 @@ pub(super) fn cleaned(txn: &mut Txn<'_>, command: &Cleaned) -> Result<Reply, Rej
 
 /// Whether the fleet waits for this worker's word that this lease is clean.
 pub(super) fn is_unclean(r: &dyn Read, worker_id: Id, lease_id: Id) -> bool {
-    fleet::worker(r, worker_id).is_some_and(|worker| worker.unclean.contains(&lease_id))
+    workers::worker(r, worker_id).is_some_and(|worker| worker.unclean.contains(&lease_id))
 }
 
 /// Notes what a worker says of the cleanup. A lease that had not begun to end does so: nothing of it runs.
@@ -379,9 +379,9 @@ pub(crate) fn vouch(txn: &mut Txn<'_>, worker_id: Id, reason: &str) {
 /// Clean: it may be given work again. Not clean: it fails closed.
 pub(super) fn tell_fleet(txn: &mut Txn<'_>, worker_id: Id, lease_id: Id, ok: bool, message: &str) {
     if ok {
-        fleet::note_clean(txn, worker_id, lease_id);
+        workers::note_clean(txn, worker_id, lease_id);
         super::select::fill(txn, worker_id);
     } else {
-        fleet::fail(txn, worker_id, Some(lease_id), message);
+        workers::fail(txn, worker_id, Some(lease_id), message);
     }
 }

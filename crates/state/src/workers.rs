@@ -27,7 +27,7 @@ pub(crate) use verify::verifies;
 
 use bytes::Bytes;
 
-pub use crate::commands::fleet::{Action, Command};
+pub use crate::commands::workers::{Action, Command};
 use crate::ids::{Digest, Id};
 
 pub use lifecycle::Lifecycle;

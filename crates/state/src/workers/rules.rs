@@ -13,10 +13,10 @@ use super::{
     Release, Reverify, SetPolicy, Severity, Statement, Violate, Worker, sweeps, verify,
 };
 use crate::ids::Id;
-use crate::leases::{self, EndReason, LeaseState};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::reply::{Attestation, Challenged, PolicySet, Reply};
+use crate::runs::{self, EndReason, LeaseState};
 use crate::txn::Txn;
 use crate::{check, egress, limits, nodes, tables};
 
@@ -214,7 +214,7 @@ fn admit(txn: &mut Txn<'_>, known: &Worker, command: &Attest, passed: verify::Pa
         worker.reverify_at = 0;
         worker.reverify_by.clear();
     });
-    leases::fill(txn, id);
+    runs::fill(txn, id);
     Reply::Attestation(Attestation {
         refusal: None,
         severity: Severity::Low as i32,
@@ -315,7 +315,7 @@ pub(crate) fn hold_back(txn: &mut Txn<'_>, id: Id, cause: &str, reason: &str, le
     });
     let ended = match cause {
         egress::QUARANTINE_CAUSE => 0,
-        _ => leases::end_all(txn, id, EndReason::Quarantined),
+        _ => runs::end_all(txn, id, EndReason::Quarantined),
     };
     txn.emit(
         "worker.quarantined",
@@ -370,7 +370,7 @@ fn release(txn: &mut Txn<'_>, command: &Release) -> Result<Reply, Reject> {
     }
     txn.emit("worker.released", id, [("reason", command.reason.clone())]);
     change(txn, id, |worker| worker.drain = None);
-    leases::fill(txn, id);
+    runs::fill(txn, id);
     Ok(Reply::done())
 }
 
@@ -412,7 +412,7 @@ fn drain(txn: &mut Txn<'_>, command: &Drain) -> Result<Reply, Reject> {
     );
     change(txn, id, |worker| worker.drain = Some(hold));
     if command.force {
-        leases::end_all(txn, id, EndReason::Drained);
+        runs::end_all(txn, id, EndReason::Drained);
     }
     Ok(Reply::done())
 }
@@ -435,7 +435,7 @@ fn cleanup(txn: &mut Txn<'_>, command: &Cleanup) -> Result<Reply, Reject> {
             // It has cleaned up by itself since, and has nothing left to tell: only the operator's word was missing.
             change(txn, id, |worker| worker.failure = None);
             txn.emit("worker.cleaned", id, [("lease", String::new())]);
-            leases::fill(txn, id);
+            runs::fill(txn, id);
             return Ok(Reply::done());
         }
         change(txn, id, |worker| worker.cleanup_at = now);
@@ -455,8 +455,8 @@ fn cleanup(txn: &mut Txn<'_>, command: &Cleanup) -> Result<Reply, Reject> {
         worker.unclean.clear();
     });
     // Its lease is over before its deadline, by the operator's word.
-    leases::vouch(txn, id, &command.reason);
-    leases::fill(txn, id);
+    runs::vouch(txn, id, &command.reason);
+    runs::fill(txn, id);
     Ok(Reply::done())
 }
 
@@ -472,7 +472,7 @@ fn violate(txn: &mut Txn<'_>, command: &Violate) -> Result<Reply, Reject> {
         let cause = format_args!("it has {size} bytes; the limit is {}", limits::ERROR_MESSAGE_MAX);
         return Err(check::invalid("the message", &cause));
     }
-    let live = leases::lease(txn, command.lease_id).filter(|lease| {
+    let live = runs::lease(txn, command.lease_id).filter(|lease| {
         lease.worker_id == id && lease.fence == command.fence && lease.state() != LeaseState::Ended
     });
     let Some(lease) = live else {

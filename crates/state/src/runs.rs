@@ -14,8 +14,8 @@ mod ends;
 mod files;
 mod queries;
 mod reconcile;
+mod record;
 mod rules;
-mod runs;
 mod select;
 mod start;
 mod store;
@@ -28,8 +28,8 @@ pub use queries::{
     live, live_of, log_tail, next_due, offers, params, result, run, runs, runs_between, runs_in_state,
     runs_of_worker, to_end, totals, waits_for,
 };
+pub use record::{Artifact, Attempt, Cleanup, Limits, Manifest, ManifestEntry, Run, RunState, Scope};
 pub(crate) use rules::apply;
-pub use runs::{Artifact, Attempt, Cleanup, Limits, Manifest, ManifestEntry, Run, RunState, Scope};
 pub(crate) use select::{fill, next_for};
 pub use select::{queue_heads, suits};
 pub(crate) use start::{check_start, start as start_run};
@@ -38,10 +38,10 @@ pub(crate) use worker::vouch;
 
 use std::collections::BTreeMap;
 
-pub use crate::commands::leases::{Action, Command};
+pub use crate::commands::runs::{Action, Command};
 use crate::dispatch::{Effect, Failure};
-use crate::fleet::Evidence;
 use crate::ids::{Digest, Id};
+use crate::workers::Evidence;
 use bytes::Bytes;
 
 /// Where a lease stands.
@@ -300,7 +300,7 @@ pub struct StartRun {
     pub labels: BTreeMap<String, String>,
     /// The access policy's verdict, while one is in force.
     #[prost(message, optional, boxed, tag = "13")]
-    pub verdict: Option<Box<crate::policy::Verdict>>,
+    pub policy_decision: Option<Box<crate::policy::PolicyDecision>>,
 }
 
 /// One piece of a file: of an input by the run's operator, of an output by the worker, under its fence.

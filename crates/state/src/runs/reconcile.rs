@@ -22,7 +22,7 @@ use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::{MustEnd, Reconciled, Reply};
 use crate::txn::Txn;
-use crate::{check, fleet, limits, nodes};
+use crate::{check, limits, nodes, workers};
 
 /// A lease that the ledger does not know.
 const UNKNOWN: &str = "unknown";
@@ -74,10 +74,10 @@ pub(super) fn reconcile(txn: &mut Txn<'_>, command: &Reconcile) -> Result<Reply,
     }
     name_unclean(txn, worker_id, &mut answer);
     // Said again in the same session it changes nothing but what has rows of its own.
-    let first = fleet::worker(txn, worker_id)
+    let first = workers::worker(txn, worker_id)
         .is_none_or(|worker| worker.reconciled_epoch != command.epoch || worker.orphaned);
     if first {
-        fleet::reconciled(txn, worker_id, command.epoch)?;
+        workers::reconciled(txn, worker_id, command.epoch)?;
         txn.emit(
             "lease.reconciled",
             worker_id,
@@ -205,7 +205,7 @@ fn anothers(txn: &mut Txn<'_>, found: &Lease) {
 
 /// Names what the fleet waits for, as far as it was not named already.
 fn name_unclean(txn: &Txn<'_>, worker_id: Id, answer: &mut Reconciled) {
-    let unclean = fleet::worker(txn, worker_id)
+    let unclean = workers::worker(txn, worker_id)
         .map(|worker| worker.unclean)
         .unwrap_or_default();
     for lease_id in unclean {

@@ -8,8 +8,8 @@
 use super::store::{count, delete, insert, policy, update, worker};
 use super::{Hold, Worker};
 use crate::ids::Id;
-use crate::leases::{self, EndReason};
 use crate::reject::{Code, Reject};
+use crate::runs::{self, EndReason};
 use crate::txn::Txn;
 use crate::{identity, limits};
 
@@ -43,7 +43,7 @@ pub(crate) fn on_paired_again(txn: &mut Txn<'_>, id: Id) {
     if worker(txn, id).is_none() {
         return;
     }
-    leases::end_all(txn, id, EndReason::DeviceRevoked);
+    runs::end_all(txn, id, EndReason::DeviceRevoked);
     change(txn, id, |worker| {
         worker.attested = None;
         worker.challenge = None;
@@ -55,7 +55,7 @@ pub(crate) fn on_revoked(txn: &mut Txn<'_>, id: Id) {
     if worker(txn, id).is_none() {
         return;
     }
-    leases::end_all(txn, id, EndReason::DeviceRevoked);
+    runs::end_all(txn, id, EndReason::DeviceRevoked);
     change(txn, id, |worker| {
         worker.barred = true;
         worker.challenge = None;

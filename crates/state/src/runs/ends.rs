@@ -16,7 +16,7 @@ use crate::ids::Id;
 use crate::reject::{Code, Reject};
 use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
-use crate::{check, fleet, limits};
+use crate::{check, limits, workers};
 
 /// What is said of a run that no worker began.
 const NOT_BEGUN: &str = "not_begun";
@@ -180,11 +180,11 @@ pub(super) fn close(txn: &mut Txn<'_>, found: &Lease) -> Lease {
     );
     let waits = settle(txn, &over);
     if clean {
-        fleet::note_clean(txn, over.worker_id, over.id);
+        workers::note_clean(txn, over.worker_id, over.id);
     } else {
-        fleet::note_unclean(txn, over.worker_id, over.id);
+        workers::note_unclean(txn, over.worker_id, over.id);
     }
-    fleet::free_slot(txn, over.worker_id);
+    workers::free_slot(txn, over.worker_id);
     // The worker first: it takes the oldest that waits, which may be another one.
     select::fill(txn, over.worker_id);
     if waits {

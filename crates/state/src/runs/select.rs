@@ -9,11 +9,11 @@ use std::ops::ControlFlow;
 
 use super::store::{free_slot, put_lease, put_run};
 use super::{Lease, LeaseState, Run, RunState, run, totals};
-use crate::fleet::{self, Evidence, Worker};
 use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::tables::{self, Key as _, Text};
 use crate::txn::Txn;
+use crate::workers::{self, Evidence, Worker};
 use crate::{limits, nodes, policy};
 
 /// Bytes of a key of the queue behind the tool: demand, order, id.
@@ -33,7 +33,8 @@ pub(super) fn place(txn: &mut Txn<'_>, run_id: Id) {
     let Some(found) = run(txn, run_id).filter(|run| run.state() == RunState::Queued) else {
         return;
     };
-    let is_fit = |id: &Id| fleet::worker(txn, *id).is_some_and(|worker| fits(txn, txn.now, &worker, &found));
+    let is_fit =
+        |id: &Id| workers::worker(txn, *id).is_some_and(|worker| fits(txn, txn.now, &worker, &found));
     let candidates = candidates(txn, &found);
     if let Some(worker_id) = candidates.into_iter().find(is_fit) {
         give(txn, &found, worker_id);
@@ -47,13 +48,13 @@ fn candidates(r: &dyn Read, found: &Run) -> Vec<Id> {
     } else {
         limits::SELECTION_LABELS
     };
-    fleet::candidates(r, &found.tool, limit)
+    workers::candidates(r, &found.tool, limit)
 }
 
 /// Gives a worker what waits, oldest first, as far as it has free slots.
 pub(crate) fn fill(txn: &mut Txn<'_>, worker_id: Id) {
     for _ in 0..limits::SLOTS_PER_WORKER {
-        let Some(found) = fleet::worker(txn, worker_id).and_then(|worker| next_for(txn, txn.now, &worker))
+        let Some(found) = workers::worker(txn, worker_id).and_then(|worker| next_for(txn, txn.now, &worker))
         else {
             return;
         };
@@ -70,7 +71,7 @@ pub(crate) fn next_for(r: &dyn Read, now: u64, worker: &Worker) -> Option<Run> {
     let tools = &worker.attested.as_ref()?.tools;
     let mut best: Option<Run> = None;
     for tool in tools {
-        if !fleet::may_take(r, now, worker, tool, Evidence::None) {
+        if !workers::may_take(r, now, worker, tool, Evidence::None) {
             continue;
         }
         for id in heads(r, tool) {
@@ -89,7 +90,7 @@ pub(crate) fn next_for(r: &dyn Read, now: u64, worker: &Worker) -> Option<Run> {
 /// The runs that a free worker looks at, of all trusted tools, oldest first.
 #[must_use]
 pub fn queue_heads(r: &dyn Read) -> Vec<Run> {
-    let tools = fleet::policy(r).unwrap_or_default().capabilities;
+    let tools = workers::policy(r).unwrap_or_default().capabilities;
     let ids = tools.iter().flat_map(|tool| heads(r, &tool.name));
     let mut runs: Vec<Run> = ids.filter_map(|id| run(r, id)).collect();
     runs.sort_by_key(|run| run.order);
@@ -143,7 +144,7 @@ pub(crate) fn fits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool
 /// Whether a worker could be given this run at `now`, the access policy aside.
 #[must_use]
 pub fn suits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool {
-    fleet::may_take(r, now, worker, &found.tool, found.min_evidence()) && has_labels(r, worker.id, found)
+    workers::may_take(r, now, worker, &found.tool, found.min_evidence()) && has_labels(r, worker.id, found)
 }
 
 fn has_labels(r: &dyn Read, worker_id: Id, found: &Run) -> bool {
@@ -166,7 +167,7 @@ fn give(txn: &mut Txn<'_>, found: &Run, worker_id: Id) {
     let session = nodes::node(txn, worker_id)
         .and_then(|node| node.session)
         .unwrap_or_default();
-    let ttl = found.ttl.min(fleet::max_ttl(txn));
+    let ttl = found.ttl.min(workers::max_ttl(txn));
     let lease = Lease {
         id: lease_id(txn, fence),
         run_id: found.id,
@@ -207,7 +208,7 @@ fn give(txn: &mut Txn<'_>, found: &Run, worker_id: Id) {
             ("deadline_at", lease.deadline_at.to_string()),
         ],
     );
-    fleet::take_slot(txn, worker_id, fence);
+    workers::take_slot(txn, worker_id, fence);
 }
 
 /// A ULID: the state's time, and 80 bits of what names this lease and no other.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::dispatch::{Effect, Failure};
-use crate::fleet::Evidence;
 use crate::ids::{Digest, Id};
+use crate::workers::Evidence;
 
 /// Where a run stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]

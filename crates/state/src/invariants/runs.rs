@@ -6,12 +6,12 @@ use super::{Findings, all, keys};
 use crate::apply::Applied;
 use crate::command::{Command, Envelope};
 use crate::dispatch::Effect;
-use crate::fleet;
 use crate::ids::{Digest, Id};
-use crate::leases::{self, Action, EndReason, Lease, LeaseState, Run, RunState, Totals};
 use crate::read::Read;
 use crate::reply::Reply;
+use crate::runs::{self, Action, EndReason, Lease, LeaseState, Run, RunState, Totals};
 use crate::tables::{self, Present, Table};
+use crate::workers;
 use crate::{limits, meta};
 
 /// Keys that an index should have.
@@ -37,7 +37,7 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
 fn check_run(r: &dyn Read, run: &Run, findings: &mut Findings) {
     let name = || format!("run {} in state {}", run.id, run.state().as_str());
     let state = run.state();
-    let held = run.lease_id.and_then(|id| leases::lease(r, id));
+    let held = run.lease_id.and_then(|id| runs::lease(r, id));
     let lease = held.as_ref().map(Lease::state);
     let fits = match state {
         RunState::AwaitingInput => run.lease_id.is_none(),
@@ -55,12 +55,12 @@ fn check_run(r: &dyn Read, run: &Run, findings: &mut Findings) {
         state.is_terminal() == (run.ended_at != 0),
         name,
     );
-    let files = leases::missing(r, run).is_empty();
+    let files = runs::missing(r, run).is_empty();
     let begins = state == RunState::AwaitingInput || (state.is_terminal() && run.attempt == 0);
     findings.expect("a run begins with its files", files || begins, name);
     let attempts = run.tried <= run.max_attempts && run.attempt <= limits::RUN_ATTEMPTS_MAX;
     findings.expect("attempts are bounded", attempts && run.tried <= run.attempt, name);
-    let taken = leases::leases_of_run(r, run.id)
+    let taken = runs::leases_of_run(r, run.id)
         .iter()
         .filter(|lease| lease.accepted_at != 0)
         .count();
@@ -70,14 +70,14 @@ fn check_run(r: &dyn Read, run: &Run, findings: &mut Findings) {
     findings.expect("a run names its newest lease", newest, name);
     let size = |blob: Option<bytes::Bytes>| blob.map_or(0, |bytes| bytes.len());
     let sizes = [
-        size(leases::params(r, run.id)),
-        size(leases::result(r, run.id)),
-        size(leases::log_tail(r, run.id)),
+        size(runs::params(r, run.id)),
+        size(runs::result(r, run.id)),
+        size(runs::log_tail(r, run.id)),
     ];
     let said = [run.params_size, run.result_size, run.tail_size].map(|size| size as usize);
     findings.equal("what a run keeps has its size", &name(), sizes, said);
     if let Some(outputs) = &run.outputs {
-        let there = |digest: &Digest| leases::artifact(r, run.id, *digest).is_some_and(|file| file.complete);
+        let there = |digest: &Digest| runs::artifact(r, run.id, *digest).is_some_and(|file| file.complete);
         findings.expect(
             "results come with their files",
             outputs.stored().keys().all(there),
@@ -103,17 +103,13 @@ fn check_lease(r: &dyn Read, lease: &Lease, findings: &mut Findings) {
     );
     let taken = state != LeaseState::Active || lease.accepted_at != 0;
     findings.expect("an active lease was taken", taken, name);
-    findings.expect(
-        "a lease has its run",
-        leases::run(r, lease.run_id).is_some(),
-        name,
-    );
+    findings.expect("a lease has its run", runs::run(r, lease.run_id).is_some(), name);
     if lease.is_over() {
         return;
     }
-    let present = leases::run(r, lease.run_id).is_some_and(|run| run.lease_id == Some(lease.id));
+    let present = runs::run(r, lease.run_id).is_some_and(|run| run.lease_id == Some(lease.id));
     findings.expect("a run has at most one live lease", present, name);
-    let known = fleet::worker(r, lease.worker_id);
+    let known = workers::worker(r, lease.worker_id);
     let trusted = known
         .as_ref()
         .is_some_and(|worker| !worker.is_stopped_by_quarantine() && !worker.barred);
@@ -134,7 +130,7 @@ fn runs_are_indexed(r: &dyn Read, runs: &[Run], findings: &mut Findings) {
     let is_queued = |run: &Run| run.state() == RunState::Queued;
     let is_open = |run: &Run| !run.state().is_terminal();
     let is_ended = |run: &Run| run.state().is_terminal();
-    let queued = of(&is_queued, &|run| tables::RUNS_QUEUED.key(leases::queue_key(run)));
+    let queued = of(&is_queued, &|run| tables::RUNS_QUEUED.key(runs::queue_key(run)));
     indexed(r, &tables::RUNS_QUEUED, &queued, findings);
     let by_state = of(&|_| true, &|run| {
         tables::RUNS_BY_STATE.key((run.state as u32, run.id))
@@ -144,7 +140,7 @@ fn runs_are_indexed(r: &dyn Read, runs: &[Run], findings: &mut Findings) {
     indexed(r, &tables::RUNS_DUE, &due, findings);
     let ended = of(&is_ended, &|run| tables::RUNS_ENDED.key((run.ended_at, run.id)));
     indexed(r, &tables::RUNS_ENDED, &ended, findings);
-    let oldest = leases::totals(r).ended_oldest;
+    let oldest = runs::totals(r).ended_oldest;
     findings.expect(
         "forgetting begins at the oldest",
         runs.iter()
@@ -208,7 +204,7 @@ fn slots_are_exclusive(r: &dyn Read, leases: &[Lease], findings: &mut Findings) 
     findings.equal("slots are the live leases", "slots", known, slots.len());
     for ((worker_id, slot), lease) in slots {
         let held = tables::SLOTS.get(r, (worker_id, slot));
-        let should = leases::LeaseRef {
+        let should = runs::LeaseRef {
             lease_id: lease.id,
             fence: lease.fence,
             worker_id,
@@ -258,7 +254,7 @@ fn files_are_counted(r: &dyn Read, runs: &[Run], findings: &mut Findings) {
 }
 
 fn everything_is_counted(r: &dyn Read, runs: &[Run], leases: &[Lease], findings: &mut Findings) {
-    let known = leases::totals(r);
+    let known = runs::totals(r);
     let over = leases.iter().filter(|lease| lease.is_over()).count() as u64;
     let newest = leases.iter().map(|lease| lease.fence).max().unwrap_or_default();
     findings.expect("fences rise", newest <= known.last_fence, || {
@@ -300,7 +296,7 @@ fn no_slot_is_kept_back(r: &dyn Read, runs: &[Run], findings: &mut Findings) {
     }
     let now = meta::clock(r);
     for worker in all(r, &tables::WORKERS) {
-        let idle = leases::next_for(r, now, &worker).map(|run| run.id);
+        let idle = runs::next_for(r, now, &worker).map(|run| run.id);
         findings.expect("no free slot is kept from what waits", idle.is_none(), || {
             format!("{}: {idle:?}", worker.id)
         });
@@ -316,7 +312,7 @@ pub(super) fn check_step(
     applied: &Applied,
     findings: &mut Findings,
 ) {
-    let fence = leases::totals(before).last_fence;
+    let fence = runs::totals(before).last_fence;
     let (old, new) = (tables::LEASES.key(())[0], meta::clock(after));
     let touched = applied.writes.iter().filter(|(key, _)| key[0] == old);
     for (_, value) in touched {
@@ -324,7 +320,7 @@ pub(super) fn check_step(
             continue;
         };
         let name = || format!("lease {} after {}", is.id, envelope.command.name());
-        let Some(was) = leases::lease(before, is.id) else {
+        let Some(was) = runs::lease(before, is.id) else {
             let rises = is.fence > fence && is.fence >= applied.rows.first().map_or(0, |row| row.index);
             findings.expect("fences rise", rises, name);
             continue;
@@ -368,18 +364,18 @@ pub(super) fn check_step(
 }
 
 fn is_renewal(envelope: &Envelope) -> bool {
-    matches!(&envelope.command, Command::Leases(command) if matches!(command.action, Some(Action::Renew(_))))
+    matches!(&envelope.command, Command::Runs(command) if matches!(command.action, Some(Action::Renew(_))))
 }
 
 /// Whether its worker says that nothing of a lease is left, or operators vouch for it.
 /// The worker's, or that of an operator who vouches.
 fn is_word_of_cleanup(envelope: &Envelope) -> bool {
     match &envelope.command {
-        Command::Leases(command) => {
+        Command::Runs(command) => {
             matches!(command.action, Some(Action::Cleaned(_) | Action::Reconcile(_)))
         }
-        Command::Fleet(command) => {
-            matches!(&command.action, Some(fleet::Action::Cleanup(cleanup)) if cleanup.force)
+        Command::Workers(command) => {
+            matches!(&command.action, Some(workers::Action::Cleanup(cleanup)) if cleanup.force)
         }
         _ => false,
     }
@@ -392,7 +388,7 @@ fn results_come_under_their_fence(
     applied: &Applied,
     findings: &mut Findings,
 ) {
-    let Command::Leases(command) = &envelope.command else {
+    let Command::Runs(command) = &envelope.command else {
         return;
     };
     let said = match (&command.action, &applied.reply) {
@@ -412,7 +408,7 @@ fn results_come_under_their_fence(
         _ => Vec::new(),
     };
     for (id, fence) in said {
-        let was = leases::lease(before, id);
+        let was = runs::lease(before, id);
         let counts = was.is_some_and(|lease| lease.is_live() && lease.fence == fence);
         findings.expect("nothing is accepted under a stale fence", counts, || {
             format!("lease {id}, fence {fence}")

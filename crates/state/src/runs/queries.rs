@@ -7,7 +7,7 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::reply::MustEnd;
 use crate::tables::{self, Text};
-use crate::{fleet, limits};
+use crate::{limits, workers};
 use bytes::Bytes;
 
 /// The run with this id.
@@ -186,7 +186,7 @@ pub fn to_end(r: &dyn Read, worker_id: Id) -> Vec<MustEnd> {
             reason: lease.end_reason().as_str().to_owned(),
         })
         .collect();
-    let unclean = fleet::worker(r, worker_id)
+    let unclean = workers::worker(r, worker_id)
         .map(|worker| worker.unclean)
         .unwrap_or_default();
     for lease_id in unclean {
@@ -233,8 +233,8 @@ pub fn waits_for(r: &dyn Read, found: &Run) -> Waits {
         RunState::AwaitingInput => Waits::Input(super::missing(r, found)),
         RunState::Queued => Waits::Worker {
             ahead: ahead(r, found),
-            free: fleet::candidates(r, &found.tool, limits::SELECTION).len(),
-            trusted: fleet::min_evidence(r, &found.tool).is_some(),
+            free: workers::candidates(r, &found.tool, limits::SELECTION).len(),
+            trusted: workers::min_evidence(r, &found.tool).is_some(),
         },
         RunState::Fenced | RunState::Cancelling => Waits::Fence {
             until: found

@@ -10,7 +10,7 @@ use crate::reply::{Reply, RunStarted};
 use crate::shares::{self, Pool};
 use crate::tables::{self, Blob};
 use crate::txn::Txn;
-use crate::{approvals, check, fleet, limits, policy};
+use crate::{approvals, check, limits, policy, workers};
 
 /// Refuses a run that could not start even with a grant.
 pub(crate) fn check_start(txn: &Txn<'_>, command: &StartRun) -> Result<(), Reject> {
@@ -44,7 +44,7 @@ pub(crate) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
     };
     txn.put(&tables::RUN_PARAMS, id, &params);
     put_run(txn, None, &new);
-    let [token, role, version, rule] = policy::audit(txn, command.verdict.as_deref());
+    let [token, role, version, rule] = policy::audit(txn, command.policy_decision.as_deref());
     txn.emit(
         "run.submitted",
         id,
@@ -60,8 +60,13 @@ pub(crate) fn start(txn: &mut Txn<'_>, command: &StartRun) -> Result<Reply, Reje
             rule,
         ],
     );
-    if let Some(verdict) = &command.verdict {
-        policy::add_permits(txn, &verdict.principal, &command.tool, verdict.target.as_slice());
+    if let Some(policy_decision) = &command.policy_decision {
+        policy::add_permits(
+            txn,
+            &policy_decision.principal,
+            &command.tool,
+            policy_decision.target.as_slice(),
+        );
     }
     select::place(txn, id);
     let state = run(txn, id).map_or(new.state, |run| run.state);
@@ -137,7 +142,7 @@ fn time(what: &str, asked: u64, usual: u64, least: u64, most: u64) -> Result<u64
 }
 
 fn opened(txn: &Txn<'_>, command: &StartRun) -> Result<Run, Reject> {
-    let longest = fleet::max_ttl(txn).min(limits::LEASE_TTL_MAX);
+    let longest = workers::max_ttl(txn).min(limits::LEASE_TTL_MAX);
     let ttl = time(
         "lease's life",
         command.ttl_ms,
@@ -170,9 +175,9 @@ fn opened(txn: &Txn<'_>, command: &StartRun) -> Result<Run, Reject> {
         order: txn.index,
         params_size: command.params.len() as u32,
         principal: command
-            .verdict
+            .policy_decision
             .as_ref()
-            .map(|verdict| Box::new(verdict.principal.clone())),
+            .map(|policy_decision| Box::new(policy_decision.principal.clone())),
         ..Run::default()
     })
 }
