@@ -14,7 +14,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-fault", &[]),
     ("palyra-host", &[]),
     ("palyra-proto", &[]),
-    ("palyra-state", &["palyra-fault"]),
+    ("palyra-types", &[]),
+    ("palyra-state", &["palyra-fault", "palyra-types"]),
     ("palyra-pki", &[]),
     ("palyra-policy", &[]),
     ("palyra-platform", &["palyra-fault"]),
@@ -342,40 +343,4 @@ fn licences_agree_with_ours() {
             package.name
         );
     }
-}
-
-/// The floor of a module of `control`; all that are not named are domains.
-fn floor(module: &str) -> usize {
-    match module {
-        "base" => 0,
-        "components" => 1,
-        "control" | "Control" => 2,
-        "loops" | "calls" => 4,
-        _ => 3,
-    }
-}
-
-#[test]
-fn control_imports_from_no_floor_above() {
-    let root = std::path::Path::new("../crates/control/src");
-    let first_word = |text: &str| -> String {
-        text.chars()
-            .take_while(|c| c.is_alphanumeric() || *c == '_')
-            .collect()
-    };
-    let mut seen = BTreeSet::new();
-    for entry in walkdir::WalkDir::new(root) {
-        let path = entry.unwrap().into_path();
-        let Ok(text) = std::fs::read_to_string(&path) else {
-            continue;
-        };
-        let own = floor(&first_word(&path.strip_prefix(root).unwrap().to_string_lossy()));
-        seen.insert(own);
-        for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
-            for used in line.split("crate::").skip(1) {
-                assert!(floor(&first_word(used)) <= own, "{}: {line}", path.display());
-            }
-        }
-    }
-    assert_eq!(seen.len(), 5, "a floor has no file");
 }

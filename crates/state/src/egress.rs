@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 pub use crate::commands::egress::{Action, Command};
+pub use palyra_types::egress::{ATTESTATION_LABEL, ATTESTATION_LIFE, REFUSALS, statement};
 pub(crate) use rules::apply;
 
 use crate::allowlist::Allowlist;
@@ -18,14 +19,8 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::runs::{self, Lease, Run};
-use crate::{limits, tables, workers};
+use crate::{tables, workers};
 
-/// In front of a proxy's attestation when it is signed.
-pub const ATTESTATION_LABEL: &[u8] = b"palyra egress attestation v1\0";
-/// The life of an attestation and of its certificate, in milliseconds.
-pub const ATTESTATION_LIFE: u64 = 6 * 60 * limits::MINUTE;
-/// The journal takes this many refusals of one lease beside the one that ends it, so that no tool can flood it.
-pub const REFUSALS: u32 = 32;
 /// The cause of a quarantine under which the worker's other leases finish.
 pub(crate) const QUARANTINE_CAUSE: &str = "egress_violation";
 /// The feature level that brought proxies.
@@ -299,12 +294,6 @@ impl UseSecret {
     pub fn entry(&self) -> String {
         format!("{}@{}", self.name, self.version)
     }
-}
-
-/// The bytes that a proxy signs.
-#[must_use]
-pub fn statement(nonce: &[u8], build: &[u8], address: &str) -> Vec<u8> {
-    [nonce, build, address.as_bytes()].concat()
 }
 
 /// The policy in force.

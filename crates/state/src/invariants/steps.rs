@@ -36,7 +36,7 @@ pub fn check_step(
     super::approvals::check_step(before, after, envelope, &mut findings);
     super::rights::check_step(before, after, envelope, &mut findings);
     super::workers::check_step(before, after, applied, &mut findings);
-    super::leases::check_step(before, after, envelope, applied, &mut findings);
+    super::runs::check_step(before, after, envelope, applied, &mut findings);
     findings.found
 }
 

@@ -24,6 +24,7 @@ impl Id {
 
     /// From the 16 bytes of a ULID.
     #[must_use]
+    #[inline]
     pub const fn from_bytes(bytes: [u8; 16]) -> Id {
         let value = u128::from_be_bytes(bytes);
         Id {
@@ -34,12 +35,14 @@ impl Id {
 
     /// From a slice that must be 16 bytes long.
     #[must_use]
+    #[inline]
     pub fn from_slice(bytes: &[u8]) -> Option<Id> {
         bytes.try_into().ok().map(Id::from_bytes)
     }
 
     /// The 16 bytes, most significant first.
     #[must_use]
+    #[inline]
     pub fn to_bytes(self) -> [u8; 16] {
         self.value().to_be_bytes()
     }
@@ -58,6 +61,7 @@ impl Id {
 
     /// The time in the id, in milliseconds since the Unix epoch, as its maker's clock had it.
     #[must_use]
+    #[inline]
     pub fn time_ms(self) -> u64 {
         self.hi >> 16
     }
@@ -72,12 +76,14 @@ impl Id {
 
     /// Whether [`Id::from_key`] made it, so that its time means nothing.
     #[must_use]
+    #[inline]
     pub fn is_key(self) -> bool {
         self.time_ms() == u64::MAX >> 16
     }
 
     /// Whether this is [`Id::ZERO`].
     #[must_use]
+    #[inline]
     pub fn is_zero(self) -> bool {
         self == Id::ZERO
     }
@@ -95,6 +101,7 @@ impl Id {
         Some((first, last))
     }
 
+    #[inline]
     fn value(self) -> u128 {
         (u128::from(self.hi) << 64) | u128::from(self.lo)
     }
@@ -140,12 +147,14 @@ impl Digest {
 
     /// SHA-256 of `bytes`.
     #[must_use]
+    #[inline]
     pub fn of(bytes: &[u8]) -> Digest {
         Digest::from_bytes(Sha256::digest(bytes).into())
     }
 
     /// From 32 bytes.
     #[must_use]
+    #[inline]
     pub fn from_bytes(bytes: [u8; 32]) -> Digest {
         let word = |at: usize| {
             bytes[at..at + 8]
@@ -162,6 +171,7 @@ impl Digest {
 
     /// From a slice that must be 32 bytes long.
     #[must_use]
+    #[inline]
     pub fn from_slice(bytes: &[u8]) -> Option<Digest> {
         bytes.try_into().ok().map(Digest::from_bytes)
     }
@@ -183,6 +193,7 @@ impl Digest {
 
     /// The 32 bytes.
     #[must_use]
+    #[inline]
     pub fn to_bytes(self) -> [u8; 32] {
         let mut bytes = [0; 32];
         for (slot, word) in bytes.chunks_exact_mut(8).zip([self.a, self.b, self.c, self.d]) {
@@ -193,6 +204,7 @@ impl Digest {
 
     /// Whether this is [`Digest::ZERO`].
     #[must_use]
+    #[inline]
     pub fn is_zero(self) -> bool {
         self == Digest::ZERO
     }
@@ -224,6 +236,7 @@ pub struct Checksum {
 impl Checksum {
     /// XXH3 of `bytes`, without a seed.
     #[must_use]
+    #[inline]
     pub fn of(bytes: &[u8]) -> Checksum {
         let sum = XxHash3_128::oneshot(bytes);
         Checksum {
