@@ -1,6 +1,6 @@
-//! The devices whose records changed lately, so that a copy of them in memory can catch up without a scan.
+//! [`Changes`] lists recently changed devices, so that an in-memory copy of their records can update without a scan.
 //!
-//! Invariant: a change is noted before any view shows it.
+//! Invariant: a change is recorded here before any view shows it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Mutex, PoisonError};
@@ -10,7 +10,7 @@ use palyra_state::{Id, Writes, tables};
 /// Reading this many devices one by one takes about as long as a scan of 100,000.
 const KEPT: usize = 16 * 1024;
 
-/// The newest changes of devices, bans and nodes.
+/// A ring buffer of the latest changes to device, ban and node records.
 #[derive(Default)]
 pub(crate) struct Changes(Mutex<Ring>);
 
@@ -22,7 +22,7 @@ struct Ring {
 }
 
 impl Changes {
-    /// Notes the writes of the batch that ends at `index`.
+    /// Records the devices written by the batch that ends at log index `index`.
     pub(crate) fn note(&self, index: u64, writes: &Writes) {
         let ids = writes.keys().filter_map(|key| match key.split_first() {
             Some((tag, id)) if tables::BY_DEVICE.contains(tag) => Id::from_slice(id),
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_gets_all_changes_or_none() {
+    fn reader_gets_all_changes_or_none() {
         let id = |number: u64| Id::from_bytes(u128::from(number).to_be_bytes());
         let changes = Changes::default();
         let last = KEPT as u64 + 2;

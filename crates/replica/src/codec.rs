@@ -1,8 +1,8 @@
-//! Encodings of Raft's own records, on disk and between replicas: prost messages of `palyra.peer.v1`.
+//! Encodes Raft's records for the disk and the network, as prost messages of `palyra.peer.v1`.
 //!
-//! openraft's types are never serialised themselves: it promises no stable format. A record on disk is a
-//! frame: one format byte, CRC-32C of the payload (little endian), the payload. Invariant: what does not
-//! decode is an error that stops the replica or ends the stream; nothing is skipped.
+//! openraft's types are never serialised directly, because openraft promises no stable format. A record on disk is a
+//! frame: one format byte, the payload's CRC-32C (little endian), then the payload. Invariant: a decoding error stops
+//! the replica or closes the stream; no record is skipped.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,10 +17,10 @@ use crate::types::{Entry, LeaderId, LogCommand, LogId, Membership, SnapshotMeta,
 
 /// The only frame format so far.
 const FORMAT: u8 = 1;
-/// Format byte and checksum.
+/// Length of the frame header: the format byte and the checksum.
 const HEADER: usize = 5;
 
-/// Bytes that are not what they must be.
+/// A record or message failed to decode or validate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Malformed(pub(crate) String);
 
@@ -42,7 +42,7 @@ pub(crate) fn malformed(what: &str) -> Malformed {
     Malformed(what.to_owned())
 }
 
-/// Puts a message into a frame.
+/// Encodes a message as a checksummed frame.
 pub(crate) fn seal(message: &impl Message) -> Vec<u8> {
     seal_bytes(&message.encode_to_vec())
 }
@@ -55,7 +55,7 @@ fn seal_bytes(payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The payload of a frame, checked.
+/// Verifies a frame's format and checksum, and returns its payload.
 pub(crate) fn open(frame: &Bytes) -> Result<Bytes, Malformed> {
     if frame.len() < HEADER {
         return Err(Malformed(format!(
@@ -72,7 +72,7 @@ pub(crate) fn open(frame: &Bytes) -> Result<Bytes, Malformed> {
     let mut expected = [0; 4];
     expected.copy_from_slice(&frame[1..HEADER]);
     let payload = frame.slice(HEADER..);
-    // Planted: what the disk returns is believed.
+    // Mutant: the checksum is not verified.
     let matches =
         palyra_fault::planted("checksums-unread") || crc32c::crc32c(&payload) == u32::from_le_bytes(expected);
     if !matches {
@@ -83,7 +83,7 @@ pub(crate) fn open(frame: &Bytes) -> Result<Bytes, Malformed> {
     Ok(payload)
 }
 
-/// Opens a frame and decodes what is in it.
+/// Verifies a frame and decodes its payload.
 pub(crate) fn unseal<M: Message + Default>(frame: &Bytes) -> Result<M, Malformed> {
     Ok(M::decode(open(frame)?)?)
 }
@@ -132,7 +132,7 @@ pub(crate) fn to_vote(vote: &wire::Vote) -> Vote {
     }
 }
 
-/// A vote that must be there.
+/// Decodes a required vote field.
 pub(crate) fn need_vote(vote: Option<&wire::Vote>) -> Result<Vote, Malformed> {
     vote.map(to_vote)
         .ok_or_else(|| malformed("a message has no vote"))
@@ -243,17 +243,17 @@ pub(crate) fn to_entry(bytes: Bytes) -> Result<Entry, Malformed> {
     Ok(Entry { log_id, payload })
 }
 
-/// An encoded entry as it lies on disk.
+/// Encodes a log entry in its on-disk format.
 pub(crate) fn seal_entry(entry: &Entry) -> Vec<u8> {
     seal_bytes(&self::entry(entry))
 }
 
-/// An entry as it lies on disk, decoded.
+/// Decodes a log entry from its on-disk format.
 pub(crate) fn unseal_entry(frame: &Bytes) -> Result<Entry, Malformed> {
     to_entry(open(frame)?)
 }
 
-/// The state machine's answer, for the replica that forwarded the command.
+/// The state machine's reply, encoded for the replica that forwarded the command.
 #[derive(Clone, PartialEq, Message)]
 struct WireAnswer {
     #[prost(oneof = "WireOutcome", tags = "1, 2")]
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_survive_the_disk() {
+    fn log_entries_round_trip() {
         let members = Membership::new_with_defaults(vec![[1, 2].into(), [2, 3].into()], [4]);
         for payload in [
             EntryPayload::Blank,
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_byte_is_noticed() {
+    fn corrupted_byte_is_detected() {
         let frame = seal_entry(&Entry {
             log_id: id(1, 1, 1),
             payload: EntryPayload::Blank,
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_payload_is_an_error() {
+    fn entry_with_unknown_payload_fails_to_decode() {
         let message = wire::Entry {
             log_id: Some(log_id(&id(1, 1, 1))),
             payload: None,
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_format_is_pinned() {
+    fn disk_format_matches_fixed_bytes() {
         let command = LogCommand {
             at_ms: 5,
             bytes: Bytes::from_static(b"ab"),
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_travel() {
+    fn replies_round_trip() {
         assert_eq!(to_answer(answer(&Ok(Reply::done()))).unwrap(), Ok(Reply::done()));
         assert!(to_answer(Bytes::new()).is_err());
     }

@@ -1,4 +1,4 @@
-//! How a replica is set up, and the timing of elections.
+//! A replica's settings: [`ReplicaConfig`], election [`Timing`] and log [`Compaction`].
 
 use std::time::Duration;
 
@@ -7,26 +7,24 @@ use palyra_state::Id;
 
 use crate::meta::{Identity, OpenError};
 
-/// Heartbeats, elections, and how long callers wait.
+/// The heartbeat interval, election timeouts and request deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two heartbeats of a leader; also the limit for one heartbeat's answer.
+    /// The leader's heartbeat interval, and the timeout for each heartbeat's response.
     pub heartbeat: Duration,
-    /// Shortest random wait before a candidacy.
+    /// The minimum random delay before a follower starts an election.
     pub election_min: Duration,
-    /// Longest random wait before a candidacy, and the time for which a follower trusts a silent leader.
+    /// The maximum random delay before an election. Also the leader lease: how long followers trust a silent leader.
     pub election_max: Duration,
-    /// How long a command or a read waits for a leader and for its answer.
+    /// How long a write or read waits for a leader and for its response.
     pub deadline: Duration,
 }
 
 impl Default for Timing {
-    /// A follower stands for election after the lease (`election_max`) and a random wait. With 100/450/850 ms
-    /// that is
-    /// 1.3 to 1.7 s after the last heartbeat; the pre-vote, the vote's fsync and the first entry add some
-    /// tens of milliseconds, so the next write is accepted within 2.5 s of a leader's death, a missed vote
-    /// included. Shorter would make eight missed heartbeats, which a loaded two-core machine can bring about,
-    /// cost a leader.
+    /// A follower starts an election after the leader lease (`election_max`) plus a random delay: 1.3 to 1.7 s after
+    /// the last heartbeat. The pre-vote, the vote's fsync and the first entry add tens of milliseconds, so writes
+    /// resume within 2.5 s of a leader crash, even if one election fails. With shorter timeouts, eight missed
+    /// heartbeats would depose a leader, and a loaded two-core machine can miss that many.
     fn default() -> Self {
         Timing {
             heartbeat: Duration::from_millis(100),
@@ -37,16 +35,16 @@ impl Default for Timing {
     }
 }
 
-/// When snapshots are made and what stays of the log.
+/// Controls when snapshots are taken and how much of the log is kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compaction {
-    /// Entries after which a snapshot is made.
+    /// A snapshot is taken after this many new entries.
     pub snapshot_every: u64,
-    /// Entries kept behind a snapshot: a replica that is further behind gets a snapshot instead of the log.
+    /// Entries kept from before the last snapshot. A replica that lags further receives a snapshot instead of the log.
     pub keep: u64,
     /// Entries purged at a time.
     pub purge_batch: u64,
-    /// Bytes of keys and values that a snapshot sends at a time; a single larger value goes by itself.
+    /// Maximum bytes of keys and values in one snapshot chunk. A larger value is sent in a chunk of its own.
     pub chunk_bytes: usize,
 }
 
@@ -61,28 +59,28 @@ impl Default for Compaction {
     }
 }
 
-/// How a replica is set up.
+/// The settings of one replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaConfig {
-    /// This replica's id; from the replicated counter, never used twice.
+    /// This replica's id. Ids come from a replicated counter and are never reused.
     pub replica_id: u64,
-    /// The cluster.
+    /// The id of the cluster.
     pub cluster_id: Id,
-    /// Elections and deadlines.
+    /// Election timeouts and the request deadline.
     pub timing: Timing,
-    /// Snapshots.
+    /// Snapshot and log purge settings.
     pub compaction: Compaction,
-    /// Bytes that the log may hold, roughly, whatever `compaction.keep` says.
+    /// Approximate size limit of the log in bytes. Overrides `compaction.keep`.
     pub log_bytes: u64,
-    /// Bytes of commands that may wait for their outcome on this replica: of its own callers, and, as leader, as many
-    /// again of the others'.
+    /// Limit on bytes of pending commands from local callers. As leader, the replica applies the same limit separately
+    /// to forwarded commands.
     pub in_flight_bytes: usize,
-    /// Forget how far each replica once was, itself included: all were restored from copies.
+    /// Set when all replicas were restored from copies. Clears the progress recorded for rollback detection.
     pub restored: bool,
 }
 
 impl ReplicaConfig {
-    /// The defaults, for a replica of a cluster.
+    /// Returns the default settings for the given replica and cluster.
     #[must_use]
     pub fn new(replica_id: u64, cluster_id: Id) -> ReplicaConfig {
         ReplicaConfig {
@@ -124,11 +122,10 @@ impl ReplicaConfig {
             max_in_snapshot_log_to_keep: self.compaction.keep,
             purge_batch_size: self.compaction.purge_batch,
             enable_pre_vote: Some(true),
-            // A restarted leader that lost its unsynced tail would issue the same log ids again with other
-            // payloads.
-            // Planted: openraft's default.
+            // A restarted leader that lost its unsynced log tail would reuse log ids for different payloads.
+            // Mutant: use openraft's default, which restores leadership.
             enable_leader_restore: Some(palyra_fault::planted("leader-restored")),
-            // A leader that a majority cannot reach must let go, or a bridge partition never elects.
+            // A leader that a majority cannot reach must step down, or a bridge partition blocks elections.
             quorum_loss_probe_interval: Some(election_max * 4),
             ..openraft::Config::default()
         }

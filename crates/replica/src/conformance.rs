@@ -1,4 +1,4 @@
-//! openraft's own conformance suite for log and state machine, over both engines.
+//! Runs openraft's conformance suite against the log and the state machine, on both storage engines.
 
 use std::sync::Arc;
 
@@ -50,11 +50,11 @@ fn run(suite: impl Future<Output = Result<(), StorageError<TypeConfig>>>) {
 }
 
 #[test]
-fn the_engine_in_memory_conforms() {
+fn memory_engine_passes_openraft_suite() {
     run(Suite::test_all(InMemory));
 }
 
 #[test]
-fn the_engine_on_disk_conforms() {
+fn rocksdb_engine_passes_openraft_suite() {
     run(Suite::test_all(OnDisk));
 }

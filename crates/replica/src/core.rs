@@ -1,5 +1,5 @@
-//! What the parts of a replica share: Raft, the machine, the links, and the task that ends the process when
-//! Raft dies.
+//! [`Core`] holds the components of a running replica: Raft, the state machine, the log and the peer links.
+//! Its background tasks limit the log's size and abort the process if Raft fails.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -25,9 +25,9 @@ use crate::read::ReadGate;
 use crate::recall::{Recall, Unfit};
 use crate::types::{Metrics, Raft};
 
-/// How often the size of the log is looked at.
+/// How often the size of the log is checked.
 const HOUSEKEEPING: Duration = Duration::from_secs(2);
-/// Between the end of Raft and that of the process. Long for a runtime that ends, nothing for who waits for a replica.
+/// Delay between Raft's failure and aborting the process. It lets a runtime that is shutting down finish first.
 const LAST_MOMENT: Duration = Duration::from_millis(20);
 
 /// Shared by all handles of a replica.
@@ -38,10 +38,10 @@ pub(crate) struct Core {
     pub(crate) log: LogStore,
     pub(crate) links: Arc<Links>,
     pub(crate) couriers: Couriers,
-    /// Bytes of commands that may still be taken on.
+    /// Limits the bytes of pending commands from local callers.
     pub(crate) in_flight: Semaphore,
-    /// Bytes of other replicas' commands that may still be taken on as leader. A pool of their own: replicas that take
-    /// each other for the leader must not wait for each other's room.
+    /// Limits the bytes of forwarded commands pending on this leader. Separate from `in_flight`, so that two replicas
+    /// that each believe the other leads do not wait for each other's permits.
     pub(crate) forwarded: Semaphore,
     pub(crate) reads: ReadGate,
     pub(crate) orphan: Orphan,
@@ -49,7 +49,7 @@ pub(crate) struct Core {
     pub(crate) unfit: watch::Sender<Option<Unfit>>,
     handler: RwLock<Option<Arc<dyn PeerHandler>>>,
     stopping: AtomicBool,
-    /// Counts snapshot transfers that began here.
+    /// Counts incoming snapshot transfers.
     transfers: watch::Sender<u64>,
 }
 
@@ -82,7 +82,7 @@ impl Core {
         }
     }
 
-    /// The room that a command of `bytes` takes up in a pool: all of it when it is larger.
+    /// The number of semaphore permits for a command of `bytes`, capped at the semaphore's capacity.
     pub(crate) fn room(&self, bytes: usize) -> u32 {
         u32::try_from(bytes.min(self.config.in_flight_bytes)).unwrap_or(u32::MAX)
     }
@@ -91,21 +91,21 @@ impl Core {
         self.config.replica_id
     }
 
-    /// A copy of Raft's metrics: a held reference would block its core.
+    /// Returns a copy of Raft's metrics. Holding a reference would block Raft's core task.
     pub(crate) fn metrics(&self) -> Metrics {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// The leader that this replica knows, and whether that is itself.
+    /// Returns the known leader's id, and whether that is this replica.
     pub(crate) fn leader(&self) -> Option<(u64, bool)> {
-        // Raft's last metrics stay as they were when it was shut down.
+        // A diverged replica has shut Raft down, so its metrics are stale.
         if self.machine.hashes().diverged_at().is_some() {
             return None;
         }
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;
-        // A leader that was just deposed may still be named here: it is not asked again.
+        // The metrics may still name this replica just after it was deposed. Report no leader then.
         let leads = metrics.state == ServerState::Leader;
         (leads == (leader == self.me())).then_some((leader, leads))
     }
@@ -116,23 +116,21 @@ impl Core {
 
     /// Waits until vote, role, leader or membership change, at most for `limit`.
     pub(crate) async fn changed(&self, limit: Duration) {
-        // Not the other metrics: Raft's core publishes those after every message. A command that a cut-off
-        // leader refuses would wake itself up by being refused, and be tried again at once, until its
-        // deadline.
+        // Watch only the server metrics: Raft publishes the others after every message. An isolated leader's rejection
+        // of a command would then wake the proposer, which would retry in a busy loop until its deadline.
         let mut metrics = self.raft.server_metrics();
         metrics.borrow_and_update();
         let change = async {
             if metrics.changed().await.is_err() {
-                // Raft is gone and nothing changes any more. Answering at once would make every loop around
-                // this one spin, with no await that could end it, until its deadline.
+                // Raft has stopped. Returning at once would make callers spin, without yielding, until their deadlines.
                 std::future::pending::<()>().await;
             }
         };
-        // Either outcome is a reason to look again.
+        // The caller checks again after either a change or a timeout.
         let _ = platform::timeout(limit, change).await;
     }
 
-    /// Waits until the entry at `index` is applied here; false when `limit` passes first.
+    /// Waits until the entry at `index` is applied locally. Returns false if `limit` elapses first.
     pub(crate) async fn wait_applied(&self, index: u64, limit: Duration) -> bool {
         let mut applied: watch::Receiver<u64> = self.machine.watch();
         let reached = applied.wait_for(|at| *at >= index);
@@ -147,11 +145,10 @@ impl Core {
         self.stopping.store(true, Ordering::Release);
     }
 
-    /// Raft's core is gone: a replica without it answers nothing any more and never heals, so the process
-    /// ends, unless it is on its way out already.
+    /// Aborts the process because Raft's core task has failed and cannot recover. Does nothing during shutdown.
     ///
-    /// By a task and a moment later: a runtime that ends drops Raft's tasks while others still run, and takes this one
-    /// with it.
+    /// The abort runs in a task after a short delay. A runtime that shuts down drops Raft's tasks while others still
+    /// run; it then drops this task too, which avoids a false alarm.
     pub(crate) fn raft_died(&self, why: &dyn std::fmt::Display) {
         if self.stopping() {
             return;
@@ -179,7 +176,7 @@ impl Core {
         self.machine.members().voter_ids().any(|voter| voter == id)
     }
 
-    /// Refuses what a replica asks that the layer above knows to be none any more.
+    /// Rejects a request if the [`PeerHandler`] reports that its sender was removed from the cluster.
     pub(crate) fn check_admitted(&self, from: u64) -> Result<(), PeerError> {
         match self.handler() {
             Some(handler) if !handler.admits(from) => Err(PeerError::removed(from)),
@@ -235,7 +232,7 @@ impl Core {
 
     pub(crate) async fn shutdown(&self) {
         if self.metrics().state == ServerState::Leader {
-            // Without a successor the others elect one by themselves, only later.
+            // If the transfer fails, the other replicas elect a leader after their election timeout.
             let _ = self.transfer_leader(None, HAND_OVER).await;
         }
         self.stop();
@@ -245,7 +242,7 @@ impl Core {
         self.log.stop().await;
     }
 
-    /// A snapshot begins to arrive; its number, and a watch that shows another number once the next one does.
+    /// Registers an incoming snapshot. Returns its number and a watch that changes when a newer transfer starts.
     pub(crate) fn begin_transfer(&self) -> (u64, watch::Receiver<u64>) {
         let mut turn = 0;
         self.transfers.send_modify(|count| {
@@ -256,16 +253,16 @@ impl Core {
     }
 }
 
-/// Watches Raft until it ends.
+/// Waits for Raft to stop, then aborts the process unless the stop was requested.
 pub(crate) async fn guard(core: std::sync::Weak<Core>, metrics: MetricsReceiver) {
     let why = end_of(metrics).await;
-    // Nobody uses the replica any more when it is gone.
+    // If the replica was dropped, Raft is expected to stop.
     if let Some(core) = core.upgrade() {
         core.raft_died(&why);
     }
 }
 
-/// Waits until Raft has ended; why it did.
+/// Waits until Raft has stopped and returns the reason.
 async fn end_of(mut metrics: MetricsReceiver) -> String {
     loop {
         let running = metrics.borrow_watched().running_state.clone();
@@ -273,13 +270,13 @@ async fn end_of(mut metrics: MetricsReceiver) -> String {
             return fatal.to_string();
         }
         if metrics.changed().await.is_err() {
-            // It says why it ends, unless it panics.
+            // Raft publishes its reason for stopping, unless it panics.
             return "its core is gone without a word".to_owned();
         }
     }
 }
 
-/// Keeps the log within its limit of bytes: openraft counts entries only.
+/// Keeps the log within its byte limit, because openraft only counts entries.
 pub(crate) async fn keep_house(core: std::sync::Weak<Core>) {
     loop {
         platform::sleep(HOUSEKEEPING).await;
@@ -291,7 +288,7 @@ pub(crate) async fn keep_house(core: std::sync::Weak<Core>) {
             continue;
         };
         let covered = core.metrics().snapshot.is_some_and(|id| id.index >= upto);
-        // Nobody may wait for room that there is not.
+        // The log is over its limit, so outgoing snapshot transfers may not delay compaction.
         core.machine.loans().recall();
         let trigger = core.raft.trigger();
         let done = if covered {
@@ -316,7 +313,7 @@ mod tests {
     use crate::types::TypeConfig;
 
     #[tokio::test]
-    async fn the_end_of_raft_is_noticed_also_when_it_says_nothing() {
+    async fn raft_exit_is_detected_even_without_reported_error() {
         let running = Metrics::new_initial(1);
         let (sender, receiver) = TypeConfig::watch_channel(running.clone());
         let end = platform::spawn(end_of(receiver));

@@ -1,9 +1,8 @@
-//! Commands on their way to the leader: one stream to each replica that is taken for it, and as many commands in one
-//! message as there are.
+//! [`Forwarder`] sends a follower's commands to the leader in batches, over one stream per presumed leader.
 //!
-//! What never lives here: who leads, retries, deadlines; who gives up waits no longer, and the answer falls to the
-//! ground. Invariants: what was put into the stream and is not answered when it ends is told as lost, and nothing else
-//! is: whatever was never put into it happened nowhere. A courier ends with its stream; the next command sends another.
+//! The caller chooses the leader and handles retries and deadlines. Responses to cancelled callers are dropped.
+//! Invariant: a command fails as lost only if it was written to the stream and had no response when the stream closed.
+//! A command that was never written had no effect. Each task exits with its stream; the next command starts a new one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,28 +18,28 @@ use tokio::sync::{mpsc, oneshot};
 use crate::links::Links;
 use crate::peer::{Bodies, Lane, PeerError};
 
-/// Commands in one message.
+/// Maximum number of commands in one message.
 pub(crate) const FRAME_COMMANDS: usize = 256;
-/// Bytes of commands after which a message takes no further one.
+/// A message accepts no more commands once it holds this many bytes.
 const FRAME_BYTES: usize = 1024 * 1024;
-/// Messages that wait for the transport; while they do, commands gather for the next.
+/// Messages queued for the transport. While the queue is full, commands accumulate for the next message.
 const FRAMES: usize = 2;
-/// For a stream to open.
+/// Timeout for opening a stream.
 const OPEN: Duration = Duration::from_secs(2);
-/// A stream that nobody used for as long is given up.
+/// A stream is closed after being idle for this long.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// What became of one command.
+/// The leader's response to one command, or the transport error.
 type Outcome = Result<wire::ProposeResponse, PeerError>;
 
-/// One command, and who waits for its answer.
+/// A command to forward, and the channel for its response.
 struct Parcel {
     envelope: Bytes,
     traceparent: String,
     answer: oneshot::Sender<Outcome>,
 }
 
-/// The couriers of a replica.
+/// Forwards commands to other replicas, with one queue and one task per destination.
 pub(crate) struct Couriers {
     links: Arc<Links>,
     queues: Mutex<BTreeMap<u64, mpsc::UnboundedSender<Parcel>>>,
@@ -54,7 +53,7 @@ impl Couriers {
         }
     }
 
-    /// Has a command carried to the replica `to`, and waits for the answer without a limit of its own.
+    /// Forwards a command to replica `to` and waits for the response. The caller must apply a timeout.
     pub(crate) async fn deliver(&self, to: u64, envelope: Bytes, traceparent: String) -> Outcome {
         let (answer, outcome) = oneshot::channel();
         self.hand_over(
@@ -81,24 +80,24 @@ impl Couriers {
         };
         let (queue, parcels) = mpsc::unbounded_channel();
         platform::spawn(run(Arc::clone(&self.links), to, parcels)).detach();
-        // It is there until its courier has seen it.
+        // The send fails only if the task has exited, and then the caller gets `PeerError::Lost`.
         let _ = queue.send(parcel);
         queues.insert(to, queue);
     }
 }
 
-/// What is under way on a stream that is open.
+/// The state of one open forwarding stream.
 struct Road {
     to: u64,
     links: Arc<Links>,
-    /// What waits for the next message.
+    /// Commands queued for the next message.
     waiting: Vec<Parcel>,
-    /// What was sent and is not answered.
+    /// Response channels of the commands that were sent, by command number.
     sent: BTreeMap<u64, oneshot::Sender<Outcome>>,
     next: u64,
 }
 
-/// One courier: opens its stream, and ends with it.
+/// The forwarding task for one destination. Opens a stream and exits when it closes.
 async fn run(links: Arc<Links>, to: u64, mut parcels: mpsc::UnboundedReceiver<Parcel>) {
     let (frames, outgoing) = mpsc::channel(FRAMES);
     let outgoing = futures::stream::unfold(outgoing, |mut frames| async move {
@@ -138,13 +137,13 @@ async fn run(links: Arc<Links>, to: u64, mut parcels: mpsc::UnboundedReceiver<Pa
 
 fn refuse(parcels: Vec<Parcel>, why: &PeerError) {
     for parcel in parcels {
-        // Who gave up waits no longer.
+        // The caller may have been cancelled.
         let _ = parcel.answer.send(Err(why.clone()));
     }
 }
 
 impl Road {
-    /// Carries until the stream ends, or nobody uses it. Answers why.
+    /// Forwards commands until the stream closes or is idle. Returns the reason for stopping.
     async fn go(
         &mut self,
         parcels: &mut mpsc::UnboundedReceiver<Parcel>,
@@ -164,7 +163,7 @@ impl Road {
                 permit = frames.reserve(), if !self.waiting.is_empty() => match permit {
                     Ok(permit) => {
                         let (frame, sent) = next_frame(&self.links, self.to, &mut self.waiting, &mut self.next);
-                        // From here on they may arrive.
+                        // From this point the leader may receive these commands, so a failure means "lost".
                         if !sent.is_empty() {
                             self.sent.extend(sent);
                             permit.send(frame);
@@ -188,7 +187,7 @@ impl Road {
         }
     }
 
-    /// Gives answers to those who wait for them.
+    /// Decodes a batch of responses and passes each to its caller.
     fn settle(&mut self, body: Bytes) -> Result<(), String> {
         let reply = wire::ForwardReply::decode(body)
             .map_err(|error| format!("the answer of replica {} cannot be understood: {error}", self.to))?;
@@ -204,7 +203,7 @@ impl Road {
 
 type Sent = Vec<(u64, oneshot::Sender<Outcome>)>;
 
-/// A message of what waits, as much as goes into one, without what nobody waits for any more.
+/// Builds one message from as many queued commands as fit, skipping those whose callers were cancelled.
 fn next_frame(links: &Links, to: u64, waiting: &mut Vec<Parcel>, next: &mut u64) -> (Bytes, Sent) {
     let mut bytes = 0;
     let fits = waiting.iter().take_while(|parcel| {

@@ -1,8 +1,8 @@
-//! The comparison of state hashes, which takes a replica out when its state differs from a majority's.
+//! Divergence detection: a replica stops if its state hash differs from a majority's.
 //!
-//! The hashes travel with the answers of `recall`, once a second. Each covers all entries before it, so any common
-//! entry shows an earlier difference. Invariants: hashes are compared only at the same log id; a replica judges only
-//! itself, and only by a majority of the voters that agree with each other; the verdict outlives the process.
+//! Replicas exchange [`Hashes`] once a second, in the responses of rollback detection. Each hash covers all earlier
+//! entries, so any common entry reveals an earlier difference. Invariants: hashes are compared only at the same log id;
+//! a replica stops only itself, and only if a majority of voters agree on another hash; the result is persisted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,9 +17,9 @@ use crate::recall::Unfit;
 use crate::types::LogId;
 use crate::{Replica, codec, meta};
 
-/// Busy replicas are seldom at one index, so all keep the hashes at the multiples of this.
+/// Busy replicas are rarely at the same index, so all of them keep the hashes at multiples of this index.
 const CHECKPOINT: u64 = 256;
-/// Hashes that are kept. A replica that lags by more checkpoints is compared when it has caught up.
+/// Number of hashes kept. A replica that lags by more checkpoints is compared after it catches up.
 const KEPT: usize = 16;
 
 /// Whether the hash after this entry is kept when later entries follow.
@@ -27,10 +27,10 @@ pub(crate) fn is_checkpoint(entry: &LogId) -> bool {
     entry.index.is_multiple_of(CHECKPOINT)
 }
 
-/// This replica's hashes at the last checkpoints and at the last applied entry, and the verdict on them.
+/// This replica's state hashes at recent checkpoints and at the last applied entry, and whether they diverged.
 pub(crate) struct Hashes {
     latest: Mutex<VecDeque<(LogId, Checksum)>>,
-    /// 0 until the state is found to differ.
+    /// The log index at which divergence was detected, or 0.
     diverged_at: AtomicU64,
 }
 
@@ -46,7 +46,7 @@ impl Hashes {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts over with a state that was opened or installed.
+    /// Resets the hashes after the state is opened or a snapshot is installed.
     pub(crate) fn begin(&self, entry: Option<LogId>, hash: Checksum) {
         *self.latest() = entry.map(|entry| (entry, hash)).into_iter().collect();
     }
@@ -78,7 +78,7 @@ impl Hashes {
     }
 }
 
-/// The first of `own` in whose place a majority of each set of voters has one other hash.
+/// Returns the first hash in `own` for which a majority of every voter set agrees on a different hash.
 fn outvoted<'a>(
     own: &'a [StateHash],
     others: &BTreeMap<u64, Vec<StateHash>>,
@@ -96,7 +96,7 @@ fn outvoted<'a>(
 }
 
 impl Core {
-    /// Takes this replica out when the hashes of the others outvote its own.
+    /// Stops this replica if a majority of voters agree on a state hash that differs from its own.
     pub(crate) async fn compare_hashes(&self, others: &BTreeMap<u64, Vec<StateHash>>) {
         let hashes = self.machine.hashes();
         let (own, members) = (hashes.to_wire(), self.machine.members());
@@ -106,7 +106,7 @@ impl Core {
         let entry = wrong.entry.unwrap_or_default();
         let mut batch = Batch::new();
         meta::put_diverged(&mut batch, &entry);
-        // A write that fails ends the process, and the next one compares again.
+        // A failed write aborts the process, and the comparison runs again after the restart.
         let _ = self.log.write_durably(batch).await;
         hashes.diverged_at.store(entry.index, Ordering::Relaxed);
         self.retire(Unfit::Diverged { index: entry.index }).await;
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
     use crate::types::LeaderId;
 
-    /// A cluster that was restored begins far from 0.
+    /// The first log index. The log of a restored cluster starts far above 0.
     const FIRST: u64 = 1 << 40;
 
     /// The hashes of a replica that has applied `count` entries of one term; `state` stands for its history.
@@ -139,7 +139,7 @@ mod tests {
         hashes.to_wire()
     }
 
-    /// The verdict on replica 1, which has applied 300 entries to state `a`.
+    /// Returns the index at which replica 1 is outvoted, if any. It has applied 300 entries to state `a`.
     fn verdict(others: &[(u64, u64, &str)], voters: &[&[u64]]) -> Option<u64> {
         let others = others
             .iter()
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_of_voters_with_one_hash_at_the_same_entry_outvotes() {
+    fn divergence_needs_voter_majority_with_same_hash_at_same_entry() {
         let (b, three): (_, &[&[u64]]) = ((300, 1, "b"), &[&[1, 2, 3]]);
         assert!(verdict(&[b, b], three).is_some());
         assert_eq!(

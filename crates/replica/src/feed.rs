@@ -1,8 +1,8 @@
-//! Following the journal: a cursor and a watch on the applied index, nothing else.
+//! [`Feed`] streams journal rows to a subscriber, using only a cursor and a watch on the applied index.
 //!
-//! Every follower reads the journal that the state holds, so it sees the same rows in the same order on every
-//! replica, and misses nothing by coming late. Who keeps up reads the rows as apply made them (`recent`). Rows that
-//! were trimmed meanwhile are announced as a gap, never passed over.
+//! The journal is part of the replicated state, so subscribers see the same rows in the same order on every replica,
+//! even if they start late. Subscribers that keep up read from the in-memory [`JournalTail`]. Rows that were trimmed
+//! before being read are reported as a gap, never skipped silently.
 
 use openraft::EntryPayload;
 use palyra_state::journal::{self, Rows};
@@ -16,22 +16,22 @@ use crate::machine::Machine;
 use crate::recent::Recent;
 use crate::view::View;
 
-/// Rows handed over at a time.
+/// Maximum number of rows in one item.
 const PAGE: usize = 256;
 
-/// What a follower of the journal gets.
+/// One item of a journal [`Feed`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum FeedItem {
     /// The next rows, in order; at least one.
     Rows(Vec<Arc<Row>>),
-    /// Rows after the follower's cursor were trimmed. The feed goes on with the row from which on none is missing.
+    /// Rows after the subscriber's cursor were trimmed. The feed resumes where the journal is complete.
     Gap {
-        /// That row.
+        /// The first row after the gap.
         first: Cursor,
     },
 }
 
-/// A follower of the journal.
+/// A subscription to the journal.
 pub struct Feed {
     engine: Arc<dyn Engine>,
     recent: Arc<Recent>,
@@ -39,7 +39,7 @@ pub struct Feed {
     cursor: Cursor,
 }
 
-/// Planted: a follower goes on one row too late after it moved.
+/// Mutant: a subscriber that resumes from a cursor starts one index too late.
 fn resumed(after: Cursor) -> Cursor {
     let late = palyra_fault::planted("resume-off-by-one") && after != Cursor::default();
     Cursor {
@@ -58,16 +58,16 @@ impl Feed {
         }
     }
 
-    /// The last row that was handed over.
+    /// The cursor of the last row returned.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         self.cursor
     }
 
-    /// The next item; waits until there is one. `None` once the replica is gone. Cancel safe.
+    /// Waits for the next item. Returns `None` after the replica is dropped. Cancel safe.
     pub async fn next(&mut self) -> Option<FeedItem> {
         loop {
-            // Marked as seen before reading: what is applied meanwhile wakes the next wait.
+            // Mark the index as seen before reading, so that an entry applied during the read wakes the wait below.
             self.applied.borrow_and_update();
             if let Some(item) = self.read() {
                 return Some(item);
@@ -81,7 +81,7 @@ impl Feed {
         self.read()
     }
 
-    /// Planted: the rows of the entry behind those that are applied, committed or not.
+    /// Mutant: returns the rows of the first unapplied log entry, even if it is not committed.
     fn next_in_log(&self, view: &View) -> Option<Vec<Row>> {
         let index = view.index() + 1;
         let frame = self.engine.get(Family::Log, &index.to_be_bytes()).ok()??;
@@ -98,7 +98,7 @@ impl Feed {
 
     fn read(&mut self) -> Option<FeedItem> {
         let recent = self.recent.after(self.cursor, PAGE);
-        // Planted: what is in the log is told as if it had happened.
+        // Mutant: uncommitted log entries are reported as events.
         let early = palyra_fault::planted("events-before-commit");
         if let Some(rows) = recent.filter(|rows| !early || !rows.is_empty()) {
             self.cursor = rows.last()?.cursor();

@@ -1,9 +1,8 @@
-//! The other end of a courier's stream (see [`crate::courier`]): commands of another replica, taken as leader, each
-//! answered when it is decided, in whatever order that comes to be.
+//! The leader's side of a forwarding stream. [`ForwardSession`] proposes a follower's commands and responds to each as
+//! soon as it is decided, in any order.
 //!
-//! Invariants: a message that is not for us, or not from whom it says, ends the stream before anything in it was
-//! taken; a command that is refused is answered like any other, and harms none beside it; so many commands of one
-//! stream are worked on at a time, and no further message is read before some of them are decided.
+//! Invariants: a message with a wrong sender or recipient closes the stream before any of its commands is proposed;
+//! rejecting one command does not affect the others; no more messages are read while too many commands are pending.
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
@@ -17,21 +16,21 @@ use crate::courier::FRAME_COMMANDS;
 use crate::peer::{Bodies, PeerError, Refusal};
 use crate::service::{PeerService, malformed};
 
-/// Commands of one stream that are worked on at a time.
+/// Reading from a stream pauses while this many of its commands are pending.
 const AT_WORK: usize = 4_096;
 
 type Work = BoxFuture<'static, wire::ForwardAnswer>;
 
-/// One stream.
+/// The server state of one forwarding stream.
 struct Desk {
     service: PeerService,
     from: u64,
-    /// Nothing once the other side has sent its last.
+    /// Incoming messages. `None` after the sender has closed its side.
     bodies: Option<Bodies>,
     work: FuturesUnordered<Work>,
 }
 
-/// Answers a stream of commands of the replica `from`.
+/// Serves a stream of commands forwarded by replica `from`.
 pub(crate) fn serve(service: PeerService, from: u64, bodies: Bodies) -> Bodies {
     let desk = Desk {
         service,
@@ -50,7 +49,7 @@ pub(crate) fn serve(service: PeerService, from: u64, bodies: Bodies) -> Bodies {
 }
 
 impl Desk {
-    /// The next message of answers; nothing when the last was given.
+    /// Returns the next batch of responses, or `None` after the last.
     async fn next(&mut self) -> Option<Result<Bytes, PeerError>> {
         loop {
             let reads = self.work.len() < AT_WORK;
@@ -68,7 +67,7 @@ impl Desk {
         }
     }
 
-    /// Takes all commands of a message on.
+    /// Validates a message and starts proposing its commands.
     fn take(&mut self, body: Bytes) -> Result<(), PeerError> {
         let message = wire::ForwardRequest::decode(body).map_err(malformed)?;
         self.service.check(self.from, message.origin.as_ref())?;
@@ -103,7 +102,7 @@ impl Desk {
         Ok(())
     }
 
-    /// A message of one answer, and of those that are there as well.
+    /// Builds a message from `first` and any other responses that are ready.
     fn answers(&mut self, first: wire::ForwardAnswer) -> Bytes {
         let mut answers = vec![first];
         while answers.len() < FRAME_COMMANDS
@@ -115,11 +114,11 @@ impl Desk {
     }
 }
 
-/// What becomes of one command.
+/// Proposes one forwarded command and returns its outcome.
 async fn decide(service: &PeerService, envelope: Bytes) -> Outcome {
     match service.propose(wire::ProposeRequest { envelope }).await {
         Ok(response) => response.outcome.unwrap_or(Outcome::Unknown(wire::Blank {})),
-        // Of a newer replica, which has to wait until this one leads no more.
+        // The command comes from a newer release. Its sender must wait for a leader that can decode it.
         Err(PeerError::Refused {
             refusal: Refusal::Malformed,
             ..

@@ -1,11 +1,10 @@
-//! How long ago a quorum stood behind what this replica knows, measured on the boot clock.
+//! [`Freshness`] bounds how stale this replica's state can be: the boot-clock time since a quorum last confirmed it.
 //!
-//! A leader knows from acknowledgements: when the k-th newest acknowledged request was *sent*, a quorum had
-//! no newer leader. A follower knows from its leader, without comparing clocks: it stamps each answer with
-//! its own clock, the leader returns the newest stamp together with its own age; so the leader's quorum is at
-//! most (now - stamp + age) old. Invariants: nothing here is ever younger than the truth; a contact counts
-//! only once everything that the leader had committed then is applied here, so "fresh" means that a
-//! revocation older than the age has been seen.
+//! The leader uses acknowledgements: when it *sent* the requests that a quorum acknowledged, that quorum had no newer
+//! leader. A follower needs no clock comparison. It puts a timestamp in each response, and the leader echoes the newest
+//! one with its own quorum age, so the follower's quorum age is at most (now - stamp + age). Invariants: the age is
+//! never underestimated; a contact counts only after this replica has applied everything that the leader had committed
+//! by then. So every revocation older than the age has been applied.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,21 +15,21 @@ use palyra_platform as platform;
 
 use crate::types::Membership;
 
-/// Bits of a stamp that hold the boot clock (34 years of milliseconds). Those above say which process made it.
+/// The low bits of a stamp hold the boot clock (34 years in milliseconds). The high bits identify the process.
 const CLOCK_BITS: u32 = 40;
 const CLOCK: u64 = (1 << CLOCK_BITS) - 1;
 
-/// Contacts that wait for their commit index to be applied.
+/// Maximum number of quorum contacts that wait for their commit index to be applied.
 const PENDING: usize = 64;
 
-/// What is known about quorum contact; boot-clock milliseconds throughout.
+/// Tracks the last contact with a quorum. All times are boot-clock milliseconds.
 #[derive(Debug)]
 pub(crate) struct Freshness {
     known: Mutex<Known>,
-    /// Counts the requests that were sent, to all peers together.
+    /// Counts the requests sent to all peers.
     sent: AtomicU64,
-    /// What this process puts above the clock in its stamps. A leader that outlives this machine's reboot echoes a
-    /// stamp of the boot before, which may lie hours ahead of the clock that started anew.
+    /// Random high bits that identify this process's stamps. After this machine reboots, the leader may echo a stamp
+    /// from the previous boot, which can be hours ahead of the restarted boot clock.
     life: u64,
 }
 
@@ -42,11 +41,11 @@ struct Known {
     rounds: BTreeMap<u64, (u64, u64)>,
     /// As leader: the newest stamp of each follower.
     stamps: BTreeMap<u64, u64>,
-    /// As leader: when a quorum last stood behind the term.
+    /// As leader: the term and time of the last confirmation by a quorum.
     led: Option<(u64, u64)>,
-    /// Contacts by the commit index that must be applied before they count; both rise.
+    /// Pairs of commit index and contact time, both ascending. A contact counts once its index is applied.
     pending: VecDeque<(u64, u64)>,
-    /// The newest contact that counts.
+    /// The time of the newest contact whose commit index is applied.
     contact: Option<u64>,
 }
 
@@ -57,7 +56,7 @@ impl Known {
             if at <= last.1 {
                 return;
             }
-            // The same commit index, or no room: the newer contact takes the place of the one before it.
+            // If the commit index is unchanged or the queue is full, the new contact replaces the last one.
             if commit <= last.0 {
                 last.1 = at;
                 return;
@@ -71,7 +70,7 @@ impl Known {
     }
 }
 
-/// The newest time that a majority of each configuration reaches; `me` is always there.
+/// Returns the newest time that a majority of every voter set has acknowledged. `me` counts as `now`.
 fn quorum_time(members: &Membership, me: u64, now: u64, acked: impl Fn(u64) -> Option<u64>) -> Option<u64> {
     let reached = |voters: &BTreeSet<u64>| {
         let mut times: Vec<u64> = voters
@@ -94,7 +93,7 @@ fn quorum_time(members: &Membership, me: u64, now: u64, acked: impl Fn(u64) -> O
 }
 
 impl Freshness {
-    /// Nothing is known; stamps are those of a new process.
+    /// Starts with no quorum contact and a new random process id.
     pub(crate) fn new() -> Freshness {
         Freshness {
             known: Mutex::default(),
@@ -103,7 +102,7 @@ impl Freshness {
         }
     }
 
-    /// What this replica puts into an answer that it gives at `now`. Means something only to [`Self::heard`].
+    /// The stamp that a follower puts in a response at `now`. Only [`Self::heard`] can interpret it.
     pub(crate) fn stamp(&self, now: u64) -> u64 {
         self.life | (now & CLOCK)
     }
@@ -112,12 +111,12 @@ impl Freshness {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of a request that is being sent now.
+    /// Allocates the sequence number for a request that is about to be sent.
     pub(crate) fn number(&self) -> u64 {
         self.sent.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// The number of the newest request so far.
+    /// The sequence number of the last request sent.
     pub(crate) fn mark(&self) -> u64 {
         self.sent.load(Ordering::Acquire)
     }
@@ -143,8 +142,7 @@ impl Freshness {
         (age, known.stamps.get(&to).copied())
     }
 
-    /// As leader: a peer acknowledged a request of `term` that was sent at `sent`; `commit` is what the
-    /// request carried as committed in this very term.
+    /// As leader: records a peer's acknowledgement, and a quorum contact if a majority has now acknowledged.
     pub(crate) fn acknowledged(&self, peer: u64, ack: Ack, members: &Membership, me: u64, now: u64) {
         let mut known = self.known();
         known.stamps.insert(peer, ack.stamp);
@@ -168,10 +166,10 @@ impl Freshness {
         }
     }
 
-    /// As follower: the leader had a quorum `age` before it sent this, and it had our answer stamped `echo`
-    /// by then. A stamp that another process made here says nothing: the next one will be ours.
+    /// As follower: records that the leader's quorum was `age` old at a time after it received our stamp `echo`. Stamps
+    /// made by an earlier process on this machine are ignored.
     pub(crate) fn heard(&self, commit: u64, echo: u64, age: u64) {
-        // Planted: the leader's word counts from when it arrived.
+        // Mutant: the age is counted from the arrival of the leader's message.
         if palyra_fault::planted("fresh-by-arrival") {
             return self
                 .known()
@@ -186,7 +184,7 @@ impl Freshness {
     pub(crate) fn age(&self, applied: u64, now: u64) -> Option<Duration> {
         let mut known = self.known();
         while let Some((commit, at)) = known.pending.front().copied() {
-            // Planted: a contact counts before what it vouches for is applied.
+            // Mutant: a contact counts before its commit index is applied.
             if commit > applied && !palyra_fault::planted("fresh-before-applied") {
                 break;
             }
@@ -198,13 +196,13 @@ impl Freshness {
             .map(|at| Duration::from_millis(now.saturating_sub(at)))
     }
 
-    /// This replica alone is a quorum, and has committed so much in its own term.
+    /// Records a contact for a sole voter that has committed up to `committed` in its own term.
     pub(crate) fn alone(&self, committed: u64, now: u64) {
         self.known().contact(committed, now);
     }
 }
 
-/// An acknowledgement, as the leader has it.
+/// A follower's acknowledgement of one request from this leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ack {
     /// The leader's term.
@@ -213,7 +211,7 @@ pub(crate) struct Ack {
     pub(crate) sent: u64,
     /// The request's [`Freshness::number`].
     pub(crate) number: u64,
-    /// What the request said was committed, if that was an entry of this very leader.
+    /// The request's commit index, if this leader created that entry.
     pub(crate) commit: Option<u64>,
     /// The follower's [`Freshness::stamp`].
     pub(crate) stamp: u64,
@@ -238,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_confirmed_by_requests_that_were_sent_after_it() {
+    fn read_is_confirmed_only_by_requests_sent_after_it() {
         let fresh = Freshness::new();
         let three = three();
         assert!(fresh.number() < fresh.number() && fresh.mark() == 2);
@@ -256,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_alone_is_not_fresh_before_its_log_is_applied() {
+    fn sole_voter_is_not_fresh_until_its_log_is_applied() {
         let fresh = Freshness::new();
         fresh.alone(7, 100);
         assert_eq!(fresh.age(6, 100), None, "an answered entry may wait behind 6");
@@ -265,20 +263,20 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_as_fresh_as_the_send_time_of_its_quorum() {
+    fn leader_quorum_age_counts_from_request_send_time() {
         let fresh = Freshness::new();
         assert_eq!(fresh.age(9, 1_000), None);
         fresh.acknowledged(2, ack(1, 900, Some(5)), &three(), 1, 1_000);
-        // Not applied yet: it does not count.
+        // The contact does not count until its commit index is applied.
         assert_eq!(fresh.age(4, 1_000), None);
         assert_eq!(fresh.age(5, 1_000), Some(Duration::from_millis(100)));
-        // An older acknowledgement by the other peer makes nothing younger.
+        // An older acknowledgement from the other peer does not reduce the age.
         fresh.acknowledged(3, ack(1, 500, Some(5)), &three(), 1, 1_200);
         assert_eq!(fresh.age(5, 1_200), Some(Duration::from_millis(300)));
     }
 
     #[test]
-    fn acknowledgements_of_another_term_do_not_add_up() {
+    fn acknowledgements_from_different_terms_do_not_form_quorum() {
         let five = Membership::new_with_defaults(vec![[1, 2, 3, 4, 5].into()], []);
         let fresh = Freshness::new();
         fresh.acknowledged(2, ack(1, 900, Some(5)), &five, 1, 1_000);
@@ -289,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn both_halves_of_a_joint_configuration_must_stand_behind_it() {
+    fn joint_configuration_needs_both_majorities() {
         let joint = Membership::new_with_defaults(vec![[1, 2, 3].into(), [3, 4, 5].into()], []);
         let fresh = Freshness::new();
         fresh.acknowledged(2, ack(1, 900, Some(1)), &joint, 1, 1_000);
@@ -300,9 +298,9 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_counts_from_its_own_stamp() {
+    fn follower_quorum_age_counts_from_its_echoed_stamp() {
         let fresh = Freshness::new();
-        // The message took 5 s: the stamp in it is as old, so the age is, too.
+        // The message was delayed by 5 s. The echoed stamp is equally old, so the age includes the delay.
         fresh.heard(3, fresh.stamp(10_000), 40);
         assert_eq!(fresh.age(3, 15_000), Some(Duration::from_millis(5_040)));
         fresh.heard(3, fresh.stamp(9_000), 0);
@@ -314,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_from_before_a_reboot_makes_nothing_fresh() {
+    fn stamp_from_before_reboot_is_ignored() {
         let (before, now) = (Freshness::new(), Freshness::new());
         // The machine was up for a day, then booted; the leader still has its last stamp.
         now.heard(3, before.stamp(86_400_000), 10);
@@ -328,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn contacts_are_bounded_and_never_too_young() {
+    fn pending_contacts_are_bounded_without_underestimating_age() {
         let fresh = Freshness::new();
         for at in 1..=500 {
             fresh.heard(at, fresh.stamp(at), 0);

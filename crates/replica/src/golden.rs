@@ -1,4 +1,4 @@
-//! Bytes of a released replica, in `tests/golden.txt`: they are read, and written again as they were.
+//! Compatibility tests: bytes that a released replica wrote (`tests/golden.txt`) must decode and re-encode unchanged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::machine::Machine;
 use crate::meta::{self, Identity};
 use crate::snapshot::{FORMAT, Receiver, frames};
 
-/// The lines whose names begin with `kind`, by the rest of the name.
+/// Returns the golden records whose names start with `kind`, keyed by the rest of the name.
 pub(crate) fn golden(kind: &str) -> BTreeMap<&'static str, Bytes> {
     let lines = include_str!("../tests/golden.txt").lines();
     let named = lines.filter_map(|line| line.strip_prefix(kind)?.split_once(' '));
@@ -32,7 +32,7 @@ fn engine() -> Arc<dyn Engine> {
 }
 
 #[test]
-fn entries_of_the_log_read_and_write_the_same() {
+fn released_log_entries_round_trip() {
     let entries = golden("log.");
     assert_eq!(entries.len(), 4);
     for (name, frame) in entries {
@@ -42,7 +42,7 @@ fn entries_of_the_log_read_and_write_the_same() {
 }
 
 #[test]
-fn records_of_raft_read_and_write_the_same() {
+fn released_raft_metadata_round_trips() {
     let (old, new) = (engine(), engine());
     let mut batch = Batch::new();
     let records = golden("meta.");
@@ -77,7 +77,7 @@ fn records_of_raft_read_and_write_the_same() {
 }
 
 #[test]
-fn a_folder_of_a_later_feature_level_is_refused() {
+fn data_directory_of_newer_feature_level_is_rejected() {
     let identity = meta::Identity {
         cluster_id: palyra_state::Id::from_bytes([7; 16]),
         replica_id: 1,
@@ -92,7 +92,7 @@ fn a_folder_of_a_later_feature_level_is_refused() {
 }
 
 #[test]
-fn the_mark_of_divergence_is_a_log_id_as_the_release_wrote_them() {
+fn divergence_marker_uses_released_log_id_format() {
     let (engine, mut batch) = (engine(), Batch::new());
     let frame = golden("meta.")["committed"].clone();
     batch.put(Family::Meta, &b"committed"[..], frame.clone());
@@ -113,9 +113,9 @@ fn machine() -> Machine {
     Machine::open(engine, log).expect("an empty state")
 }
 
-/// Two records of a state, sent by one replica and taken by another.
+/// One replica sends a state with two records, and another receives it.
 #[tokio::test]
-async fn a_snapshot_travels_in_the_same_frames() {
+async fn snapshot_frames_match_released_bytes() {
     let state = golden("state.");
     let sender = machine();
     let generation = sender.new_generation();

@@ -1,10 +1,9 @@
-//! What apply reads again and again, in memory beside the engine.
+//! [`ApplyCache`] keeps the records that apply reads most often in memory.
 //!
-//! Two kinds: tables that are small by their limits and that every entry looks into are here whole, so that also what
-//! is not there, and what comes first in them, is known without the engine; of all others, single keys are kept once
-//! they were read. What never lives here: anything that a view shows, and anything that is not on its way to the
-//! engine. Invariants: it belongs to one generation of the state; only apply writes that generation, and tells it all
-//! that it wrote; what it answers is what the engine would have.
+//! Small tables that every entry reads are cached in full, so misses and range scans need no engine read either. For
+//! other tables, single keys are cached after their first read. Views never read this cache. Invariants: the cache
+//! belongs to one generation of the state; only apply writes that generation, and it passes every write to the cache;
+//! so the cache returns what the engine would.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -15,36 +14,36 @@ use palyra_state::{Read, Visit, Writes, tables};
 
 use crate::view::Generation;
 
-/// Bytes of single keys and their values until the older half is let go: twice as many at most.
+/// Bytes of single keys and values after which the older half is evicted. The cache holds at most twice this.
 const POINT_BYTES: usize = 8 * 1024 * 1024;
-/// A larger value is not kept: it is a payload or a result, and those are read once.
+/// Larger values are not cached: they are payloads or results, which are read only once.
 const VALUE_MAX: usize = 4 * 1024;
 
-/// See the module.
+/// A write-through cache of the state, used only by apply.
 #[derive(Default)]
 pub(crate) struct Hot {
-    /// The generation that it belongs to; none before anything was loaded.
+    /// The cached generation of the state. `None` before the first load.
     generation: Option<u32>,
     whole: BTreeMap<Vec<u8>, Bytes>,
-    /// Reading changes what is remembered here, and only here: who visits a table that is whole may read on meanwhile.
+    /// In a `RefCell` because reads update it, and a visitor that scans `whole` may read single keys.
     points: RefCell<Points>,
 }
 
-/// Single keys, also of what is not there. Those that were used since the older half was last let go are in `young`.
+/// A cache of single keys, including absent ones. `young` holds the keys used since the last eviction.
 #[derive(Default)]
 struct Points {
     young: HashMap<Vec<u8>, Option<Bytes>>,
     old: HashMap<Vec<u8>, Option<Bytes>>,
-    /// Of what is in `young`.
+    /// The size of `young` in bytes.
     bytes: usize,
 }
 
-/// Whether a key belongs to a table that is here whole.
+/// Whether a key belongs to a fully cached table.
 fn is_whole(key: &[u8]) -> bool {
     key.first().is_some_and(|tag| tables::HOT.contains(tag))
 }
 
-/// Whether everything between two keys belongs to one such table.
+/// Whether the range `from..to` is within one fully cached table.
 fn covers(from: &[u8], to: &[u8]) -> bool {
     let (Some(first), Some(end)) = (from.first(), to.first()) else {
         return false;
@@ -54,7 +53,7 @@ fn covers(from: &[u8], to: &[u8]) -> bool {
 }
 
 impl Hot {
-    /// Makes it that of a generation, reading what it holds whole, unless it is that already.
+    /// Binds the cache to a generation. If the generation changed, clears the cache and loads the fully cached tables.
     pub(crate) fn belong(&mut self, state: &Generation<'_>) {
         if self.generation == Some(state.number) {
             return;
@@ -71,7 +70,7 @@ impl Hot {
         }
     }
 
-    /// The value under `key`, from here or from the engine.
+    /// Returns the value of `key`, reading the engine on a cache miss.
     pub(crate) fn get(&self, state: &Generation<'_>, key: &[u8]) -> Option<Bytes> {
         if is_whole(key) {
             return self.whole.get(key).cloned();
@@ -79,7 +78,7 @@ impl Hot {
         self.points.borrow_mut().get(key, || state.get(key))
     }
 
-    /// Visits keys in `from..to` when they are here; whether they are.
+    /// Visits the keys in `from..to` if that range is fully cached. Returns false otherwise.
     pub(crate) fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> bool {
         if !covers(from, to) {
             return false;
@@ -92,7 +91,7 @@ impl Hot {
         true
     }
 
-    /// Takes in what was written.
+    /// Updates the cache with apply's writes.
     pub(crate) fn absorb(&mut self, writes: &Writes) {
         for (key, value) in writes {
             if !is_whole(key) {
@@ -108,7 +107,7 @@ impl Hot {
 }
 
 fn size(key: &[u8], value: Option<&Bytes>) -> usize {
-    // What the map and the allocator take for an entry, about.
+    // 128 bytes approximates the overhead of the map and the allocator per entry.
     128 + key.len() + value.map_or(0, Bytes::len)
 }
 
@@ -134,7 +133,7 @@ impl Points {
         }
     }
 
-    /// What is not here is not read again soon, or it would be: the journal above all.
+    /// Updates a key only if it is cached. Other keys, such as journal rows, are rarely read back.
     fn change(&mut self, key: &[u8], value: &Option<Bytes>) {
         let known = self
             .young
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn it_answers_what_the_engine_would_whatever_was_read_before() {
+    fn cache_matches_engine_after_random_reads_and_writes() {
         let engine = MemEngine::open(&Disk::new("hot")).unwrap();
         let state = Generation {
             source: &engine,
@@ -203,7 +202,7 @@ mod tests {
             let mut here = false;
             let ours = seen(|visit| here = hot.scan(&from, &to, visit));
             assert!(here);
-            // Who visits may read on meanwhile.
+            // A visitor may read other keys during a scan.
             hot.scan(&from, &to, &mut |key, value| {
                 assert_eq!(hot.get(&state, key).as_deref(), Some(value));
                 assert_eq!(hot.get(&state, &[0x30, key[1]]), state.get(&[0x30, key[1]]));
@@ -211,7 +210,7 @@ mod tests {
             });
             assert_eq!(ours, seen(|visit| state.scan(&from, &to, visit)));
         }
-        // What is loaded anew is what was kept.
+        // A freshly loaded cache equals the incrementally updated one.
         let mut anew = Hot::default();
         anew.belong(&state);
         assert_eq!(anew.whole, hot.whole);
@@ -220,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn single_keys_have_a_limit_and_the_used_ones_stay() {
+    fn single_key_cache_is_bounded_and_keeps_recently_used_keys() {
         let mut points = Points::default();
         let value = || Some(Bytes::from(vec![1; VALUE_MAX]));
         points.get(b"used", value);

@@ -1,5 +1,5 @@
-//! What the records of a replica's disk say, for those who check a replica from outside: the simulation watches every
-//! write of every replica. Never used by a replica itself.
+//! Decodes storage writes into Raft [`Record`]s for external checkers. The simulation uses it to watch every write of
+//! every replica. The replica itself does not use it.
 
 use std::collections::BTreeSet;
 
@@ -8,46 +8,46 @@ use palyra_storage::{Family, Op};
 
 use crate::{codec, meta};
 
-/// Place of an entry in the log, and the leader that put it there.
+/// A log entry's index, and the leader that created the entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     /// The leader's term.
     pub term: u64,
-    /// The leader.
+    /// The leader's replica id.
     pub replica: u64,
     /// Index in the log.
     pub index: u64,
 }
 
-/// A record that is written, or a range that is removed.
+/// A Raft record that a storage operation writes, or a log range that it deletes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// An entry of the log.
     Entry {
-        /// Where.
+        /// The entry's position in the log.
         place: Place,
-        /// Voters, when it is a membership; two sets while it changes.
+        /// The voter sets, if this is a membership entry. A joint configuration has two.
         voters: Option<Vec<BTreeSet<u64>>>,
-        /// Equal for equal entries.
+        /// A fingerprint of the entry: equal entries have equal values.
         sum: u64,
     },
-    /// Entries are removed: truncated, or purged.
+    /// A range of entries is truncated or purged.
     Cut {
-        /// The first.
+        /// The first index removed.
         from: u64,
-        /// The first that stays.
+        /// The index after the last one removed.
         to: u64,
     },
-    /// The vote: term, candidate, and whether it has won.
+    /// The replica's vote.
     Vote {
-        /// Term.
+        /// The term of the vote.
         term: u64,
-        /// Candidate.
+        /// The candidate's replica id.
         replica: u64,
     },
-    /// Everything up to there is gone from the log, for good.
+    /// The log is purged up to and including this position.
     Purged(Place),
-    /// The state reflects everything up to there.
+    /// The state machine has applied all entries up to and including this position.
     Applied(Place),
 }
 
@@ -63,8 +63,8 @@ fn index(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(..8)?.try_into().ok()?))
 }
 
-/// What an operation of a batch writes, when that is one of Raft's records. `None` for all else, and for what cannot be
-/// read.
+/// Decodes the Raft record that a storage operation writes. Returns `None` for other operations and for records that
+/// fail to decode.
 #[must_use]
 pub fn record(op: &Op) -> Option<Record> {
     match op {
@@ -118,7 +118,7 @@ mod tests {
     use crate::types::{Entry, LeaderId, LogId, Membership, Vote};
 
     #[test]
-    fn records_are_read_back() {
+    fn storage_operations_decode_to_raft_records() {
         let leader_id = LeaderId { term: 3, node_id: 2 };
         let id = LogId::new(leader_id, 9);
         let members = Membership::new_with_defaults(vec![[1, 2].into()], []);

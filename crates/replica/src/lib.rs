@@ -1,11 +1,14 @@
-//! One replica of the state: Raft, its log, its snapshots and its peers behind one type, [`Replica`].
+//! [`Replica`] runs one member of the Raft group. This is the only crate that depends on openraft.
 //!
-//! The only crate that knows openraft. What never lives here: sessions, domains, listeners, certificates;
-//! commands are opaque bytes until the state machine applies them, peers are numbers. Promises: a command
-//! that was answered is durable on a majority and is applied once; a read barrier covers everything answered
-//! before it began; a view is one position of the state; the feed passes nothing over in silence; a replica
-//! that cannot trust its disk, or whose Raft has ended, ends the process; one whose data went back in time takes no
-//! part.
+//! Commands are opaque bytes until the state machine applies them, and peers are numeric ids. Sessions, listeners and
+//! certificates belong to higher layers. Guarantees:
+//! - An acknowledged command is durable on a majority and is applied once.
+//! - A read barrier covers every write acknowledged before it began. A [`View`] shows the state at one log position.
+//! - A [`Feed`] never skips journal rows silently.
+//! - A disk or Raft failure aborts the process. A replica whose data was rolled back stops participating.
+//!
+//! Directories: `raft` (drives openraft), `store` (log, state machine, snapshots), `cache`, `net` and [`transport`]
+//! (peer protocol), `request` (writes, reads, feeds), `safety` (rollback, divergence, staleness, time).
 
 mod changes;
 mod codec;
@@ -76,19 +79,19 @@ pub use view::{Version, View};
 
 /// A running replica. Cheap to clone; all clones are the same replica.
 ///
-/// Futures of its calls are boxed: the body of an `async fn` is compiled in each crate that awaits it, and with it all
-/// that it takes of openraft.
+/// Its methods return boxed futures. An `async fn` would be compiled again in every crate that awaits it, together with
+/// the openraft code that it uses.
 #[derive(Clone)]
 pub struct Replica {
     core: Arc<core::Core>,
 }
 
 impl Replica {
-    /// Opens the data that `engine` holds, or makes an empty one this replica's, and prepares to take part.
-    /// Nothing is sent or voted before [`Replica::start`], so that the listener can be up first.
+    /// Opens the replica's data in `engine`, or initialises an empty engine. The replica sends nothing and does not
+    /// vote until [`Replica::start`], so that the listener can be started first.
     ///
     /// # Errors
-    /// [`OpenError`]: the data is somebody else's, newer than this binary, damaged, or cannot be read.
+    /// [`OpenError`]: the data belongs to another replica, is newer than this binary, is damaged, or is unreadable.
     pub fn open(
         config: ReplicaConfig,
         engine: Arc<dyn Engine>,
@@ -129,8 +132,8 @@ impl Replica {
         .boxed()
     }
 
-    /// Begins to take part: follows, votes, stands for election. The others are asked first whether this replica has
-    /// everything that it ever had; see [`Replica::unfit`].
+    /// Starts following, voting and campaigning. The replica first asks its peers whether its data was rolled back; see
+    /// [`Replica::stop_reason`].
     pub fn start(&self) {
         platform::spawn(recall::attend(Arc::downgrade(&self.core))).detach();
         let metrics = self.core.raft.metrics();
@@ -150,18 +153,17 @@ impl Replica {
         PeerService::new(self.core.clone())
     }
 
-    /// Puts a command into the log, at the leader if that is another replica, and returns what applying it
-    /// answered. Waits for a leader, and asks again with the same request id when an answer is lost, for
-    /// `timing.deadline`.
+    /// Commits a command, forwarding it to the leader if necessary, and returns the result of applying it. Until
+    /// `timing.deadline`, waits for a leader and retries lost responses with the same request id.
     ///
     /// # Errors
-    /// [`ProposeError`]; only [`ProposeError::Unknown`] leaves open whether the command was applied.
+    /// [`ProposeError`]. Only after [`ProposeError::Unknown`] may the command have been applied.
     pub async fn propose(&self, envelope: Envelope) -> Result<Committed, ProposeError> {
         self.propose_within(envelope, self.core.config.timing.deadline)
             .await
     }
 
-    /// [`Replica::propose`] with a deadline of the caller's.
+    /// Like [`Replica::propose`], with a custom timeout.
     ///
     /// # Errors
     /// As [`Replica::propose`].
@@ -197,7 +199,7 @@ impl Replica {
         self.read_barrier_within(self.core.config.timing.deadline).await
     }
 
-    /// [`Replica::read_barrier`] with a deadline of the caller's.
+    /// Like [`Replica::read_barrier`], with a custom timeout.
     ///
     /// # Errors
     /// As [`Replica::read_barrier`].
@@ -205,19 +207,18 @@ impl Replica {
         self.core.read_barrier(limit).boxed()
     }
 
-    /// Waits until the entry at `index` is applied here: read your own writes. False when `limit` passes
-    /// first.
+    /// Waits until the entry at `index` is applied locally, to read your own writes. Returns false on timeout.
     pub async fn wait_applied(&self, index: u64, limit: Duration) -> bool {
         self.core.wait_applied(index, limit).await
     }
 
-    /// The state as this replica has it now, pinned.
+    /// Returns a consistent view of this replica's current state.
     #[must_use]
     pub fn view(&self) -> View {
         self.core.machine.view()
     }
 
-    /// Writes a copy of the database to the new folder `dir`. It waits for the disk.
+    /// Writes a copy of the database to the new directory `dir`. Blocks on disk I/O.
     ///
     /// # Errors
     /// As [`Engine::checkpoint`].
@@ -225,21 +226,21 @@ impl Replica {
         self.core.machine.engine().checkpoint(dir)
     }
 
-    /// Looks into the state as it is, without pinning it. Each key is read as it is at that moment, and `look` may be
-    /// called again: for a decision that rests on a record or two, not for what must belong together.
+    /// Runs `look` on the live state without pinning a view. Separate reads may see different versions, and `look` may
+    /// run more than once. Use it for one or two independent records.
     pub fn look<T>(&self, look: impl Fn(&dyn Read) -> T) -> T {
         self.core.machine.look(look)
     }
 
-    /// Counts the changes of who is let in: devices and certificates. A decision that was made after the count was read
-    /// stands while the count stays.
+    /// A counter that increases when a device or certificate record changes. An access check made after reading the
+    /// counter stays valid until the counter changes.
     #[must_use]
     pub fn trust_changes(&self) -> u64 {
         self.core.machine.trust_changes()
     }
 
-    /// At least the devices whose device, ban or node record differs between two versions of the state. `None` when
-    /// that is not known: too many changed, or a snapshot was installed.
+    /// Returns a superset of the devices whose device, ban or node record differs between two versions of the state.
+    /// Returns `None` if too many changed or a snapshot was installed.
     #[must_use]
     pub fn changed_devices(&self, from: Version, to: Version) -> Option<BTreeSet<palyra_state::Id>> {
         if from.generation != to.generation {
@@ -254,32 +255,32 @@ impl Replica {
         Feed::new(&self.core.machine, after)
     }
 
-    /// The index of the last applied entry. When it changes, what the entry did is visible in views.
+    /// Watches the index of the last applied entry. An entry's writes are visible in views before the index changes.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.core.machine.watch()
     }
 
-    /// This replica at this moment.
+    /// Returns this replica's current status.
     #[must_use]
     pub fn status(&self) -> Status {
         self.core.status()
     }
 
-    /// The leader that this replica knows; itself when it leads.
+    /// The id of the known leader, which may be this replica.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         self.core.leader_hint()
     }
 
-    /// Whether a replica is a voter in the membership that is applied here. Its record may have ended already.
+    /// Whether replica `id` is a voter in the applied membership. A removed replica can still be a voter briefly.
     #[must_use]
     pub fn has_vote(&self, id: u64) -> bool {
         self.core.has_vote(id)
     }
 
-    /// The time by which deadlines are judged, milliseconds since the Unix epoch: what this replica would stamp on an
-    /// entry if it led. Never before the state's clock, and never standing still.
+    /// The log time that deadlines are checked against, in Unix milliseconds. As leader, this replica would stamp it on
+    /// a new entry. It is never earlier than the state's clock and always advances.
     #[must_use]
     pub fn log_ms(&self) -> u64 {
         self.core.machine.log_ms()
@@ -291,20 +292,19 @@ impl Replica {
         self.core.leader().is_some_and(|(_, leads)| leads)
     }
 
-    /// Waits until vote, role, leader or membership change, at most for `limit`. Progress: see
-    /// [`Replica::applied`].
+    /// Waits up to `limit` for a change of vote, role, leader or membership. For progress see [`Replica::applied`].
     pub async fn changed(&self, limit: Duration) {
         self.core.changed(limit).await;
     }
 
-    /// How long ago a quorum stood behind what is applied here, on the boot clock; never younger than the
-    /// truth. `None` before the first contact: treat it as endless.
+    /// The boot-clock time since a quorum last confirmed the applied state; never an underestimate. `None` before the
+    /// first contact, which callers must treat as infinitely stale.
     #[must_use]
     pub fn quorum_age(&self) -> Option<Duration> {
         self.core.quorum_age()
     }
 
-    /// Makes this replica the first of a new cluster. Harmless when it was done before.
+    /// Makes this replica the first voter of a new cluster. Idempotent.
     ///
     /// # Errors
     /// [`MemberError::Impossible`].
@@ -328,7 +328,7 @@ impl Replica {
         self.core.promote(id).boxed()
     }
 
-    /// As leader: takes another replica's vote; it stays as a learner.
+    /// As leader: demotes another voter to a learner.
     ///
     /// # Errors
     /// [`MemberError`].
@@ -336,7 +336,7 @@ impl Replica {
         self.core.demote(id).boxed()
     }
 
-    /// As leader: takes another replica out, voter or learner.
+    /// As leader: removes another voter or learner from the group.
     ///
     /// # Errors
     /// [`MemberError`].
@@ -344,7 +344,7 @@ impl Replica {
         self.core.remove(id).boxed()
     }
 
-    /// As leader: ends a membership change that an earlier leader left half done. True when there was one.
+    /// As leader: completes a joint configuration that an earlier leader left. Returns true if there was one.
     ///
     /// # Errors
     /// [`MemberError`].
@@ -352,7 +352,7 @@ impl Replica {
         self.core.flatten().boxed()
     }
 
-    /// As leader: hands leadership to `to`, or to the voter with most of the log, and waits until it is gone.
+    /// As leader: transfers leadership to `to`, or to the most up-to-date voter, and waits for the transfer.
     ///
     /// # Errors
     /// [`MemberError`].
@@ -370,17 +370,17 @@ impl Replica {
         .boxed()
     }
 
-    /// Marks the data folder with the cluster's feature level, so that a release that lacks the level refuses the
-    /// folder before it applies an entry by its older rules.
+    /// Records the cluster's feature level in the data directory. An older release then refuses to open the directory,
+    /// instead of applying entries by outdated rules.
     pub async fn require_level(&self, level: u32) {
         if level > palyra_state::limits::FIRST_FEATURE_LEVEL {
             let batch = meta::identity_batch(self.core.config.identity(), level);
-            // A write that fails ends the process, and the next one marks the folder.
+            // A failed write aborts the process, and the level is recorded after the restart.
             let _ = self.core.log.write_durably(batch).await;
         }
     }
 
-    /// Calls the layer above on another replica: see [`PeerHandler`].
+    /// Sends an application request to the [`PeerHandler`] of replica `to`.
     ///
     /// # Errors
     /// [`PeerError`].
@@ -394,12 +394,12 @@ impl Replica {
         self.core.call_application(to, topic, body, limit).boxed()
     }
 
-    /// Who answers [`Replica::call_peer`] of other replicas here. Set it before [`Replica::start`].
+    /// Sets the handler for other replicas' [`Replica::call_peer`] requests. Call it before [`Replica::start`].
     pub fn set_peer_handler(&self, handler: Arc<dyn PeerHandler>) {
         self.core.set_handler(handler);
     }
 
-    /// Stops in good order: hands leadership over (within 2 s), ends Raft, and makes everything durable.
+    /// Shuts down gracefully: transfers leadership (within 2 s), stops Raft and flushes the log.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         async move {
             self.core.shutdown().await;

@@ -1,5 +1,5 @@
-//! What both directions of the peer protocol share: who we are, the transport, and the check of each
-//! message's origin.
+//! [`Links`] holds the state shared by the client and server sides of the peer protocol: this replica's identity, the
+//! transport, and the validation of each message's origin.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,18 +21,18 @@ use crate::peer::{Method, PeerError, PeerTransport, Refusal};
 use crate::transport::AddressBook;
 use crate::types::{Membership, Metrics, TypeConfig};
 
-/// Raft's metrics as they change.
+/// A watch on Raft's metrics.
 pub(crate) type MetricsReceiver = openraft::alias::WatchReceiverOf<TypeConfig, Metrics>;
 
 impl Replica {
-    /// Where this replica looks for the others, when it does so by addresses.
+    /// The transport's address book, if it uses addresses.
     #[must_use]
     pub fn address_book(&self) -> Option<Arc<AddressBook>> {
         self.core.links.transport.address_book()
     }
 
-    /// Hands a command to the replica `to`, and says whether that leads and has committed it. For a replica that knows
-    /// no leader, or one of before, because the leader looks for it at another address; others use
+    /// Sends a command to replica `to`. Returns true if that replica leads and has committed it. This is for a replica
+    /// whose address changed, so that the leader cannot reach it and it knows no current leader. Otherwise use
     /// [`Replica::propose`].
     pub fn hand_to(&self, to: u64, envelope: &Envelope, limit: Duration) -> BoxFuture<'_, bool> {
         use wire::propose_response::Outcome;
@@ -50,7 +50,7 @@ impl Replica {
     }
 }
 
-/// Shared by the network client, the peer service and the replica. Holds no Raft: Raft holds this.
+/// State shared by the network client, the peer service and the replica. Raft owns it, so it holds no Raft handle.
 pub(crate) struct Links {
     pub(crate) me: Identity,
     pub(crate) transport: Arc<dyn PeerTransport>,
@@ -82,13 +82,13 @@ impl Links {
         }
     }
 
-    /// Once Raft is there.
+    /// Supplies Raft's metrics, after Raft has been built.
     pub(crate) fn connect(&self, metrics: MetricsReceiver) {
         // Set once, right after Raft is built; a second call would bring the same receiver.
         let _ = self.metrics.set(metrics);
     }
 
-    /// The members as this replica has them.
+    /// This replica's current membership configuration.
     pub(crate) fn members(&self) -> Membership {
         // Cloned at once: a held reference would block Raft's core.
         let stored = self
@@ -100,7 +100,7 @@ impl Links {
             .unwrap_or_default()
     }
 
-    /// Whether everything that was answered to anybody so far lies at or below `commit`.
+    /// Whether `commit` covers every entry applied here, and so every write that this leader has acknowledged.
     pub(crate) fn covers_answers(&self, commit: u64) -> bool {
         commit >= *self.applied.borrow()
     }
@@ -113,7 +113,7 @@ impl Links {
         }
     }
 
-    /// Checks that a message of our cluster, from who the transport says, is meant for us.
+    /// Checks that a message comes from this cluster and the authenticated replica `from`, and is addressed to us.
     pub(crate) fn check(&self, from: u64, origin: Option<&wire::Origin>) -> Result<(), PeerError> {
         let Some(origin) = origin else {
             return Err(PeerError::refused(
@@ -150,7 +150,7 @@ impl Links {
         Ok(())
     }
 
-    /// Checks that a vote that must be the sender's own is.
+    /// Checks that the vote in a message is the sender's own.
     pub(crate) fn check_vote(from: u64, vote: &crate::types::Vote) -> Result<(), PeerError> {
         if vote.leader_id.node_id == from {
             return Ok(());
@@ -161,7 +161,7 @@ impl Links {
         ))
     }
 
-    /// One call to another replica.
+    /// Sends one request to another replica and returns its response.
     pub(crate) async fn call(
         &self,
         to: u64,

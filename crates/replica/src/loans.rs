@@ -1,9 +1,8 @@
-//! States that are on their way to other replicas.
+//! [`SnapshotPins`] delays new snapshots while one is being sent to a follower.
 //!
-//! The log is purged some entries behind each new snapshot. Who takes long to receive one would need entries that are
-//! gone by then, and be sent the next, and the next. So while a state is being sent, and for as long again, in which
-//! its receiver takes the entries that came meanwhile, no snapshot is made here. What never lives here: the sending.
-//! Invariant: a receiver that is not there holds nothing up, for nothing of the state is read on its behalf.
+//! Each new snapshot lets Raft purge the log. A slow follower would finish receiving a snapshot, find the next entries
+//! purged, and need another snapshot, for ever. So no snapshot is taken during a transfer, nor for the same duration
+//! afterwards while the follower catches up. An unreachable follower reads nothing and so causes no such delay.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -11,20 +10,20 @@ use bytes::Bytes;
 use palyra_platform::{self as platform, Instant};
 use palyra_storage::{Family, Result, Snapshot, Visit};
 
-/// All of them.
+/// Tracks the outgoing snapshot transfers.
 #[derive(Default)]
 pub(crate) struct Loans(Mutex<Open>);
 
 #[derive(Default)]
 struct Open {
     count: u32,
-    /// When the receivers of those that are over have caught up, if they can.
+    /// The end of the catch-up period for finished transfers.
     until: Option<Instant>,
-    /// The log is too large to wait for anybody.
+    /// Set when the log is too large to wait for followers.
     recalled: bool,
 }
 
-/// A pinned state, for as long as it is being sent.
+/// A storage snapshot that delays log compaction while it is being sent.
 struct Loan {
     state: Arc<dyn Snapshot>,
     loans: Arc<Loans>,
@@ -37,7 +36,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Loans {
-    /// The same state; what is counted ends when it is let go of.
+    /// Wraps a storage snapshot so that it counts as an active transfer until it is dropped.
     pub(crate) fn lend(self: &Arc<Self>, state: Arc<dyn Snapshot>) -> Arc<dyn Snapshot> {
         lock(&self.0).count += 1;
         let now = platform::now();
@@ -49,7 +48,7 @@ impl Loans {
         })
     }
 
-    /// Whether the log has to stay for somebody.
+    /// Whether log compaction must wait for a follower.
     pub(crate) fn hold_the_log(&self) -> bool {
         let mut open = lock(&self.0);
         if std::mem::take(&mut open.recalled) {
@@ -58,7 +57,7 @@ impl Loans {
         open.count > 0 || open.until.is_some_and(|until| platform::now() < until)
     }
 
-    /// Lets the next snapshot be made all the same.
+    /// Allows the next snapshot despite active transfers.
     pub(crate) fn recall(&self) {
         lock(&self.0).recalled = true;
     }
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_stays_while_a_state_is_sent_and_for_as_long_again() {
+    async fn log_is_kept_during_transfer_and_equally_long_afterwards() {
         let (engine, loans) = (
             MemEngine::open(&Disk::new("loans")).unwrap(),
             Arc::new(Loans::default()),
@@ -124,7 +123,7 @@ mod tests {
         platform::sleep(Duration::from_secs(2)).await;
         assert!(!loans.hold_the_log());
 
-        // Nobody is there to take anything.
+        // A snapshot that was never read causes no delay.
         drop(loans.lend(engine.snapshot().unwrap()));
         assert!(!loans.hold_the_log());
     }

@@ -1,14 +1,12 @@
-//! The Raft log over an [`Engine`]: a tail in memory, and one task that does all durable writes.
+//! [`LogStore`] is the Raft log on an [`Engine`], with an in-memory tail and one I/O task for all durable writes.
 //!
-//! Group commit: the task drains its queue into one batch, writes it, syncs once, then answers in order.
-//! Votes, truncations, purges and the pointer flips of the state machine go through the same queue, because
-//! one write-ahead log in one order is what makes every crash a prefix: nothing that came later survives
-//! without what came before. A failed write or sync is never retried: what the disk holds is then unknown, so
-//! the process ends.
+//! The task uses group commit: it drains its queue into one batch, writes, syncs once, and acknowledges in order.
+//! Votes, truncations, purges and snapshot installs use the same queue, so a crash always leaves a prefix of the
+//! writes. A failed write or sync aborts the process without a retry, because the disk's contents are then unknown.
 //!
-//! Invariants: an entry is readable when `append` returns; the tail never drops an entry that the engine does
-//! not have yet; the tail is a gapless suffix of the log; `committed` reaches the disk only after the entries
-//! that it covers; what is read for replication or for applying begins with the entry that was asked for.
+//! Invariants: an entry is readable when `append` returns; the tail is a gapless suffix of the log and never evicts an
+//! unwritten entry; `committed` reaches the disk only after the entries that it covers; a read for replication or apply
+//! starts exactly at the requested entry.
 
 mod reach;
 mod writer;
@@ -34,14 +32,14 @@ use crate::meta::{self, OpenError};
 use crate::size::LogSize;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// Bytes of entries in one reply to replication.
+/// Maximum bytes of entries returned by one read for replication.
 const READ_BYTES: usize = 1024 * 1024;
-/// Entries read from the engine at a time when a whole range is asked for.
+/// Bytes of entries read from the engine at a time when streaming a range.
 const STREAM_BYTES: usize = 4 * 1024 * 1024;
-/// Bytes of entries kept in memory behind what is written.
+/// Bytes of already written entries that the in-memory tail keeps.
 const TAIL_BYTES: usize = 8 * 1024 * 1024;
 
-/// The log; a cheap handle.
+/// A handle to the Raft log. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     inner: Arc<Inner>,
@@ -53,12 +51,12 @@ struct Inner {
     io: IoTask,
     written: watch::Receiver<u64>,
     busy: watch::Receiver<Option<platform::Instant>>,
-    /// Snapshots that were handed to Raft and are not installed yet; also touched when one was installed.
+    /// Counts snapshots passed to Raft but not yet installed. Watchers are also notified after each install.
     installing: watch::Sender<u32>,
 }
 
-/// The queue of the IO task, and its thread. The last handle of the log waits for that thread, so that nothing uses the
-/// engine any more once everybody let go: a process that exits while RocksDB closes on another thread is aborted.
+/// The I/O task's queue and thread. Dropping the last log handle joins the thread, so that the engine is no longer in
+/// use: a process that exits while RocksDB closes on another thread is aborted.
 struct IoTask {
     queue: Option<mpsc::UnboundedSender<Op>>,
     thread: Option<platform::IoHandle>,
@@ -73,11 +71,11 @@ impl Drop for IoTask {
     }
 }
 
-/// What is known without asking the engine.
+/// The in-memory state of the log.
 struct Mem {
     vote: Option<Vote>,
     committed: Option<LogId>,
-    /// What of `committed` the IO task has not been told: alone it is worth no write, and not to wake anybody either.
+    /// A `committed` value not yet sent to the I/O task. It is sent with the next write, to avoid an extra wake-up.
     untold: Option<LogId>,
     purged: Option<LogId>,
     /// Index of the oldest entry; meaningless while there is none.
@@ -108,7 +106,7 @@ fn failed(what: &str, error: &dyn std::fmt::Display) -> io::Error {
 }
 
 impl LogStore {
-    /// Loads what the engine holds and starts the IO task.
+    /// Loads the log's state from the engine and starts the I/O task.
     pub(crate) fn open(engine: Arc<dyn Engine>) -> Result<LogStore, OpenError> {
         let purged = meta::load_purged(&*engine)?;
         let mut newest: Option<Bytes> = None;
@@ -116,7 +114,7 @@ impl LogStore {
             newest = Some(Bytes::copy_from_slice(frame));
             ControlFlow::Break(())
         })?;
-        // Not from the very beginning: what was purged there may still be in the way.
+        // Start the scan after the purged range, whose deleted entries may not be compacted yet.
         let kept = purged.map_or(0, |id| id.index + 1);
         let mut oldest = kept;
         engine.scan(Family::Log, &key(kept), &[u8::MAX; 9], &mut |found, _| {
@@ -182,10 +180,10 @@ impl LogStore {
         }
     }
 
-    /// Waits until the engine has the entry at `index` and all before it (written, not yet synced).
+    /// Waits until all entries up to `index` are written to the engine, though not necessarily synced.
     ///
-    /// The state machine waits here before it writes what an entry did: otherwise a power loss could keep an
-    /// effect and lose its entry, because a leader applies on its followers' acknowledgements too.
+    /// The state machine calls this before writing an entry's effects. A leader can commit on its followers'
+    /// acknowledgements alone, so a power loss could otherwise keep the effects and lose the entry.
     pub(crate) async fn wait_written(&self, index: u64) -> io::Result<()> {
         let seq = self.mem().tail.get(&index).map_or(0, |held| held.seq);
         let mut written = self.inner.written.clone();
@@ -195,12 +193,12 @@ impl LogStore {
         }
     }
 
-    /// Returns at once, unless the disk has been at work on one thing for longer than `patience`: then when it is done.
+    /// Returns at once, unless the current disk write has taken longer than `patience`; then waits for it.
     pub(crate) async fn disk_answers(&self, patience: Duration) {
         let mut busy = self.inner.busy.clone();
         let answers =
             |since: &Option<platform::Instant>| since.is_none_or(|since| platform::now() < since + patience);
-        // An IO task that has ended keeps nobody waiting.
+        // If the I/O task has exited, there is nothing to wait for.
         let _ = busy.wait_for(answers).await;
     }
 
@@ -213,13 +211,13 @@ impl LogStore {
             .unwrap_or_else(|_| Err(io::Error::other("the log's IO task has ended")))
     }
 
-    /// Returns when everything that was handed over before is durable.
+    /// Waits until all previously queued writes are durable.
     pub(crate) async fn flushed(&self) -> io::Result<()> {
         self.write_durably(Batch::new()).await
     }
 
-    /// Makes a received snapshot the state: the flip, and the removal of the entries that it covers, in one durable
-    /// batch. Were they two, a crash between them would leave a log with a hole before what came after the snapshot.
+    /// Activates a received snapshot and deletes the entries that it covers, in one durable batch. With two batches, a
+    /// crash between them would leave a gap in the log.
     pub(crate) async fn install(&self, mut flip: Batch, upto: Option<LogId>) -> io::Result<()> {
         let Some(upto) = upto else {
             return self.write_durably(flip).await;
@@ -235,14 +233,14 @@ impl LogStore {
         Ok(())
     }
 
-    /// From now until the guard is dropped, a snapshot is being installed.
+    /// Returns a guard that marks a snapshot install as in progress.
     pub(crate) fn installing(&self) -> Installing {
         self.inner.installing.send_modify(|count| *count += 1);
         Installing { log: self.clone() }
     }
 
-    /// Waits until an entry at `first` continues the log, while a snapshot is being installed. openraft hands over
-    /// entries behind it already; made durable first, a power loss would keep them and lose what they stand on.
+    /// During a snapshot install, waits until index `first` would continue the log without a gap. openraft appends
+    /// later entries early; if they were synced first, a power loss could keep them and lose the snapshot.
     async fn wait_continues(&self, first: u64) {
         let mut installing = self.inner.installing.subscribe();
         loop {
@@ -255,7 +253,7 @@ impl LogStore {
         }
     }
 
-    /// Drops what is known of entries up to this one; returns the first index that was not purged before.
+    /// Drops the in-memory state of entries up to `upto`. Returns the first index that was not already purged.
     fn forget(&self, upto: LogId) -> u64 {
         let mut mem = self.mem();
         let from = mem.purged.map_or(0, |id| id.index + 1);
@@ -272,25 +270,25 @@ impl LogStore {
         self.mem().size.excess(limit)
     }
 
-    /// Ends the IO task after everything queued is durable.
+    /// Flushes all queued writes and stops the I/O task.
     pub(crate) async fn stop(&self) {
         let (done, answer) = oneshot::channel();
         if self.send(Op::Stop(done)).is_ok() {
-            // An IO task that ended before has nothing left to write.
+            // If the I/O task has already exited, nothing is left to write.
             let _ = answer.await;
         }
     }
 
-    /// Entries of `from..to` in order, at most `limit` bytes but at least one when there is one, and the one at `from`
-    /// first; `None` when that one was purged. openraft takes what it gets for the beginning of what it asked for: a
-    /// follower would append behind a hole, a state machine pass entries over in silence.
+    /// Reads entries in `from..to`, up to `limit` bytes but at least one. Returns `None` if `from` was purged: openraft
+    /// assumes that the result starts at `from`, so a follower would append after a gap and the state machine would
+    /// silently skip entries.
     fn read_from(&self, from: u64, to: u64, limit: usize) -> io::Result<Option<Vec<Entry>>> {
         if from < to.min(self.first_kept()) {
             return Ok(None);
         }
         let entries = self.read(from, to, limit)?;
         let hole = entries.first().is_some_and(|first| first.log_id.index != from);
-        // Purged between the two looks.
+        // A gap means that `from` was purged between the check and the read.
         Ok((!hole).then_some(entries))
     }
 
@@ -299,11 +297,10 @@ impl LogStore {
         self.mem().purged.map_or(0, |id| id.index + 1)
     }
 
-    /// Entries of `from..to` in order without those that were purged, at most `limit` bytes but at least one when there
-    /// is one.
+    /// Reads the unpurged entries in `from..to`, up to `limit` bytes but at least one if any exists.
     fn read(&self, from: u64, to: u64, limit: usize) -> io::Result<Vec<Entry>> {
-        // What is purged or truncated between the look into memory and the one into the engine is missing there. From a
-        // second look on memory knows it as well; what is missing then, is.
+        // A purge or truncation between reading memory and reading the engine makes entries seem missing. Retry once:
+        // the in-memory state is then up to date, so a second failure is real.
         self.look(from, to, limit).or_else(|_| self.look(from, to, limit))
     }
 
@@ -352,7 +349,7 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// The part of `from..to` that memory holds, and the part that must come from the engine.
+    /// Returns the part of `from..to` that must be read from the engine, and the entries found in the tail.
     fn read_tail(&self, from: u64, to: u64, limit: usize) -> (u64, u64, Vec<Entry>) {
         let mem = self.mem();
         let from = from.max(mem.first);
@@ -373,7 +370,7 @@ impl LogStore {
         (from, tail_from, entries)
     }
 
-    /// Puts entries into the tail; returns their sequence number and encodings.
+    /// Adds entries to the tail. Returns their write sequence number and their encoded frames.
     fn hold(&self, entries: impl IntoIterator<Item = Entry>) -> (u64, Vec<(u64, Vec<u8>)>) {
         let written = *self.inner.written.borrow();
         let mut mem = self.mem();
@@ -422,7 +419,7 @@ impl LogStore {
     }
 }
 
-/// A snapshot is being installed while this lives; see [`LogStore::installing`].
+/// Guard that marks a snapshot install as in progress; see [`LogStore::installing`].
 pub(crate) struct Installing {
     log: LogStore,
 }
@@ -461,8 +458,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        // Asked for by the remains of a stream that has ended: openraft purges nothing that one in use still needs.
-        // An error would cost the leader its life; of nothing it makes a heartbeat.
+        // Only a closed replication stream asks for purged entries, since openraft keeps what active streams need. An
+        // error would stop the leader's Raft, whereas an empty result only becomes a heartbeat.
         Ok(self.read_from(start, end, READ_BYTES)?.unwrap_or_default())
     }
 
@@ -543,7 +540,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.wait_continues(first.log_id.index).await;
         }
         let mut callback = callback;
-        // Planted: entries are acknowledged before they are on their way to the disk.
+        // Mutant: entries are acknowledged before they are queued for writing.
         if palyra_fault::planted("ack-before-write") {
             std::mem::replace(&mut callback, IOFlushed::noop()).io_completed(Ok(()));
         }

@@ -1,25 +1,23 @@
-//! The time that a leader stamps on entries, and by which every replica judges deadlines.
+//! [`LogClock`] provides log time: the time that a leader stamps on entries and that deadlines are checked against.
 //!
-//! It is nobody's wall clock. It goes at the pace of the leader's boot clock, and comes nearer to the leader's wall
-//! clock by at most a thousandth of the time that passes: a wall clock that jumps moves no deadline. Followers take
-//! it from the leader's heartbeats and go on by their own boot clocks, so that it does not jump with a change of leader
-//! either. A replica that has heard of no leader since it started may lead before it does: those that vote for it tell
-//! it the time. Only when none of them knows it does a leader begin with its wall clock: while everybody was down, no
-//! other clock went on.
+//! Log time advances with the leader's boot clock and catches up with the leader's wall clock by at most 0.1 % of the
+//! elapsed time, so a wall clock jump moves no deadline. Followers take it from heartbeats and extrapolate with their
+//! own boot clocks, so a leader change causes no jump either. A restarted replica that wins an election gets the time
+//! from its voters. Only if none of them knows it, as after a full outage, does the leader use its wall clock.
 //!
-//! Never here: a judgement of wall clocks. Invariants: what [`LogClock::now`] answers is never before the state's
-//! clock, and the state's clock never stands still: from the last stamp that was applied, time goes on.
+//! Invariants: [`LogClock::now`] is never earlier than the state's clock, and time keeps advancing from the last
+//! applied timestamp.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Of the time that passes, one part in so many is what the log's time may gain on the boot clock.
+/// Log time may run faster than the boot clock by at most one part in this many.
 const SLEW: u64 = 1_000;
-/// Slewing is accounted for in steps of at least this many milliseconds: shorter ones would gain nothing, or too much.
+/// Slew is applied in steps of at least this many milliseconds, because shorter steps would round badly.
 const STEP_MS: u64 = 1_000;
-/// A leader's word that is behind by no more than this was on its way for so long, and says nothing new.
+/// A leader's time that is at most this far behind ours is treated as network delay and ignored.
 const LATE_MS: u64 = 2_000;
 
-/// A moment in both times, milliseconds.
+/// One instant on both the log clock and the boot clock, in milliseconds.
 #[derive(Clone, Copy, Default)]
 struct Anchor {
     log: u64,
@@ -34,15 +32,15 @@ impl Anchor {
 
 #[derive(Default)]
 struct Known {
-    /// When the state's clock was last moved on here.
+    /// The state's clock when it last advanced on this replica.
     state: Option<Anchor>,
-    /// The log's time: by this replica while it leads, else as its leader said.
+    /// The log time: this replica's own while it leads, otherwise as received from the leader.
     time: Option<Anchor>,
-    /// Others go by it too: it came from one of them, or was told to them.
+    /// Whether other replicas use this time too, because it was received from or sent to them.
     shared: bool,
 }
 
-/// See the module.
+/// Tracks log time on one replica.
 #[derive(Default)]
 pub(crate) struct LogClock(Mutex<Known>);
 
@@ -51,10 +49,10 @@ impl LogClock {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The state's clock is this now, and the boot clock that.
+    /// Records that the state's clock was `state_ms` at boot time `boot_ms`.
     pub(crate) fn applied(&self, state_ms: u64, boot_ms: u64) {
         let mut known = self.known();
-        // An entry that says less than has passed since the last is of a clock that stands still.
+        // Ignore a timestamp that advanced less than the boot clock did: it comes from a stalled clock.
         let late = known.state.is_some_and(|state| state_ms < state.at(boot_ms));
         if !late {
             known.state = Some(Anchor {
@@ -64,13 +62,13 @@ impl LogClock {
         }
     }
 
-    /// The log's time if others go by it too: what a voter tells.
+    /// The log time to send in a vote response, or `None` if no other replica shares it.
     pub(crate) fn shared(&self, boot_ms: u64) -> Option<u64> {
         let known = self.known();
         known.time.filter(|_| known.shared).map(|time| time.at(boot_ms))
     }
 
-    /// A voter says that the log's time is this. Only who has it from nobody else takes its word.
+    /// Adopts the log time from a vote response, unless this replica already shares a time with others.
     pub(crate) fn heard_of_voter(&self, voter_ms: u64, boot_ms: u64) {
         let mut known = self.known();
         if !known.shared {
@@ -82,14 +80,14 @@ impl LogClock {
         }
     }
 
-    /// [`LogClock::now`], to be told to followers.
+    /// Returns [`LogClock::now`] for sending to followers, and marks the time as shared.
     pub(crate) fn tell(&self, wall_ms: u64, boot_ms: u64) -> u64 {
         let now = self.now(wall_ms, boot_ms);
         self.known().shared = true;
         now
     }
 
-    /// The leader says that the log's time is this.
+    /// Updates the log time from a leader's message.
     pub(crate) fn heard(&self, leader_ms: u64, boot_ms: u64) {
         let mut known = self.known();
         known.shared = true;
@@ -102,7 +100,7 @@ impl LogClock {
         }
     }
 
-    /// The time by which deadlines are judged and entries are stamped.
+    /// Returns the log time, used to stamp entries and check deadlines.
     pub(crate) fn now(&self, wall_ms: u64, boot_ms: u64) -> u64 {
         let mut known = self.known();
         let state = known.state.map_or(0, |state| state.at(boot_ms));
@@ -136,7 +134,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
 
     #[test]
-    fn a_wall_clock_that_jumps_moves_no_deadline() {
+    fn wall_clock_jump_does_not_move_log_time() {
         let clock = LogClock::default();
         assert_eq!(
             clock.now(5_000, 50),
@@ -157,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn followers_go_on_where_their_leader_was() {
+    fn follower_continues_from_leader_log_time() {
         let follower = LogClock::default();
         assert_eq!(follower.now(HOUR, 10), HOUR, "its wall clock is an hour ahead");
         follower.heard(7_000, 20);
@@ -177,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn who_starts_takes_the_time_from_those_that_vote_for_it() {
+    fn restarted_candidate_adopts_log_time_from_voters() {
         let (stayed, started) = (LogClock::default(), LogClock::default());
         assert_eq!(stayed.now(7_000, 10), 7_000);
         assert_eq!(stayed.shared(10), None, "nobody else has its wall clock");
@@ -192,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_never_before_what_was_applied_and_never_stands_still() {
+    fn log_time_always_advances_and_never_precedes_applied_time() {
         let clock = LogClock::default();
         for (state, boot, wall) in [
             (500, 9_000, 0),

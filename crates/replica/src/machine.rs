@@ -1,11 +1,10 @@
-//! The state machine as openraft drives it: apply, build and install snapshots.
+//! [`Machine`] is the state machine that openraft drives: it applies entries, and builds and installs snapshots.
 //!
-//! Apply writes state, position and membership of a chunk of entries in one batch, unsynced: the log replays
-//! it. The log's write comes first, so what a crash leaves of the state is never ahead of the log. A snapshot
-//! is a pinned view and costs nothing until it is sent; building one makes durable what it covers, since the
-//! log is purged behind it. Installing writes under a generation of its own and flips one record; before the
-//! flip the old state stands, after it the new one, and what is left of the other is removed at the next
-//! start.
+//! Apply writes the state, position and membership for a chunk of entries in one unsynced batch; the log replays it
+//! after a crash. Entries are written first, so the state is never ahead of the log. A snapshot is a pinned view and
+//! costs nothing until it is sent. Building one syncs the state, because the log is then purged. A received snapshot is
+//! written under a new generation (a key prefix) and activated by switching one record. Any inactive generation that a
+//! crash leaves is deleted at the next start.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -40,48 +39,47 @@ const CHUNK_BYTES: usize = 1024 * 1024;
 
 type Responder = openraft::storage::ApplyResponder<TypeConfig>;
 
-/// The state machine; a cheap handle.
+/// A handle to the state machine. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Machine {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    /// In front of the engine: what they pin is let go of before it closes.
+    /// Declared before `engine`, so that cached views are dropped before the engine closes.
     views: Views,
     engine: Arc<dyn Engine>,
     log: LogStore,
     applied: Mutex<Applied>,
-    /// What apply has in memory; taken while it works.
+    /// Apply's cache. Apply takes it out of the mutex while it runs.
     hot: Mutex<Hot>,
     recent: Arc<Recent>,
     changes: Changes,
     hashes: Hashes,
-    /// Counts changes of who is let in.
+    /// Counts changes to device and certificate records.
     trust: AtomicU64,
     index: watch::Sender<u64>,
     next_generation: AtomicU32,
     has_snapshot: AtomicBool,
-    /// States that are being sent.
+    /// Tracks the snapshots being sent to followers.
     loans: Arc<Loans>,
     clock: Arc<LogClock>,
 }
 
-/// What a snapshot is on this replica.
+/// The local representation of a snapshot.
 pub(crate) enum SnapshotData {
     /// The state at one position, to be sent.
     Pinned(Arc<dyn Snapshot>, u32),
-    /// A state that was received under a generation of its own.
+    /// A received snapshot, stored under this new generation.
     Received(u32),
 }
 
 impl Machine {
-    /// Takes up the state that the engine holds and removes what an interrupted installation left.
+    /// Opens the state in the engine and deletes the leftovers of an interrupted snapshot install.
     pub(crate) fn open(engine: Arc<dyn Engine>, log: LogStore) -> Result<Machine, OpenError> {
         let applied = meta::load_applied(&*engine)?;
         sweep(&*engine, applied.generation)?;
-        // What was applied but not synced may be offered as a snapshot from now on: it must not be lost any
-        // more.
+        // Applied but unsynced state may be sent as a snapshot from now on, so it must be durable.
         engine.sync()?;
         let (index, _) = watch::channel(applied.last.map_or(0, |id| id.index));
         let shared = Shared {
@@ -107,7 +105,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// The index of the last applied entry; what it wrote is visible when the number changes.
+    /// Watches the index of the last applied entry. The entry's writes are visible before the index changes.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.shared.index.subscribe()
     }
@@ -131,7 +129,7 @@ impl Machine {
         &self.shared.hashes
     }
 
-    /// States that are being sent.
+    /// The tracker of snapshots being sent to followers.
     pub(crate) fn loans(&self) -> &Loans {
         &self.shared.loans
     }
@@ -141,12 +139,12 @@ impl Machine {
         self.shared.trust.load(Ordering::SeqCst)
     }
 
-    /// After the write that changed it: who reads the count first and the state then never keeps what is over.
+    /// Call after the write. A reader that loads the counter before the state then never caches a stale decision.
     fn trust_changed(&self) {
         self.shared.trust.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// The log's time.
+    /// The clock that provides log time.
     pub(crate) fn clock(&self) -> &Arc<LogClock> {
         &self.shared.clock
     }
@@ -156,7 +154,7 @@ impl Machine {
         self.shared.clock.now(platform::wall_ms(), platform::boot_ms())
     }
 
-    /// The state has become another: its clock may be further, and its journal goes on elsewhere.
+    /// Resets the clock, journal tail and hashes after the state is opened or replaced by a snapshot.
     fn take_up(&self) {
         let meta = self.look(|state| palyra_state::meta(state));
         self.shared.clock.applied(meta.clock, platform::boot_ms());
@@ -214,7 +212,7 @@ impl Machine {
                 None => batch.delete(Family::State, key),
             };
         }
-        // Planted: what entries did and that they did it are two writes.
+        // Mutant: the state and the applied index are written in separate batches.
         if palyra_fault::planted("apply-in-two-writes") {
             self.write(std::mem::take(&mut batch), "the state");
             platform::io_point("apply.write").await;
@@ -238,7 +236,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The state as it is now, pinned; those who ask before anything changes share one.
+    /// Returns a view of the current state. Callers share one view until the state changes.
     pub(crate) fn view(&self) -> View {
         self.shared.views.now(&*self.shared.engine)
     }
@@ -251,24 +249,24 @@ impl Machine {
                 source: &*self.shared.engine,
                 number,
             });
-            // What another one took the place of is removed only after that is known here.
+            // An old generation is deleted only after the number changes, so an unchanged number proves the read valid.
             if self.generation() == number {
                 return found;
             }
         }
     }
 
-    /// The members by the last entry that was applied.
+    /// The membership as of the last applied entry.
     pub(crate) fn members(&self) -> Membership {
         self.applied().membership.membership().clone()
     }
 
-    /// The generation that the state lies under.
+    /// The active generation, which is the prefix of the state's keys.
     pub(crate) fn generation(&self) -> u32 {
         self.applied().generation
     }
 
-    /// A generation that nothing lies under.
+    /// Allocates an unused generation.
     pub(crate) fn new_generation(&self) -> u32 {
         self.shared.next_generation.fetch_add(1, Ordering::Relaxed)
     }
@@ -297,7 +295,7 @@ impl Machine {
         self.write(batch, "the removal of a snapshot");
     }
 
-    /// A copy of a pinned state under a new generation.
+    /// Copies a pinned state to a new generation and returns that generation.
     fn copy(&self, source: &dyn Snapshot, from: u32) -> io::Result<u32> {
         let to = self.new_generation();
         let mut batch = Batch::new();
@@ -319,7 +317,7 @@ impl Machine {
     }
 }
 
-/// Applies one entry on top of what the overlay holds, and says what happened.
+/// Applies one entry to the overlay and returns its result.
 pub(crate) fn apply_entry(
     overlay: &mut Overlay<'_>,
     applied: &mut Applied,
@@ -330,8 +328,8 @@ pub(crate) fn apply_entry(
     if let Some(last) = applied.last
         && index <= last.index
     {
-        // Applied twice, this state would differ from the others' for ever. (That none is left out, the log sees to:
-        // it is asked for the one after the last.)
+        // Applying an entry twice would make this replica diverge for ever. The log guarantees that no entry is
+        // skipped.
         platform::abort(&format!(
             "log entry {index} came to be applied after {}",
             last.index
@@ -352,7 +350,7 @@ pub(crate) fn apply_entry(
 fn apply_command(overlay: &mut Overlay<'_>, rows: &mut Vec<Row>, id: LogId, command: &LogCommand) -> Answer {
     let envelope = match palyra_state::decode(&command.bytes) {
         Ok(envelope) => envelope,
-        // The others may understand it: skipping it would make this replica differ from them for ever.
+        // Other replicas may decode this entry, so skipping it would make this replica diverge for ever.
         Err(error) => platform::abort(&format!(
             "log entry {} cannot be understood: {error}; start a palyrad that is as new as the others",
             id.index
@@ -362,7 +360,7 @@ fn apply_command(overlay: &mut Overlay<'_>, rows: &mut Vec<Row>, id: LogId, comm
         term: id.leader_id.term,
         index: id.index,
     };
-    // Planted: each replica applies by its own clock.
+    // Mutant: each replica applies entries with its own wall clock.
     let by_own_clock = palyra_fault::planted("apply-by-own-clock");
     let at_ms = if by_own_clock {
         platform::wall_ms()
@@ -378,7 +376,7 @@ fn apply_command(overlay: &mut Overlay<'_>, rows: &mut Vec<Row>, id: LogId, comm
     }))
 }
 
-/// Whether anything is written that says who is let in.
+/// Whether the writes touch a table that access checks depend on.
 fn concerns_trust(writes: &Writes) -> bool {
     tables::TRUST.iter().any(|tag| {
         let mut behind = writes.range(vec![*tag]..);
@@ -483,7 +481,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let mut batch = Batch::new();
         meta::put_applied(&mut batch, &applied);
         meta::put_snapshot(&mut batch, meta.last_log_id.as_ref());
-        // Planted: the log goes first, and the state follows in a write of its own.
+        // Mutant: the log is purged and the snapshot is activated in separate writes.
         if palyra_fault::planted("install-in-two-writes") {
             self.shared.log.install(Batch::new(), meta.last_log_id).await?;
         }
@@ -504,7 +502,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<alias::SnapshotOf<TypeConfig, SnapshotData>>, io::Error> {
-        // The present state is a newer snapshot than the one that was recorded, and as good.
+        // Serve the current state: it is at least as new as the recorded snapshot.
         if !self.shared.has_snapshot.load(Ordering::Acquire) {
             return Ok(None);
         }

@@ -1,10 +1,8 @@
-//! Who takes part: initialisation, learners, promotion, removal, leader transfer, and the end of half-done
-//! changes.
+//! Membership changes: bootstrap, adding learners, promotion, demotion, removal and leader transfer.
 //!
-//! openraft leaves a joint configuration standing when a leader dies between its two steps, and lets two
-//! changes interleave; so each change here is conditional on the membership that it was computed from, and
-//! whoever leads flattens what it finds. All of it runs on the leader; elsewhere it is refused with the
-//! leader's id.
+//! openraft leaves a joint configuration in place if the leader dies between its two steps, and it lets two changes
+//! interleave. So each change here is conditional on the membership that it was computed from, and the next leader
+//! completes any joint configuration. Only the leader makes changes; other replicas reject them with the leader's id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,37 +15,37 @@ use palyra_platform as platform;
 use crate::core::Core;
 use crate::types::{Metrics, TypeConfig};
 
-/// Limit for one change of the membership.
+/// Timeout for one membership change.
 const CHANGE: Duration = Duration::from_secs(10);
-/// How long a leader that stops waits for its successor.
+/// How long a leader that is shutting down waits for a successor.
 pub(crate) const HAND_OVER: Duration = Duration::from_secs(2);
-/// How often it looks whether there is one.
+/// How often a leader transfer checks whether it has completed.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 type Change = ChangeMembers<u64, EmptyNode>;
 
-/// Why a change of the membership did not happen.
+/// The error returned by a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
     /// Only the leader changes the membership.
     #[error("this replica does not lead; ask the leader")]
     NotLeader {
-        /// The leader that this replica knows.
+        /// The id of the known leader, if any.
         leader_hint: Option<u64>,
     },
-    /// Another change is under way, or came first.
+    /// Another membership change is in progress or was committed first.
     #[error("the membership is being changed by somebody else ({0}); look at it and try again")]
     Busy(String),
-    /// The change makes no sense.
+    /// The change is invalid for the current membership.
     #[error("{0}")]
     Impossible(String),
-    /// Perhaps it happened.
+    /// The change may or may not have been committed.
     #[error("the outcome of the membership change is not known; look at the membership")]
     Unknown,
 }
 
 impl Core {
-    /// Makes this replica the first of a new cluster. Harmless when that happened before.
+    /// Makes this replica the first voter of a new cluster. Idempotent.
     pub(crate) async fn initialize(&self) -> Result<(), MemberError> {
         let alone = BTreeMap::from([(self.me(), EmptyNode {})]);
         match self.raft.initialize(alone).await {
@@ -111,7 +109,7 @@ impl Core {
             .await
     }
 
-    /// Takes a replica's vote and leaves it in the group. A leader's own is only taken after it handed over.
+    /// Demotes a voter to a learner. The leader cannot demote itself and must transfer leadership first.
     pub(crate) async fn demote(&self, id: u64) -> Result<(), MemberError> {
         let metrics = self.metrics();
         let members = metrics.membership_config.membership();
@@ -127,7 +125,7 @@ impl Core {
             .await
     }
 
-    /// Takes a replica out, voter or learner. A leader removes itself only by handing over first.
+    /// Removes a voter or learner. The leader cannot remove itself and must transfer leadership first.
     pub(crate) async fn remove(&self, id: u64) -> Result<(), MemberError> {
         let metrics = self.metrics();
         let members = metrics.membership_config.membership();
@@ -150,7 +148,7 @@ impl Core {
         self.change(change, false).await
     }
 
-    /// Ends a change that an earlier leader left half done. True when there was one.
+    /// Completes a joint configuration that an earlier leader left. Returns true if there was one.
     pub(crate) async fn flatten(&self) -> Result<bool, MemberError> {
         if self.metrics().membership_config.get_joint_config().len() < 2 {
             return Ok(false);
@@ -193,8 +191,7 @@ impl Core {
         }
     }
 
-    /// Hands leadership to `to`, or to the voter that has most of the log, and waits until somebody else
-    /// leads.
+    /// Transfers leadership to `to`, or to the most up-to-date voter, and waits until another replica leads.
     pub(crate) async fn transfer_leader(&self, to: Option<u64>, limit: Duration) -> Result<(), MemberError> {
         let metrics = self.metrics();
         if metrics.state != ServerState::Leader {
@@ -225,14 +222,14 @@ impl Core {
                     "replica {target} did not take over in time"
                 )));
             }
-            // Bounded: what changes just before the wait begins wakes nobody.
+            // Use a short timeout, because a change just before the wait starts would be missed.
             self.changed(left.min(LOOK_AGAIN)).await;
         }
         Ok(())
     }
 }
 
-/// The voter that has most of the log.
+/// Returns the voter with the highest replicated index.
 fn furthest(metrics: &Metrics, voters: &BTreeSet<u64>) -> Option<u64> {
     let replication = metrics.replication.as_ref()?;
     voters.iter().copied().max_by_key(|id| {

@@ -1,9 +1,8 @@
-//! What a data folder says about itself, and where Raft's own records lie in `Family::Meta`.
+//! The data directory's [`Identity`] and Raft's metadata records in `Family::Meta`.
 //!
-//! One record each: identity, vote, committed, purged, applied (with the active generation), snapshot, standings,
-//! diverged.
-//! Invariant: a folder belongs to one cluster and one replica for ever; opening it as another, or with an
-//! older binary than wrote it, is refused before anything is written.
+//! There is one record each for: identity, vote, committed, purged, applied (with the active generation), snapshot,
+//! standings (peer progress) and diverged. Invariant: a data directory belongs to one cluster and one replica for ever.
+//! Opening it as another replica, or with a binary that is too old, fails before anything is written.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,9 +17,9 @@ use prost::Message;
 use crate::codec::{self, Malformed};
 use crate::types::{LogId, StoredMembership, Vote};
 
-/// The layout of a data folder that this binary writes and reads.
+/// The format version of a new data directory.
 pub(crate) const FORMAT: u32 = 1;
-/// Once the cluster's feature level was raised, a folder's format is that level.
+/// The newest readable format. Once the cluster's feature level is raised, the directory's format equals it.
 const NEWEST_FORMAT: u32 = palyra_state::limits::FEATURE_LEVEL;
 
 const IDENTITY: &[u8] = b"identity";
@@ -32,12 +31,12 @@ const SNAPSHOT: &[u8] = b"snapshot";
 const STANDINGS: &[u8] = b"standings";
 const DIVERGED: &[u8] = b"diverged";
 
-/// Whose data a folder holds.
+/// The cluster and replica that own a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster, as given at its birth.
+    /// The cluster's id, assigned at bootstrap.
     pub cluster_id: Id,
-    /// The replica; ids are never used twice in a cluster.
+    /// The replica's id. Ids are never reused within a cluster.
     pub replica_id: u64,
 }
 
@@ -68,7 +67,7 @@ struct WireApplied {
     generation: u32,
 }
 
-/// The part of it that a view needs; the membership is passed over.
+/// The fields of [`WireApplied`] that a view needs. Decoding skips the membership.
 #[derive(Clone, PartialEq, Message)]
 struct WirePlace {
     #[prost(message, optional, tag = "1")]
@@ -77,14 +76,14 @@ struct WirePlace {
     generation: u32,
 }
 
-/// How far other replicas said to be.
+/// The progress that other replicas have reported, for rollback detection.
 #[derive(Clone, PartialEq, Message)]
 struct WireStandings {
     #[prost(btree_map = "uint64, message", tag = "1")]
     replicas: BTreeMap<u64, wire::Standing>,
 }
 
-/// Up to which entry a view shows the state, and under which key prefix that lies.
+/// A view's last applied entry and the key prefix of its state.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Place {
     /// The last entry that was applied.
@@ -93,7 +92,7 @@ pub(crate) struct Place {
     pub(crate) generation: u32,
 }
 
-/// How far the state machine is, and under which key prefix its state lies.
+/// The state machine's last applied entry, membership and key prefix.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Applied {
     /// The last entry that was applied.
@@ -104,27 +103,27 @@ pub(crate) struct Applied {
     pub(crate) generation: u32,
 }
 
-/// Why a data folder cannot be opened.
+/// The error returned when a data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// It holds the data of somebody else.
+    /// The directory belongs to another replica or cluster.
     #[error(
         "the data folder belongs to {found}, but the configuration says {expected}; point the \
          configuration at the right folder, or join with an empty one"
     )]
     NotOurs {
-        /// Whose data it is.
+        /// The identity stored in the directory.
         found: Identity,
-        /// Whose data was expected.
+        /// The identity in the configuration.
         expected: Identity,
     },
-    /// A newer version wrote it.
+    /// A newer release wrote the directory.
     #[error(
         "the data folder has format {found}, because its cluster is at that feature level, and this binary \
          reads up to {supported}; start the version that wrote it, or a newer one"
     )]
     FromTheFuture {
-        /// Format of the folder.
+        /// The directory's format version.
         found: u32,
         /// Newest format that this binary knows.
         supported: u32,
@@ -135,7 +134,7 @@ pub enum OpenError {
     /// The storage engine failed.
     #[error("the storage engine failed: {0}; check the disk and the folder's permissions")]
     Storage(String),
-    /// The configuration is impossible.
+    /// The configuration is invalid.
     #[error("the replica's configuration is wrong: {0}")]
     Config(String),
 }
@@ -152,7 +151,7 @@ impl From<Malformed> for OpenError {
     }
 }
 
-/// Whose data an engine holds; `None` when it is empty.
+/// Returns the identity stored in an engine, or `None` if the engine is empty.
 ///
 /// # Errors
 /// [`OpenError::FromTheFuture`], [`OpenError::Damaged`] or [`OpenError::Storage`].
@@ -175,7 +174,7 @@ pub fn identity(engine: &dyn Engine) -> Result<Option<Identity>, OpenError> {
     }))
 }
 
-/// Checks that the engine is ours, or makes an empty one ours, durably.
+/// Checks that the engine has the expected identity. If the engine is empty, writes that identity durably.
 pub(crate) fn claim(engine: &dyn Engine, expected: Identity) -> Result<(), OpenError> {
     match identity(engine)? {
         Some(found) if found == expected => Ok(()),
@@ -244,7 +243,7 @@ pub(crate) fn load_applied(engine: &dyn Engine) -> Result<Applied, OpenError> {
     decode_applied(engine.get(Family::Meta, APPLIED)?)
 }
 
-/// The same without the membership: views are made for every read.
+/// Reads a view's position without decoding the membership, because a view is created for every read.
 pub(crate) fn pinned_place(snapshot: &dyn Snapshot) -> Result<Place, OpenError> {
     let Some(frame) = snapshot.get(Family::Meta, APPLIED)? else {
         return Ok(Place::default());
@@ -256,7 +255,7 @@ pub(crate) fn pinned_place(snapshot: &dyn Snapshot) -> Result<Place, OpenError> 
     })
 }
 
-/// The position as a pinned view has it: what is read through the same view is at exactly this position.
+/// Reads the applied record from a storage snapshot, so that it matches the state in that snapshot.
 pub(crate) fn pinned_applied(snapshot: &Arc<dyn Snapshot>) -> Result<Applied, OpenError> {
     decode_applied(snapshot.get(Family::Meta, APPLIED)?)
 }
@@ -268,7 +267,7 @@ pub(crate) enum Watched {
     Applied(wire::LogId),
 }
 
-/// What lies under a key of `Family::Meta`, when it is one of those.
+/// Decodes a `Family::Meta` record if it is the vote, the purge point or the applied position.
 pub(crate) fn watched(key: &[u8], frame: &Bytes) -> Option<Watched> {
     match key {
         VOTE => codec::unseal(frame).ok().map(Watched::Vote),

@@ -1,10 +1,9 @@
-//! openraft's network, client side: append streams, votes, snapshots and leader transfer over a
-//! [`PeerTransport`].
+//! Implements openraft's network client over a [`PeerTransport`]: appends, votes, snapshots and leader transfer.
 //!
-//! openraft puts no time limit on append streams and snapshots; here everything has one. The timer of a
-//! stream runs only while requests are unanswered: an idle pipeline says nothing, rightly. Every failure is
-//! `Unreachable`, since openraft retries other kinds at once. Invariants: a vote that cannot be asked for is
-//! an error and never a grant; answers are matched to requests by order alone; nobody connects to itself.
+//! openraft sets no timeout on append streams or snapshots, so this module adds them. A stream's timer runs only while
+//! a request is outstanding. Every failure is reported as `Unreachable`, because openraft retries other errors without
+//! backoff. Invariants: a failed vote request never counts as granted; responses are matched to requests by order
+//! alone; a replica never connects to itself.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -42,16 +41,16 @@ use crate::snapshot;
 use crate::types::{LogId, TypeConfig, Vote};
 use crate::valve::{Valve, valve};
 
-/// How long a replication stream may leave a request unanswered before it is given up.
+/// A replication stream is closed if a request gets no response for this long.
 const REPLICATION_IDLE: Duration = Duration::from_secs(2);
-/// How long a leader's disk may take for one thing until its followers hear nothing more of the leader: none of its
-/// writes would end, and nobody else is elected while they hear it.
+/// A leader stops sending heartbeats while one disk write takes longer than this. It cannot complete writes, and its
+/// heartbeats would prevent the election of another leader.
 const DISK_PATIENCE: Duration = Duration::from_millis(500);
 /// How long setting up a stream may take.
 const SETUP: Duration = Duration::from_secs(2);
-/// First pause before an unreachable peer is tried again; doubles up to [`BACKOFF_MAX_MS`].
+/// Initial backoff for an unreachable peer. Doubles up to [`BACKOFF_MAX_MS`].
 const BACKOFF_MIN_MS: u64 = 50;
-/// Longest pause: a peer that came back is found within this time.
+/// Maximum backoff, and so the longest time to notice that a peer is back.
 const BACKOFF_MAX_MS: u64 = 500;
 
 type RpcError = RPCError<TypeConfig>;
@@ -63,7 +62,7 @@ pub(crate) struct Network {
     pub(crate) log: LogStore,
 }
 
-/// A client for one peer and one purpose.
+/// A client for one peer on one [`Lane`].
 pub(crate) struct Client {
     links: Arc<Links>,
     log: LogStore,
@@ -106,17 +105,17 @@ fn unreachable(error: impl std::fmt::Display) -> RpcError {
     RPCError::Unreachable(gone(error))
 }
 
-/// After so many requests without entries that should have some, a stream is ended.
+/// A stream is closed after this many consecutive requests that should carry entries but are empty.
 const HOLLOW: u32 = 3;
 
-/// Requests that were handed over and have no answer yet, oldest first.
+/// The outstanding requests of one append stream, oldest first.
 #[derive(Default)]
 struct Flight {
     sent: Mutex<VecDeque<Sent>>,
     arrived: Notify,
     /// openraft has no more requests for this stream.
     complete: AtomicBool,
-    /// Requests without entries although more is committed than they follow.
+    /// Counts consecutive empty requests whose commit index is beyond their previous log id.
     hollow: AtomicU32,
 }
 
@@ -126,14 +125,14 @@ struct Sent {
     number: u64,
     /// The leader's term.
     term: u64,
-    /// What the request says is committed, if it vouches for everything until it was sent.
+    /// The request's commit index, if it covers every write acknowledged before the request was sent.
     commit: Option<u64>,
 }
 
 impl Flight {
-    /// Looks at a request that openraft hands over. When the log behind a follower is purged while its stream is being
-    /// opened, openraft asks the log for entries that are gone, for ever: it takes nothing for a heartbeat, and never
-    /// sees that it was told to do something else. (A heartbeat and a probe without entries come once in a stream.)
+    /// Detects a stuck stream. If the entries that a follower needs are purged while its stream opens, openraft keeps
+    /// reading them, sends each empty result as a heartbeat, and never switches to a snapshot. A real heartbeat or
+    /// empty probe occurs only once per stream.
     fn look_at(&self, request: &AppendEntriesRequest<TypeConfig>) {
         let is_hollow = request.entries.is_empty() && request.leader_commit > request.prev_log_id;
         if is_hollow {
@@ -171,8 +170,8 @@ impl Flight {
     }
 }
 
-/// The index of a commit that this very leader made: older ones may hide what an earlier leader committed
-/// since.
+/// Returns the commit index if this leader created that entry. An entry from an older term may be behind what an
+/// earlier leader committed.
 pub(crate) fn own_commit(vote: &Vote, commit: Option<&LogId>) -> Option<u64> {
     commit
         .filter(|id| id.leader_id == vote.leader_id)
@@ -185,9 +184,9 @@ impl Links {
         let term = request.vote.leader_id.term;
         let own = own_commit(&request.vote, request.leader_commit.as_ref());
         let (age, echo) = self.freshness.to_send(to, term, now);
-        // openraft may have made the request long ago: it holds one back while a peer is unreachable, and dialling
-        // takes time. What was committed and answered meanwhile is not in it, so it vouches for no moment. Looked at
-        // last: nothing may be answered between this and the clock.
+        // openraft may have built this request long ago, during backoff or dialling. If writes were acknowledged since,
+        // its commit index is stale and proves no freshness. Check this after reading the clock, so that every write
+        // acknowledged before `now` is covered.
         let commit = own.filter(|commit| self.covers_answers(*commit));
         let quorum_age_ms = age.filter(|_| commit.is_some());
         let message = wire::AppendRequest {
@@ -211,7 +210,7 @@ impl Links {
         message.encode_to_vec().into()
     }
 
-    /// Decodes an answer and notes what it says about the quorum.
+    /// Decodes an append response and records the acknowledgement in `Freshness`.
     fn take_append_reply(&self, to: u64, body: Bytes, flight: &Flight) -> Result<AppendResult, PeerError> {
         let lost = |what: &str| PeerError::Lost(format!("replica {to}: {what}"));
         let reply = wire::AppendReply::decode(body).map_err(|error| lost(&error.to_string()))?;
@@ -238,9 +237,9 @@ impl Links {
     }
 }
 
-/// The answers of a stream, until it ends, fails, or leaves a request unanswered for `idle`.
+/// The responses of an append stream, until it closes, fails, or a request gets no response for `idle`.
 struct Replies {
-    /// Of the requests: they end with their answers.
+    /// Cancels the request stream when the responses are dropped.
     _open: Valve<Bytes>,
     links: Arc<Links>,
     to: u64,
@@ -272,8 +271,8 @@ impl Replies {
 
     async fn next(mut self) -> Option<(Result<AppendResult, RpcError>, Option<Replies>)> {
         let Some(body) = self.next_body().await else {
-            // Only our side ends a stream. openraft would open the next one at once, again and again, if the
-            // other side's end looked like success.
+            // Only the leader closes a stream normally. If a close by the follower counted as success, openraft would
+            // reconnect in a busy loop.
             let complete = self.flight.complete.load(Ordering::Acquire);
             let cut = unreachable("the stream was ended by the other side");
             return (!complete).then_some((Err(cut), None));
@@ -308,8 +307,8 @@ impl NetStreamAppend<TypeConfig> for Client {
             REPLICATION_IDLE
         };
         Box::pin(async move {
-            // openraft pauses after failures by holding back a stream's first request. Connecting before
-            // asking for it would try a dead peer again at once, for ever.
+            // openraft implements backoff by delaying a stream's first request. Wait for that request before
+            // connecting, or a dead peer would be redialled in a busy loop.
             let mut input = input;
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed() as BoxStream<'s, _>);
@@ -390,7 +389,7 @@ impl Client {
             return Err(unreachable("the answer to a vote request is none"));
         };
         let vote = codec::need_vote(answer.vote.as_ref()).map_err(unreachable)?;
-        // Before the vote counts: it may be the one that makes this replica a leader, who stamps entries.
+        // Update the clock before returning the vote: it may make this replica the leader, which stamps entries.
         if let Some(log_ms) = answer.log_ms {
             self.links.clock.heard_of_voter(log_ms, platform::boot_ms());
         }
@@ -433,14 +432,14 @@ impl NetTransferLeader<TypeConfig> for Client {
         });
         match self.ask(Method::Transfer, body, &option).await? {
             wire::response::Body::Transfer(answer) if answer.refused.is_empty() => Ok(Ok(())),
-            // Whatever the reason: nobody took over, and openraft does no more than log it.
+            // For any rejection, no transfer happened and openraft only logs the error.
             wire::response::Body::Transfer(answer) => Err(unreachable(answer.refused)),
             _ => Err(unreachable("the answer to a leader transfer is none")),
         }
     }
 }
 
-/// When the receiver last took a frame.
+/// The time at which the snapshot's receiver last accepted a frame.
 struct Progress(Mutex<platform::Instant>);
 
 impl Progress {
@@ -503,7 +502,7 @@ impl NetSnapshot<TypeConfig> for Client {
 impl NetBackoff<TypeConfig> for Client {
     fn backoff(&self) -> Option<Backoff> {
         let pauses = std::iter::successors(Some(BACKOFF_MIN_MS), |ms| Some((ms * 2).min(BACKOFF_MAX_MS)));
-        // Half of it at random: replicas that lost each other must not all come back in step.
+        // Randomise half of the delay, so that replicas do not all reconnect at the same time.
         let jittered = pauses.map(|ms| Duration::from_millis(ms / 2 + platform::random_below(ms / 2 + 1)));
         Some(Backoff::new(jittered))
     }
@@ -520,7 +519,7 @@ mod tests {
     use crate::types::{LeaderId, Membership};
 
     #[test]
-    fn a_stream_is_stuck_when_its_requests_should_have_entries_and_have_none() {
+    fn stream_is_stuck_after_three_unexpectedly_empty_requests() {
         let leader_id = LeaderId { term: 1, node_id: 1 };
         let request = |follows: u64, committed: u64| AppendEntriesRequest {
             vote: Vote {
@@ -542,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_held_back_vouches_for_no_moment() {
+    fn delayed_request_does_not_prove_freshness() {
         let (applied, watched) = watch::channel(5);
         let me = Identity {
             cluster_id: Id::from_bytes([7; 16]),
@@ -583,7 +582,7 @@ mod tests {
             (message.quorum_age_ms.is_some(), flight.pop().unwrap().commit)
         };
         assert_eq!(send(), (true, Some(5)));
-        // Another entry was committed and answered meanwhile; a quorum stands behind that, and this request hides it.
+        // Another entry was committed and acknowledged meanwhile, so this request's commit index is stale.
         applied.send_replace(6);
         assert_eq!(send(), (false, None));
     }

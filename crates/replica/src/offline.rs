@@ -1,6 +1,7 @@
-//! Raft's records in a database on which no replica runs: how far they go, and a new group on their state.
+//! Offline recovery tools for a stopped replica's database: read its progress, replay its log, or start a new Raft
+//! group from its state.
 //!
-//! The functions that write are for copies, which nobody opens unless they have returned.
+//! Run the writing functions only on a copy, and open that copy only after they have returned.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -19,25 +20,25 @@ use crate::meta::{self, Applied, Identity, OpenError};
 use crate::types::{Entry, Membership, StoredMembership};
 use crate::view::{Generation, Overlay, disk_key};
 
-/// A key above all of the log and of Raft's records.
+/// A key that sorts after all log and metadata keys.
 const END: [u8; 9] = [u8::MAX; 9];
 
-/// How far a replica has come.
+/// The Raft progress stored in a replica's database.
 #[derive(Clone, Debug, Default)]
 pub struct Reach {
-    /// The last entry of its log. Raft elects by this order.
+    /// The position of the last log entry. Raft compares these positions in elections.
     pub last: Place,
-    /// Time of the last command that is not applied; 0 when all are.
+    /// The timestamp of the last unapplied command, or 0 if all are applied.
     pub last_at_ms: u64,
-    /// Term and candidate of its vote.
+    /// The term and candidate of the replica's vote.
     pub vote: (u64, u64),
-    /// Each set of voters that may be in force: the applied ones, and those of later entries.
+    /// Every voter set that may be in effect: the applied ones and those in later entries.
     pub voters: Vec<BTreeSet<u64>>,
     /// The highest index that another replica has reported as committed.
     pub reported: u64,
 }
 
-/// Visits the entries that the state does not reflect.
+/// Visits the log entries that have not been applied.
 fn each_unapplied(
     engine: &dyn Engine,
     applied: &Applied,
@@ -65,7 +66,7 @@ fn each_unapplied(
     outcome
 }
 
-/// Reads how far the database's replica has come.
+/// Reads the Raft progress stored in a database.
 ///
 /// # Errors
 /// [`OpenError::Damaged`], [`OpenError::Storage`].
@@ -135,7 +136,7 @@ pub fn replay(engine: &dyn Engine) -> Result<(), OpenError> {
     })
 }
 
-/// Makes the database that of the only voter of a new group, whose first snapshot is the state after `writes`.
+/// Turns the database into the sole voter of a new group. Its first snapshot is the state after `writes`.
 ///
 /// # Errors
 /// As [`reach`].
@@ -157,7 +158,7 @@ pub fn refound(
         membership: StoredMembership::new(Some(last), members),
         generation: meta::load_applied(engine)?.generation,
     };
-    // The end of all open work may be more than one batch holds.
+    // The writes that terminate all unfinished work may not fit in one batch.
     let mut writes = writes.into_iter().peekable();
     while writes.peek().is_some() {
         engine.write(batch_of(writes.by_ref().take(256).collect(), &applied))?;

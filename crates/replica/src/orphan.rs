@@ -1,10 +1,9 @@
-//! When the leader's process has ended: a follower need not wait until its silence has lasted long enough.
+//! Fast failover: when the leader's process exits, followers start an election without waiting for the timeout.
 //!
-//! The kernel tells such an end at once: it cuts the streams of entries, and nobody listens at the leader's address.
-//! Who sees both lets go of its trust in that leader and asks for a vote. What never lives here: a vote. Invariants:
-//! a replica that cannot be reached, or that is silent, may live and is waited for; the others are asked first, and
-//! agree only when they have seen the same or have waited as long as always, so that no leader falls because one
-//! follower lost it.
+//! The kernel reveals the exit at once: the append streams break, and connections to the leader's address are refused.
+//! A follower that sees both drops its leader lease and requests pre-votes. Invariants: a leader that is only silent or
+//! unreachable gets the normal timeout; other voters agree only if they saw the exit too or their own lease expired, so
+//! one follower's broken link cannot depose a leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,21 +16,21 @@ use palyra_platform as platform;
 use crate::core::Core;
 use crate::types::Vote;
 
-/// Pauses before each look whether the process is gone: its sockets don't close all at once.
+/// Delays before each probe of the leader's address. An exiting process does not close all its sockets at once.
 const LOOKS_MS: [u64; 4] = [0, 5, 20, 100];
-/// A machine that does not answer for so long says nothing of its processes.
+/// Timeout for one probe. A probe that times out does not prove that the process has exited.
 const LOOK: Duration = Duration::from_secs(1);
-/// Between two replicas that stand, and between two tries of one: a round of questions and answers.
+/// Delay between two candidates, and between two attempts of one candidate: about one round trip.
 const TURN: Duration = Duration::from_millis(25);
-/// After so many tries the usual timers are as quick.
+/// Maximum election attempts. After that many, the normal election timeout is just as fast.
 const TRIES: u32 = 12;
 
-/// Whether a leader's end is being looked into: several of its streams break off at once.
+/// Set while a failover check runs, because several streams from the leader break at once.
 #[derive(Default)]
 pub(crate) struct Orphan(AtomicBool);
 
 impl Core {
-    /// A stream of the replica `from` broke off in the middle.
+    /// Starts a failover check if replica `from`, whose append stream just broke, is the leader.
     pub(crate) fn cut_off(self: &Arc<Self>, from: u64) {
         if self.stopping() || self.led_by(from).is_none() || self.orphan.0.swap(true, Ordering::AcqRel) {
             return;
@@ -44,7 +43,7 @@ impl Core {
         .detach();
     }
 
-    /// The vote under which `id` leads this replica, if it does.
+    /// Returns the committed vote if replica `id` is this follower's leader.
     fn led_by(&self, id: u64) -> Option<Vote> {
         let vote = self.raft.server_metrics().borrow_watched().vote;
         (vote.committed && vote.leader_id.node_id == id && id != self.me()).then_some(vote)
@@ -67,12 +66,12 @@ impl Core {
             return;
         }
         tracing::warn!(leader, "the leader's process has ended; another one is elected");
-        // A hand-over to nobody: all that openraft makes of it is the end of this replica's trust in its leader.
+        // On a transfer to the nonexistent replica 0, openraft only drops this follower's leader lease.
         let release = TransferLeaderRequest::new(vote, 0, None);
         if let Err(fatal) = self.raft.handle_transfer_leader(release).await {
             return self.raft_died(&fatal);
         }
-        // One after the other, so that mostly one stands; who has the longer log comes to its turn.
+        // Stagger candidates by id to avoid split votes. Each gets a turn, so the one with the longest log can win.
         let members = self.links.members();
         let before_me = members.voter_ids().filter(|id| *id != leader && *id < self.me());
         platform::sleep(TURN * u32::try_from(before_me.count()).unwrap_or(TRIES)).await;

@@ -1,10 +1,9 @@
-//! The seam between Raft and whatever carries bytes between replicas.
+//! [`PeerTransport`] is the interface between Raft and the network. [`PeerHandler`] serves application requests.
 //!
-//! In production that is `transport` (gRPC over mTLS), in simulation a message bus. Bodies are opaque here:
-//! what is in them, and every check of them, belongs to `network` and `service`. Invariant for
-//! implementations: an answer comes from the replica that was addressed, the service is told who really
-//! called, streams keep their order, and what was never handed over is reported as
-//! [`PeerError::Unreachable`], never as a guess.
+//! Production uses `transport` (gRPC over mTLS) and the simulation uses a message bus. Message bodies are opaque here;
+//! `network` and `service` decode and validate them. An implementation must guarantee that a response comes from the
+//! addressed replica, that the service learns the caller's authenticated id, that streams keep their order, and that a
+//! request that was never sent fails with [`PeerError::Unreachable`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,59 +15,59 @@ use futures::stream::BoxStream;
 
 use crate::transport::AddressBook;
 
-/// Bodies that the other side sends.
+/// A stream of message bodies received from a peer.
 pub type Bodies = BoxStream<'static, Result<Bytes, PeerError>>;
 
-/// What a connection is for; each has its own, so that bulk never delays heartbeats.
+/// A class of peer traffic. Each lane has its own connection, so that bulk data never delays heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Log entries.
     Replication,
-    /// One empty request and its answer.
+    /// Heartbeats: one empty append request and its response.
     Heartbeat,
     /// Snapshots.
     Snapshot,
-    /// Single calls.
+    /// Unary requests.
     Call,
     /// Commands for the leader.
     Forward,
 }
 
-/// What a single call is for: for counting and tracing; the body says it again.
+/// The kind of a unary request, for metrics and tracing. The receiver dispatches on the body instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Method {
     /// A request for a vote.
     Vote,
-    /// A question whether a vote would be granted.
+    /// A pre-vote: asks whether a vote would be granted.
     PreVote,
-    /// A leader hands over.
+    /// A leadership transfer.
     Transfer,
     /// A forwarded command.
     Propose,
-    /// Up to where a linearizable read must wait.
+    /// Asks the leader which index a linearizable read must wait for.
     ReadIndex,
-    /// A call of the layer above.
+    /// An application request for the [`PeerHandler`].
     Application,
-    /// What another replica remembers.
+    /// Exchanges progress and state hashes, to detect rollback and divergence.
     Recall,
 }
 
-/// Why a replica refuses to talk.
+/// The reason why a replica rejected a peer's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The caller belongs to another cluster.
     WrongCluster,
     /// The call was meant for another replica.
     WrongReplica,
-    /// The caller claims to be another replica than its certificate says.
+    /// The caller's claimed replica id does not match its certificate.
     Impostor,
     /// The body cannot be decoded.
     Malformed,
     /// The replica is stopping.
     Stopped,
-    /// The layer above has no answer to this.
+    /// The receiver has no handler for this request.
     Unsupported,
-    /// The caller is no member any more.
+    /// The caller was removed from the cluster.
     Removed,
 }
 
@@ -94,30 +93,30 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Why there is no answer from another replica.
+/// The error returned by a request to another replica.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// The request never reached it: nothing happened there.
+    /// The request never reached the peer, so it had no effect.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// The request was sent and the answer is lost: what happened there is not known.
+    /// The request was sent but the response was lost, so its effect is unknown.
     #[error("the answer is lost: {0}")]
     Lost(String),
-    /// No answer came in time: what happened there is not known.
+    /// No response arrived in time, so the request's effect is unknown.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
-    /// It answered that it will not; nothing happened there.
+    /// The peer rejected the request.
     #[error("refused ({refusal}): {message}")]
     Refused {
-        /// Why.
+        /// The reason for the rejection.
         refusal: Refusal,
-        /// The whole story.
+        /// A description for people.
         message: String,
     },
 }
 
 impl PeerError {
-    /// The answer to a replica that was removed.
+    /// The error returned to a replica that was removed from the cluster.
     pub(crate) fn removed(id: u64) -> PeerError {
         let message = format_args!("replica {id} was removed from the cluster; stop it");
         PeerError::refused(Refusal::Removed, message)
@@ -131,9 +130,9 @@ impl PeerError {
     }
 }
 
-/// Carries bodies to other replicas.
+/// Sends opaque messages to other replicas.
 pub trait PeerTransport: Send + Sync + 'static {
-    /// One request, one answer within `timeout`.
+    /// Sends one request and waits up to `timeout` for the response.
     fn call(
         &self,
         to: u64,
@@ -142,9 +141,8 @@ pub trait PeerTransport: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 
-    /// A stream of requests and the stream of answers: of AppendEntries, in order, or on [`Lane::Forward`] of commands.
-    /// Ends when either side ends it. A replica that is older than [`Lane::Forward`] refuses it as
-    /// [`Refusal::Unsupported`].
+    /// Opens a bidirectional stream of ordered AppendEntries requests or, on [`Lane::Forward`], of commands. Either
+    /// side can close it. A release without [`Lane::Forward`] rejects that lane with [`Refusal::Unsupported`].
     fn stream(
         &self,
         to: u64,
@@ -152,36 +150,36 @@ pub trait PeerTransport: Send + Sync + 'static {
         requests: BoxStream<'static, Bytes>,
     ) -> BoxFuture<'static, Result<Bodies, PeerError>>;
 
-    /// A stream of frames and the one answer after the last.
+    /// Streams the frames of a snapshot and returns the single response that follows the last frame.
     fn snapshot(
         &self,
         to: u64,
         frames: BoxStream<'static, Bytes>,
     ) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 
-    /// Whether the process of a replica has ended for certain: its machine answers, and says that nobody listens there.
-    /// Silence is no such word.
+    /// Whether a replica's process has certainly exited, because its host refuses connections. A timeout does not
+    /// count.
     fn is_gone(&self, id: u64) -> BoxFuture<'static, bool> {
         let _ = id;
         Box::pin(std::future::ready(false))
     }
 
-    /// Where it looks for replicas, when it does so by addresses.
+    /// The transport's address book, if it uses addresses.
     fn address_book(&self) -> Option<Arc<AddressBook>> {
         None
     }
 }
 
-/// The layer above, for what other replicas ask on behalf of theirs: answers their calls
-/// ([`crate::Replica::call_peer`]), and knows who has been removed.
+/// The application's side of the peer protocol. It serves other replicas' [`crate::Replica::call_peer`] requests and
+/// knows which replicas were removed.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// Whether commands and calls of the replica `from` are taken. Raft's own messages do not ask: a leader that was
-    /// removed still has to hand over.
+    /// Whether to accept commands and application requests from replica `from`. Raft messages skip this check, because
+    /// a removed leader must still transfer leadership.
     fn admits(&self, from: u64) -> bool {
         let _ = from;
         true
     }
 
-    /// The answer to a call from the replica `from`.
+    /// Handles an application request from replica `from`.
     fn handle(&self, from: u64, topic: String, body: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>>;
 }

@@ -1,9 +1,8 @@
-//! Commands on their way into the log.
+//! The write path: proposes a command locally or forwards it to the leader, and returns [`Committed`].
 //!
-//! Forwarding happens here and once: a command that arrived from another replica is taken by the leader or
-//! refused. Every retry carries the same request id, and the state machine answers a known one without
-//! applying it again; so a lost answer may be asked for again until the deadline, and only then is the
-//! outcome unknown. Invariant: `Unavailable` means that the command was appended nowhere.
+//! A command is forwarded at most once: the receiver appends it as leader or rejects it. Every retry has the same
+//! request id, which the state machine deduplicates. So a lost response is retried until the deadline, and only then is
+//! the outcome unknown. Invariant: [`ProposeError::Unavailable`] means that no replica appended the command.
 
 use std::time::Duration;
 
@@ -21,35 +20,34 @@ use crate::core::Core;
 use crate::peer::{Method, PeerError, Refusal};
 use crate::types::{Decided, LogCommand};
 
-/// Pause before a command is tried again when nothing is heard of a new leader.
+/// Delay before retrying a command, unless the leader changes sooner.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// How often a wait for a forwarded command's answer looks whether its leader still leads, besides being
-/// told.
+/// How often a follower that awaits a forwarded command polls for a leader change, in addition to notifications.
 const DEPOSED: Duration = Duration::from_millis(250);
 
-/// A command that is in the log and applied on the replica that led.
+/// The result of a command that the leader has committed and applied.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Committed {
-    /// Log index: who has applied it sees what the command did.
+    /// The command's log index. A replica that has applied this index sees the command's effects.
     pub index: u64,
-    /// The state machine's answer.
+    /// The state machine's reply or rejection.
     pub reply: Result<Reply, Reject>,
-    /// The request was decided in an earlier entry, and this is the answer of that time. Who sent it once may see that,
-    /// too: a replica sends again by itself what it cannot know to have arrived.
+    /// True if an earlier entry had the same request id and `reply` is its stored result. A caller that sent the
+    /// request only once can see this too, because the replica retries lost responses.
     pub duplicate: bool,
 }
 
-/// Why there is no answer of the state machine.
+/// The error returned when a proposal gets no reply from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Nothing was appended: there was no leader within the deadline.
     #[error("no leader took the command in time; nothing was changed, try again")]
     Unavailable {
-        /// The leader that this replica knows.
+        /// The id of the known leader, if any.
         leader_hint: Option<u64>,
     },
-    /// Perhaps it was appended. Asking again with the same request id tells.
+    /// The command may have been appended. Retry with the same request id to learn the outcome.
     #[error("the outcome of the command is not known; ask again with the same request id")]
     Unknown,
     /// The encoded command is beyond the limit; nothing was appended.
@@ -57,25 +55,25 @@ pub enum ProposeError {
     TooLarge {
         /// Bytes of the encoded command.
         size: usize,
-        /// Most that an entry may have.
+        /// The maximum size of a command in bytes.
         limit: usize,
     },
 }
 
-/// What one attempt came to.
+/// The outcome of one attempt to propose a command.
 pub(crate) enum Attempt {
     Done {
         index: u64,
         answer: Decided,
     },
-    /// Not appended; the leader that was named.
+    /// The command was not appended. Holds the leader hint, if any.
     NotLeader(Option<u64>),
     Unknown,
     Stopped,
 }
 
 impl Core {
-    /// Proposes until there is an answer, or `limit` passes.
+    /// Proposes a command, retrying until it gets a reply or `limit` elapses.
     pub(crate) async fn propose(
         &self,
         envelope: &Envelope,
@@ -114,7 +112,7 @@ impl Core {
                         duplicate: answer.duplicate,
                     });
                 }
-                // Planted: a lost answer is taken for a refusal.
+                // Mutant: a lost response is treated as a rejection.
                 Attempt::Unknown => ambiguous = !palyra_fault::planted("unknown-told-as-refused"),
                 Attempt::NotLeader(_) | Attempt::Stopped => {}
             }
@@ -123,20 +121,20 @@ impl Core {
         }
     }
 
-    /// One attempt: here when this replica leads, else at the leader that it knows.
+    /// Makes one attempt: appends locally if this replica leads, otherwise forwards to the known leader.
     async fn attempt(&self, bytes: &Bytes, left: Duration) -> Attempt {
         match self.leader() {
             None => Attempt::NotLeader(None),
             Some((_, true)) => {
                 let _span = Span::child("raft.commit", Kind::Internal);
                 let attempt = platform::timeout(left, self.propose_here(bytes.clone())).await;
-                // Giving up on the wait takes nothing back.
+                // A timeout does not undo the append.
                 attempt.unwrap_or(Attempt::Unknown)
             }
             Some((leader, false)) => tokio::select! {
                 biased;
                 attempt = self.forward(leader, bytes.clone(), left) => attempt,
-                // The leader was sent the command and is no more: its successor knows, or may take it anew.
+                // The leader was deposed after receiving the command. Its successor deduplicates or appends the retry.
                 () = self.deposed(leader) => Attempt::Unknown,
             },
         }
@@ -149,7 +147,7 @@ impl Core {
         }
     }
 
-    /// Takes a command as leader, or refuses; never forwards.
+    /// Appends a command if this replica leads, and rejects it otherwise. Never forwards.
     pub(crate) async fn propose_here(&self, bytes: Bytes) -> Attempt {
         if bytes.len() > limits::ENVELOPE_MAX {
             return Attempt::NotLeader(None);
@@ -172,7 +170,7 @@ impl Core {
                 },
                 None => Attempt::Unknown,
             },
-            // Matched one by one: openraft's helper takes a discarded entry for one that was never appended.
+            // Match each error explicitly: openraft's helper treats a discarded entry as never appended.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
                 Attempt::NotLeader(to.leader_id.filter(|leader| *leader != self.me()))
             }
@@ -187,7 +185,7 @@ impl Core {
         }
     }
 
-    /// Planted: a submission is answered as soon as a leader has it.
+    /// Mutant: the leader acknowledges a job submission before committing it.
     fn answer_early(&self, command: &LogCommand) -> Option<Attempt> {
         if !palyra_fault::planted("ok-before-commit") {
             return None;
@@ -225,7 +223,7 @@ impl Core {
         )
         .await;
         let answered = match carried {
-            // It is older than the stream: one call for each command, as it knows it.
+            // The leader's release has no forwarding stream, so send the command as a unary request.
             Ok(Err(PeerError::Refused {
                 refusal: Refusal::Unsupported,
                 ..
@@ -253,7 +251,7 @@ impl Core {
                 Some(Outcome::Unknown(_)) | None => Attempt::Unknown,
             },
             Err(PeerError::Lost(_) | PeerError::Timeout(_)) => Attempt::Unknown,
-            // It was on its way out: the entry may have been appended before.
+            // The leader is shutting down, but may already have appended the entry.
             Err(PeerError::Refused {
                 refusal: Refusal::Stopped,
                 ..
@@ -262,7 +260,7 @@ impl Core {
         }
     }
 
-    /// One command in one call.
+    /// Forwards one command as a unary request.
     async fn forward_alone(
         &self,
         leader: u64,

@@ -1,8 +1,8 @@
-//! Linearizable reads: learn what is committed now, wait until it is applied here, then read the local view.
+//! Linearizable reads (ReadIndex): get the commit index from the leader, wait until it is applied, then read locally.
 //!
-//! Reads that arrive while a round is under way share the next one, which starts after they arrived; so a
-//! round's index covers everything that was answered to anybody before any of its readers asked. Leader
-//! leases are not used: a restarted follower grants them wrongly.
+//! Reads that arrive during a ReadIndex round share the next round. A round thus starts after all its readers arrived
+//! and covers every write acknowledged before them. Leader leases are not used, because a restarted follower forgets
+//! the lease that it granted.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::core::Core;
 use crate::peer::Method;
 use crate::types::LogId;
 
-/// Pause before a round is tried again when nothing is heard of a new leader.
+/// Delay before retrying a ReadIndex round, unless the leader changes sooner.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// Why a read cannot be served.
@@ -28,7 +28,7 @@ pub enum ReadError {
     /// No leader confirmed what is committed within the deadline, or this replica is too far behind.
     #[error("no leader confirmed in time what is committed; try again, or read what this replica has")]
     Unavailable {
-        /// The leader that this replica knows.
+        /// The id of the known leader, if any.
         leader_hint: Option<u64>,
     },
 }
@@ -54,7 +54,7 @@ impl ReadGate {
 }
 
 impl Core {
-    /// The index that this replica has applied and that covers everything committed when this was called.
+    /// Waits until everything committed before this call is applied locally, and returns that index.
     pub(crate) async fn read_barrier(self: &Arc<Self>, limit: Duration) -> Result<u64, ReadError> {
         let _span = Span::child("raft.read_barrier", Kind::Internal);
         let (done, answer) = oneshot::channel();
@@ -81,15 +81,16 @@ impl Core {
         }
     }
 
-    /// What must be applied before a read that begins now, as leader; else the leader that is known.
+    /// As leader: returns the log id that a read starting now must wait for. On failure, returns the leader hint.
     pub(crate) async fn read_index_here(&self) -> Result<LogId, Option<u64>> {
         platform::io_point("read.index").await;
         let mark = self.links.freshness.mark();
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => {
                 let id = *linearizer.read_log_id().log_id();
-                // openraft asks a quorum, but takes the answer to an old request also for one to newer requests that
-                // end at the same entry: late answers from before another leader's election would confirm this read.
+                // openraft counts the response to an old request also for newer requests that end at the same entry.
+                // Late responses from before another leader's election could then confirm this read, so check the
+                // quorum again.
                 let members = self.links.members();
                 let confirmed = self
                     .links
@@ -111,11 +112,11 @@ impl Core {
     async fn round(&self) -> Option<u64> {
         let (leader, leads) = self.leader()?;
         if leads {
-            // Planted: whoever believes that it leads asks nobody.
+            // Mutant: a replica that believes it leads serves reads without asking a quorum.
             if palyra_fault::planted("local-reads") {
                 return Some(*self.machine.watch().borrow());
             }
-            // Planted: a leader trusts a lease for reads that outlasts its followers' patience.
+            // Mutant: the leader serves reads under a lease that is longer than the election timeout.
             let lease = self.config.timing.election_max * 4;
             if palyra_fault::planted("lease-read") && self.quorum_age().is_some_and(|age| age < lease) {
                 return Some(*self.machine.watch().borrow());
@@ -139,12 +140,12 @@ impl Core {
     }
 }
 
-/// Rounds, one after another, while there are readers.
+/// Runs ReadIndex rounds one after another while readers are waiting.
 async fn rounds(core: Arc<Core>) {
     loop {
         let waiting: Vec<Waiter> = {
             let mut gate = core.reads.gate();
-            // Readers that gave up need no answer.
+            // Drop readers that were cancelled or timed out.
             gate.waiting.retain(|waiter| !waiter.is_closed());
             if gate.waiting.is_empty() || core.stopping() {
                 gate.running = false;
@@ -156,7 +157,7 @@ async fn rounds(core: Arc<Core>) {
         match core.round().await {
             Some(index) => {
                 for waiter in waiting {
-                    // A reader that gave up meanwhile is none of ours any more.
+                    // The reader may have timed out during the round.
                     let _ = waiter.send(index);
                 }
             }

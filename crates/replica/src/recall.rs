@@ -1,12 +1,11 @@
-//! What replicas remember of each other, so that one whose data went back in time takes no part.
+//! Rollback detection: a replica stops if its data directory was replaced by an older copy.
 //!
-//! A folder that was put back from a copy has forgotten votes and entries that others count on, and looks like any
-//! other folder. So each replica tells the others once a second how far it is, and they keep that on disk. One that
-//! starts asks them before it votes or follows. (docs/decisions/old-copies.md)
+//! Such a copy looks valid but lacks votes and entries that other replicas rely on. So each replica reports its
+//! progress once a second, and its peers store it in [`PeerProgress`]. A starting replica asks its peers before it
+//! votes or follows. (docs/decisions/old-copies.md)
 //!
-//! Invariants: what is told is durable where it comes from, and never falls: a vote, and an index up to which
-//! everything is committed. So only who has lost something is behind what others remember. Who takes no part answers no
-//! vote and keeps its disk as it is.
+//! Invariants: reported progress (a vote and a committed index) is durable at its source and never decreases, so only a
+//! replica that lost data can be behind it. A stopped replica does not vote and leaves its data unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,38 +26,38 @@ use crate::meta::{self, OpenError};
 use crate::peer::{Method, PeerError, Refusal};
 use crate::types::{LogId, Vote};
 
-/// Between two words about oneself. What was written within it is forgotten with the folder and the leader together.
+/// Interval between progress reports. Losing newer writes goes unnoticed only if the leader is also lost.
 const EVERY: Duration = Duration::from_secs(1);
-/// How long an answer may take; a replica that starts waits as long for a machine that is silent.
+/// Timeout for a peer's response, and so the startup delay that an unreachable peer causes.
 const ANSWER: Duration = Duration::from_millis(500);
-/// The first pause between two rounds of questions; it doubles up to [`ANSWER`].
+/// Initial backoff between startup rounds. Doubles up to [`RESPONSE_TIMEOUT`].
 const PAUSE: Duration = Duration::from_millis(25);
-/// A replica that no quorum answers takes part after this long: those that it knows may all have been replaced.
+/// A replica starts after this long even if no quorum responds, because all its known peers may have been replaced.
 const ALONE: Duration = Duration::from_secs(10);
 
-/// Why a replica takes no part any more, although its process and its disk are well.
+/// The reason why a replica with a healthy process and disk has stopped participating in Raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unfit {
-    /// Its data are older than what it told others: it was put back from a copy.
+    /// The replica's data is older than the progress that it once reported: it was restored from a copy.
     Behind {
-        /// Who remembers more; the replica itself when it was found out at an earlier start.
+        /// The replica that remembers more progress, or this replica if an earlier start detected the rollback.
         witness: u64,
-        /// The last index of its log.
+        /// The last index in this replica's log.
         index: u64,
-        /// The index that it once had.
+        /// The index that this replica reported before.
         had: u64,
     },
-    /// Others have another entry in the place of one that is committed here.
+    /// The leader has a different entry at an index that this replica has committed.
     Overruled {
         /// Index of the entry.
         index: u64,
     },
-    /// Its state differs from that of a majority after the same entries.
+    /// The replica's state differs from a majority's after the same entries.
     Diverged {
         /// The log index at which the hashes differed.
         index: u64,
     },
-    /// It was removed from the cluster.
+    /// The replica was removed from the cluster.
     Removed,
 }
 
@@ -88,12 +87,12 @@ fn vote(of: &Standing) -> (u64, u64) {
     (of.term, of.replica)
 }
 
-/// Whether who is at `now` has lost something of what it had at `before`.
+/// Whether the vote or the index in `now` is behind that in `before`.
 fn has_lost(now: &Standing, before: &Standing) -> bool {
     vote(now) < vote(before) || now.index < before.index
 }
 
-/// Both together: what somebody said late takes nothing back.
+/// Merges two reports into the highest vote and index, so that a delayed report cannot lower the progress.
 fn furthest(one: Standing, other: Standing) -> Standing {
     let voted = if vote(&one) < vote(&other) { other } else { one };
     Standing {
@@ -102,14 +101,14 @@ fn furthest(one: Standing, other: Standing) -> Standing {
     }
 }
 
-/// How far each replica said to be, on disk.
+/// The highest progress that each replica has reported, stored on disk.
 pub(crate) struct Recall {
     engine: Arc<dyn Engine>,
     known: Mutex<BTreeMap<u64, Standing>>,
 }
 
 impl Recall {
-    /// What the disk has; `anew`: nothing, from now on.
+    /// Loads the stored progress. If `reset` is set, clears it.
     pub(crate) fn open(engine: Arc<dyn Engine>, anew: bool) -> Result<Recall, OpenError> {
         let known = meta::load_standings(&*engine)?;
         let recall = Recall {
@@ -132,7 +131,7 @@ impl Recall {
         self.known().get(&id).copied()
     }
 
-    /// Remembers what a replica said.
+    /// Records the progress that a replica reported.
     pub(crate) fn note(&self, id: u64, said: Standing) {
         let mut known = self.known();
         let before = known.get(&id).copied();
@@ -143,7 +142,7 @@ impl Recall {
         }
     }
 
-    /// Unsynced: the next entry of the log makes it durable.
+    /// Writes the progress without a sync. The next log append makes it durable.
     fn keep(&self, known: &BTreeMap<u64, Standing>) {
         let mut batch = Batch::new();
         meta::put_standings(&mut batch, known);
@@ -156,8 +155,8 @@ impl Recall {
 }
 
 impl Replica {
-    /// Why this replica takes no part any more, once it is so. It must serve nobody then, and not again
-    /// before somebody has seen to it.
+    /// Watches for the reason why this replica has stopped participating. Once it is set, the replica must serve no
+    /// requests until an operator has intervened.
     #[must_use]
     pub fn unfit(&self) -> watch::Receiver<Option<Unfit>> {
         self.core.unfit.subscribe()
@@ -165,7 +164,7 @@ impl Replica {
 }
 
 impl Core {
-    /// What this replica has.
+    /// This replica's vote and last log index.
     fn has(&self) -> Standing {
         let (voted, index) = self.log.reach();
         Standing {
@@ -175,7 +174,7 @@ impl Core {
         }
     }
 
-    /// What of that no later leader takes back.
+    /// This replica's vote and applied index, which no later leader can take back.
     fn keeps(&self) -> Standing {
         Standing {
             index: *self.machine.watch().borrow(),
@@ -183,14 +182,14 @@ impl Core {
         }
     }
 
-    /// Hears what the replica `from` says of itself; what is remembered of it.
+    /// Records the progress that replica `from` reports, and returns the highest progress known for it.
     pub(crate) async fn recall(
         self: &Arc<Self>,
         from: u64,
         asked: &wire::RecallRequest,
     ) -> wire::RecallResponse {
         let (core, said) = (Arc::clone(self), asked.standing);
-        // The note waits for the disk, and a disk that hangs must not hold the runtime's workers.
+        // Recording writes to disk, and a hung disk must not block the runtime's worker threads.
         let remembered = platform::blocking(move || {
             if let Some(said) = said {
                 core.recall.note(from, said);
@@ -204,7 +203,7 @@ impl Core {
         }
     }
 
-    /// What a leader knows of a follower to the last entry, and before anybody says it.
+    /// As leader: the committed index that a follower has acknowledged. It can be newer than the follower's report.
     fn acknowledged_by(&self, id: u64) -> Option<Standing> {
         let metrics = self.metrics();
         let matched = metrics.replication.as_ref()?.get(&id)?.as_ref()?.index;
@@ -217,7 +216,7 @@ impl Core {
         })
     }
 
-    /// Takes this replica out: from now on it answers nobody and votes for nobody.
+    /// Stops this replica's Raft for good: it no longer responds or votes.
     pub(crate) async fn retire(&self, why: Unfit) {
         let is_first = self.unfit.send_if_modified(|known| {
             let is_first = known.is_none();
@@ -234,13 +233,13 @@ impl Core {
         }
     }
 
-    /// Ends this replica rather than let it follow a leader that has other entries in the place of committed ones.
+    /// Rejects a leader's request and stops this replica if the leader contradicts a locally committed entry.
     pub(crate) fn check_agrees<'a>(
         self: &Arc<Self>,
         leader: &Vote,
         ids: impl IntoIterator<Item = &'a LogId>,
     ) -> Result<(), PeerError> {
-        // A diverged replica's process stays, and would store snapshot after snapshot that it never installs.
+        // A diverged replica keeps running, and would otherwise store snapshots that it never installs.
         if let Some(index) = self.machine.hashes().diverged_at() {
             return Err(PeerError::refused(Refusal::Stopped, Unfit::Diverged { index }));
         }
@@ -253,7 +252,7 @@ impl Core {
         Err(PeerError::refused(Refusal::Stopped, message))
     }
 
-    /// Asks one replica what it remembers, and tells it `standing`. Its state hashes, if it answered.
+    /// Reports `standing` to a peer and checks this replica for rollback. Returns the peer's hashes if it responded.
     async fn ask(&self, id: u64, standing: Option<Standing>) -> Option<Vec<wire::StateHash>> {
         let body = wire::request::Body::Recall(wire::RecallRequest { standing });
         match self.links.call(id, Method::Recall, body, ANSWER).await {
@@ -268,7 +267,7 @@ impl Core {
                 if refusal == Refusal::Removed {
                     self.retire(Unfit::Removed).await;
                 }
-                // An older release remembers nothing.
+                // An older release rejects this request. Count that as a response without hashes.
                 (refusal != Refusal::Stopped).then(Vec::new)
             }
             answer => answer.is_ok().then(Vec::new),
@@ -276,18 +275,18 @@ impl Core {
     }
 
     async fn is_behind(&self, witness: u64, before: Standing) {
-        // The witness may be away at the next start.
+        // Persist the evidence, because the witness may be unreachable at the next start.
         self.recall.note(self.me(), before);
         let index = self.has().index;
         let had = before.index;
         self.retire(Unfit::Behind { witness, index, had }).await;
     }
 
-    /// All that this replica knows of, without itself.
+    /// The ids of all other known replicas.
     fn others(&self) -> BTreeSet<u64> {
         let members = self.machine.members();
         let mut ids: BTreeSet<u64> = members.nodes().map(|(id, _)| *id).collect();
-        // Who has just joined knows no members yet, only where they are.
+        // A replica that has just joined has no membership yet, only an address book.
         if ids.is_empty()
             && let Some(book) = self.links.transport.address_book()
         {
@@ -297,7 +296,7 @@ impl Core {
         ids
     }
 
-    /// Whether these and this replica are a quorum.
+    /// Whether the replicas in `answered` form a quorum together with this replica.
     fn is_quorum(&self, answered: &BTreeSet<u64>) -> bool {
         let members = self.machine.members();
         let has = |id: &&u64| **id == self.me() || answered.contains(*id);
@@ -306,7 +305,7 @@ impl Core {
     }
 }
 
-/// Lets a replica take part, once the others had the chance to say that it must not; then tells them how far it is.
+/// Runs the startup rollback check, then periodically reports progress to the peers and compares state hashes.
 pub(crate) async fn attend(core: Weak<Core>) {
     if roll_call(&core).await.is_none() {
         return;
@@ -319,7 +318,7 @@ pub(crate) async fn attend(core: Weak<Core>) {
         };
         let standing = Some(core.keeps());
         if standing != durable && core.log.flushed().await.is_err() {
-            // A disk that fails ends the process by itself.
+            // The log's I/O task aborts the process after a disk failure.
             return;
         }
         durable = standing;
@@ -331,14 +330,14 @@ pub(crate) async fn attend(core: Weak<Core>) {
     }
 }
 
-/// Asks the others until a quorum has answered. `None`: this replica takes no part.
+/// Asks the peers until a quorum has responded. Returns `None` if this replica must not participate.
 async fn roll_call(core: &Weak<Core>) -> Option<()> {
     let alone_until = platform::now() + ALONE;
     let mut answered = BTreeSet::new();
     let mut pause = PAUSE;
     loop {
         let core = core.upgrade().filter(|core| !core.stopping())?;
-        // Found out at an earlier start.
+        // First check for a divergence or rollback that was detected before the restart.
         if let Some(index) = core.machine.hashes().diverged_at() {
             core.retire(Unfit::Diverged { index }).await;
             return None;
@@ -379,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_less_than_before_has_lost_something() {
+    fn lower_vote_or_index_counts_as_rollback() {
         let before = at(4, 2, 100);
         for honest in [at(4, 2, 100), at(4, 2, 101), at(4, 3, 100), at(5, 1, 100)] {
             assert!(!has_lost(&honest, &before), "{honest:?}");
@@ -390,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_stays_on_disk_and_late_words_take_nothing_back() {
+    fn reported_progress_is_persisted_and_never_decreases() {
         let disk = Disk::new("recall");
         let engine = Arc::new(MemEngine::open(&disk).expect("a new disk"));
         let recall = Recall::open(engine.clone(), false).expect("nothing is remembered");

@@ -1,23 +1,23 @@
-//! The newest rows of the journal, as apply made them: what followers of the feed read while they keep up.
+//! [`JournalTail`] caches the newest journal rows for feed subscribers that keep up.
 //!
-//! What never lives here: rows that a view does not show yet. Invariants: they are a gapless end of the journal; a
-//! follower whose place lies before them is told so, and reads the engine.
+//! Invariants: the rows are a gapless suffix of the journal, and views already show them. A subscriber whose cursor is
+//! older gets a cache miss and reads the engine.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use palyra_state::{Cursor, Row};
 
-/// Rows that are kept: some megabytes, and as much as a busy replica writes in half a second.
+/// Number of rows kept: a few megabytes, or what a busy replica writes in half a second.
 const ROWS: usize = 8 * 1024;
 
-/// See the module.
+/// An in-memory copy of the newest journal rows.
 #[derive(Default)]
 pub(crate) struct Recent(Mutex<Inside>);
 
 #[derive(Default)]
 struct Inside {
-    /// The row before the first that is here.
+    /// The cursor of the row just before the oldest cached row.
     before: Cursor,
     rows: VecDeque<Arc<Row>>,
 }
@@ -27,14 +27,14 @@ impl Recent {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The state has become another one, whose newest row is this.
+    /// Clears the cache after the state is opened or replaced. `last` is that state's newest row.
     pub(crate) fn begin(&self, last: Cursor) {
         let mut inside = self.lock();
         inside.before = last;
         inside.rows.clear();
     }
 
-    /// The next rows of the journal; the engine has them.
+    /// Appends rows that are already written to the engine.
     pub(crate) fn extend(&self, rows: impl IntoIterator<Item = Row>) {
         let mut inside = self.lock();
         inside.rows.extend(rows.into_iter().map(Arc::new));
@@ -45,7 +45,7 @@ impl Recent {
         }
     }
 
-    /// The rows after `cursor`, at most `limit`; nothing when some of them are not here any more.
+    /// Returns up to `limit` rows after `cursor`, or `None` if some of them were evicted.
     pub(crate) fn after(&self, cursor: Cursor, limit: usize) -> Option<Vec<Arc<Row>>> {
         let inside = self.lock();
         if cursor < inside.before {
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn who_keeps_up_reads_here_and_who_is_behind_is_told_so() {
+    fn journal_tail_serves_recent_cursors_and_misses_old_ones() {
         let recent = Recent::default();
         recent.begin(at(5));
         assert_eq!(

@@ -1,8 +1,8 @@
-//! The server side of the peer protocol: bytes in, bytes out.
+//! [`PeerService`] is the server side of the peer protocol. It decodes requests, passes them to Raft and responds.
 //!
-//! Whoever carries the bytes says who the caller is (by its certificate); each message says it again, with
-//! cluster and addressee, and all of it must agree before Raft sees anything. A message that does not decode
-//! ends its stream: skipping it would leave a hole that the sender believes filled.
+//! The transport identifies the caller by its certificate. Each message also names its sender, cluster and recipient,
+//! and all must match before Raft sees it. A message that fails to decode closes its stream, because skipping it would
+//! leave a gap that the sender does not know about.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -30,10 +30,10 @@ use crate::propose::Attempt;
 use crate::snapshot::{self, Receiver};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// How long the sender of a snapshot may be silent; longer than senders keep one up that does not move.
+/// Timeout for the next snapshot frame. It is longer than the sender's own stall timeout.
 const SNAPSHOT_SILENCE: Duration = Duration::from_secs(15);
 
-/// Answers other replicas. Cheap to clone.
+/// Serves requests from other replicas. Cheap to clone.
 #[derive(Clone)]
 pub struct PeerService {
     core: Arc<Core>,
@@ -53,7 +53,7 @@ fn stopped(error: impl std::fmt::Display) -> PeerError {
     PeerError::refused(Refusal::Stopped, error)
 }
 
-/// What a request says about the leader's quorum, kept until Raft has accepted the request.
+/// The freshness and time fields of an append request, held until Raft has accepted the request.
 struct Claim {
     commit: Option<u64>,
     age_ms: Option<u64>,
@@ -61,7 +61,7 @@ struct Claim {
     log_ms: Option<u64>,
 }
 
-/// Between the two halves of an append stream.
+/// State shared by the request and response halves of an append stream.
 #[derive(Default)]
 struct Exchange {
     claims: Mutex<VecDeque<Claim>>,
@@ -101,10 +101,10 @@ impl PeerService {
         &self.core.links
     }
 
-    /// Answers one call of the replica `from`.
+    /// Handles one unary request from replica `from`.
     ///
     /// # Errors
-    /// [`PeerError::Refused`] when the message is not for us, not from `from`, or cannot be understood.
+    /// [`PeerError::Refused`] if the message has the wrong sender or recipient, or fails to decode.
     pub fn handle_call(&self, from: u64, body: Bytes) -> BoxFuture<'_, Result<Bytes, PeerError>> {
         self.answer_call(from, body).boxed()
     }
@@ -131,7 +131,7 @@ impl PeerService {
                 response::Body::Application(answer.await?)
             }
             request::Body::Recall(asked) => {
-                // The refusal stops the asker, and a voter may be needed to commit its own removal.
+                // A rejection would stop the caller, and a voter may be needed to commit its own removal.
                 if !self.core.has_vote(from) {
                     self.core.check_admitted(from)?;
                 }
@@ -189,8 +189,8 @@ impl PeerService {
         })
     }
 
-    /// Answers a stream of commands of the replica `from`, each when it is decided. The stream ends with the first
-    /// message that is not for us or cannot be understood; what is not answered then may have been taken or not.
+    /// Serves a stream of commands from replica `from`, responding to each when it is decided. A misaddressed or
+    /// malformed message closes the stream; commands without a response may or may not have been appended.
     pub fn handle_forward(&self, from: u64, bodies: Bodies) -> Bodies {
         forwarded::serve(self.clone(), from, bodies)
     }
@@ -200,21 +200,21 @@ impl PeerService {
         self.links().check(from, origin)
     }
 
-    /// Whether commands of the replica `from` are taken.
+    /// Whether commands from replica `from` are accepted.
     pub(crate) fn admits(&self, from: u64) -> bool {
         self.core.check_admitted(from).is_ok()
     }
 
-    /// A forwarded command: taken by a leader, never forwarded again.
+    /// Appends a forwarded command if this replica leads. Never forwards it again.
     pub(crate) async fn propose(
         &self,
         asked: wire::ProposeRequest,
     ) -> Result<wire::ProposeResponse, PeerError> {
         use wire::propose_response::Outcome;
-        // An entry that nobody understands would stop every replica.
+        // An entry that fails to decode would stop every replica.
         palyra_state::decode(&asked.envelope).map_err(malformed)?;
-        // The others bound what they forward, each for itself; together it would still pile up here. Refused at once,
-        // it is asked for again in a moment.
+        // Each follower limits its own commands, but their sum could still pile up on the leader. Reject at once; the
+        // follower retries shortly.
         let room = self.core.room(asked.envelope.len());
         let Ok(_room) = self.core.forwarded.try_acquire_many(room) else {
             return Ok(wire::ProposeResponse {
@@ -245,8 +245,8 @@ impl PeerService {
         Ok(wire::ReadIndexResponse { result: Some(result) })
     }
 
-    /// Answers a stream of AppendEntries of the replica `from`, in order. The stream ends after the first
-    /// request that is refused, cannot be understood, or that Raft rejects.
+    /// Serves a stream of AppendEntries requests from replica `from`, in order. The stream closes after the first
+    /// request that is invalid or that Raft rejects.
     pub fn handle_append(&self, from: u64, bodies: Bodies) -> Bodies {
         let exchange = Arc::new(Exchange::default());
         let requests = {
@@ -283,10 +283,10 @@ impl PeerService {
         replies.chain(last).boxed()
     }
 
-    /// Receives a snapshot of the replica `from`, and answers when it is installed.
+    /// Receives a snapshot from replica `from`, and responds after installing it.
     ///
     /// # Errors
-    /// [`PeerError::Refused`], or what broke the stream off.
+    /// [`PeerError::Refused`], or the error that broke the stream.
     pub fn handle_snapshot(&self, from: u64, bodies: Bodies) -> BoxFuture<'_, Result<Bytes, PeerError>> {
         self.answer_snapshot(from, bodies).boxed()
     }
@@ -300,7 +300,7 @@ impl PeerService {
             .as_ref()
             .ok_or_else(|| malformed("a snapshot without position"))?;
         let meta = codec::to_snapshot_meta(meta)?;
-        // openraft panics on it.
+        // openraft would panic on a snapshot from a later term than the sender's vote.
         if meta
             .last_log_id
             .is_some_and(|last| last.leader_id > vote.leader_id)
@@ -310,7 +310,7 @@ impl PeerService {
             ));
         }
         self.core.check_agrees(&vote, &meta.last_log_id)?;
-        // One at a time: a newer transfer ends the older one, which its sender has given up.
+        // Only one transfer runs at a time. A new one cancels the old one, which its sender has abandoned.
         let turn = self.core.begin_transfer();
         let mut receiver = Receiver::new(self.core.machine.clone());
         if let Err(error) = receive(&mut receiver, &mut bodies, turn).await {
@@ -321,18 +321,18 @@ impl PeerService {
         let data = SnapshotData::Received(receiver.generation());
         let snapshot = openraft::Snapshot { meta, snapshot: data };
         let (raft, guard) = (self.core.raft.clone(), self.core.log.installing());
-        // A task of its own: the guard must outlive a caller that hangs up.
+        // Install in a separate task, so that the guard is held even if the caller disconnects.
         let installed = platform::spawn(async move {
             let answer = raft.install_full_snapshot(vote, snapshot).await;
             drop(guard);
             answer
         });
         let answer = installed.await.map_err(stopped)?.map_err(stopped)?;
-        // Raft answers after the installation, or at once when it had no use for the snapshot.
+        // Raft responds after installing the snapshot, or at once if it does not need it.
         if self.core.machine.generation() != receiver.generation() {
             receiver.discard();
-            // It has none when it accepted what the snapshot covers as entries, written or not. The leader takes the
-            // answer for a promise to keep them, counts on it, and never sends them again.
+            // Raft skips a snapshot whose entries it has accepted, even if they are unwritten. The leader treats our
+            // response as proof that they are durable and never resends them, so flush first.
             self.core.log.flushed().await.map_err(stopped)?;
         }
         Ok(wire::SnapshotReply {
@@ -367,7 +367,7 @@ impl PeerService {
     }
 }
 
-/// Takes all frames of a snapshot, until a newer transfer begins or its sender falls silent.
+/// Receives all frames of a snapshot. Fails if a newer transfer starts or the sender times out.
 async fn receive(
     receiver: &mut Receiver,
     bodies: &mut Bodies,
@@ -396,7 +396,7 @@ async fn receive(
 
 type Append = (AppendEntriesRequest<TypeConfig>, Claim);
 
-/// Passes on what doesn't contradict this replica's own past.
+/// Returns the request unchanged, unless it contradicts an entry that this replica has committed.
 fn agreed(core: &Arc<Core>, (request, claim): Append) -> Result<Append, PeerError> {
     let entries = request.entries.iter().map(|entry| &entry.log_id);
     let ids = request.prev_log_id.iter().chain(entries);
@@ -432,7 +432,7 @@ fn decode_append(links: &Links, from: u64, body: Bytes) -> Result<Append, PeerEr
     Ok((request, claim))
 }
 
-/// openraft appends what it gets without looking: a hole would stay in the log.
+/// Checks that the entry indexes are consecutive. openraft does not, so a gap would stay in the log.
 fn in_sequence(prev: Option<&LogId>, entries: &[Entry]) -> Result<(), PeerError> {
     let mut next = prev.map_or(Some(0), |id| id.index.checked_add(1));
     for entry in entries {
@@ -453,7 +453,7 @@ fn encode_append_reply(
     claim: Option<Claim>,
 ) -> Bytes {
     use wire::append_reply::Result as Outcome;
-    // Of a leader that is one still.
+    // Use the freshness and time fields only if the sender is still the leader.
     if let Some(claim) = claim.filter(|_| !matches!(result, Err(StreamAppendError::HigherVote(_)))) {
         if let (Some(commit), Some(echo), Some(age)) = (claim.commit, claim.echo, claim.age_ms) {
             links.freshness.heard(commit, echo, age);

@@ -1,18 +1,17 @@
-//! How many bytes the log holds, well enough to keep it within a limit.
+//! [`LogSize`] estimates the log's size in bytes, so that the log can be kept within a limit.
 //!
-//! Commands may be large: a log that is kept by number of entries alone could fill the disk. Sizes are
-//! counted from the start of the process in coarse steps; what was there before counts as nothing until it is
-//! purged by number.
+//! Commands can be large, so a limit on the number of entries alone could fill the disk. Sizes are counted in coarse
+//! steps from the start of the process. Older entries count as zero bytes, and the entry limit purges them.
 
 use std::collections::VecDeque;
 
-/// Bytes between two marks: the precision of everything here.
+/// Bytes between two marks, which is the precision of the estimate.
 const STEP: u64 = 4 * 1024 * 1024;
 
-/// Marks of how much had been appended up to an index.
+/// Estimates the log's size from periodic marks of the total bytes appended.
 #[derive(Debug, Default)]
 pub(crate) struct LogSize {
-    /// Index and bytes appended up to it; both rise.
+    /// Pairs of log index and total bytes appended up to it, both ascending.
     marks: VecDeque<(u64, u64)>,
     appended: u64,
     purged: u64,
@@ -31,7 +30,7 @@ impl LogSize {
         while self.marks.back().is_some_and(|mark| mark.0 >= from) {
             self.marks.pop_back();
         }
-        // Up to one step too much: it is purged a little early.
+        // Round down to the last mark. The estimate can be off by up to one step.
         self.appended = self.marks.back().map_or(self.purged, |mark| mark.1);
     }
 
@@ -41,7 +40,7 @@ impl LogSize {
         }
     }
 
-    /// When the log is over `limit`: the index up to which it must go, so that half of it is left.
+    /// If the log exceeds `limit`, returns the index to purge up to so that about half of `limit` remains.
     pub(crate) fn excess(&self, limit: u64) -> Option<u64> {
         if self.appended - self.purged <= limit {
             return None;
@@ -60,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_that_is_too_large_is_halved() {
+    fn oversized_log_is_purged_to_half_its_limit() {
         let mut size = LogSize::default();
         let entry = 1024 * 1024;
         for index in 1..=100 {

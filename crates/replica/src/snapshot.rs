@@ -1,8 +1,8 @@
-//! A snapshot on its way: header, chunks with checksums, trailer with count and digest.
+//! The snapshot transfer format: a header, checksummed chunks, and a trailer with a count and a digest.
 //!
-//! The sender reads pages of a pinned view, so memory stays bounded whatever the state's size. The receiver
-//! writes under a generation of its own and hands it over only after the trailer fits. Invariant: a transfer
-//! that breaks off leaves nothing behind but a generation that is removed at once, or at the next start.
+//! The sender reads a pinned view page by page, so memory use is bounded. The [`Receiver`] writes to a new generation,
+//! which is installed only if the trailer matches. Invariant: an interrupted transfer leaves only an inactive
+//! generation, which is deleted at once or at the next start.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::codec::{Malformed, malformed};
 use crate::machine::Machine;
 use crate::view::disk_key;
 
-/// How chunks are laid out.
+/// The version of the chunk format.
 pub(crate) const FORMAT: u32 = 1;
 /// Length of the generation prefix of keys on disk.
 const PREFIX: usize = 4;
@@ -56,8 +56,8 @@ enum Stage {
     End,
 }
 
-/// The frames of a snapshot, read from the pinned view as they are asked for. A chunk has at most so many bytes of keys
-/// and values, unless a single value is larger.
+/// Streams a snapshot's frames lazily from a pinned view. A chunk holds at most `chunk_bytes` of keys and values,
+/// unless a single value is larger.
 pub(crate) fn frames(
     header: wire::SnapshotHeader,
     view: Arc<dyn Snapshot>,
@@ -92,7 +92,7 @@ pub(crate) fn frames(
     })
 }
 
-/// Planted: tables that a snapshot lacks, by the first byte of their keys.
+/// Mutant: selects tables to omit from a snapshot, by the first byte of their keys.
 fn left_behind(table: u8) -> bool {
     let is = |key: Vec<u8>| key == [table];
     (palyra_fault::planted("snapshot-without-revocations")
@@ -164,7 +164,7 @@ impl Receiver {
         }
     }
 
-    /// Takes a frame after the header; true when it was the trailer and everything fits.
+    /// Processes a frame after the header. Returns true for a trailer that matches the received data.
     pub(crate) async fn take(&mut self, body: Bytes) -> Result<bool, Malformed> {
         match wire::SnapshotFrame::decode(body)?.frame {
             Some(Frame::Chunk(chunk)) => self.take_chunk(chunk).await.map(|()| false),
@@ -204,7 +204,7 @@ impl Receiver {
         self.generation
     }
 
-    /// Removes what was received.
+    /// Deletes the data received so far.
     pub(crate) fn discard(self) {
         self.machine.discard(self.generation);
     }

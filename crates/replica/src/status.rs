@@ -1,4 +1,4 @@
-//! What a replica says about itself: for `cluster status`, metrics, health and the reconcilers.
+//! A replica's [`Status`], used by `cluster status`, metrics, health checks and the reconcilers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,18 +11,18 @@ use palyra_state::Checksum;
 use crate::core::Core;
 use crate::types::{LogId, Metrics};
 
-/// What a replica does in the group.
+/// A replica's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Takes commands.
+    /// Accepts commands and replicates them.
     Leader,
     /// Votes and follows.
     Follower,
-    /// Stands for election.
+    /// Is campaigning to become leader.
     Candidate,
     /// Follows without a vote.
     Learner,
-    /// Raft has ended here.
+    /// Raft has stopped on this replica.
     Stopped,
 }
 
@@ -52,14 +52,14 @@ impl From<ServerState> for Role {
     }
 }
 
-/// Who takes part, as this replica has it.
+/// The group's membership as this replica knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     /// Replicas with a vote.
     pub voters: BTreeSet<u64>,
     /// Replicas that get the log and have no vote.
     pub learners: BTreeSet<u64>,
-    /// A change is under way, or was left half done.
+    /// True in a joint configuration: a change is in progress or was interrupted.
     pub joint: bool,
 }
 
@@ -68,40 +68,40 @@ pub struct Members {
 pub struct Peer {
     /// Replica id.
     pub id: u64,
-    /// The last entry that it is known to have.
+    /// The index of the last entry known to be replicated to the peer.
     pub matched: Option<u64>,
-    /// Since it last answered; `None` when it never did.
+    /// Time since the peer last responded, or `None` if it never has.
     pub silent_for: Option<Duration>,
 }
 
-/// A replica at one moment.
+/// A replica's Raft status at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// Replica id.
     pub id: u64,
-    /// What it does.
+    /// The replica's Raft role.
     pub role: Role,
     /// Raft term.
     pub term: u64,
-    /// The leader that it knows.
+    /// The id of the known leader, if any.
     pub leader: Option<u64>,
-    /// Index of its last log entry.
+    /// Index of the last log entry.
     pub last_log: u64,
-    /// Index of the last entry that it knows to be committed.
+    /// Index of the last entry known to be committed.
     pub committed: u64,
-    /// Index of the last entry that it has applied.
+    /// Index of the last applied entry.
     pub applied: u64,
     /// Hash of the state at `applied`: equal on all replicas at equal index.
     pub state_hash: Checksum,
-    /// Who takes part.
+    /// The voters and learners.
     pub members: Members,
-    /// All others, on the leader only.
+    /// The replication progress of the other replicas. Empty unless this replica leads.
     pub peers: Vec<Peer>,
     /// Index that the last snapshot covers.
     pub snapshot: u64,
     /// Index up to which the log is purged.
     pub purged: u64,
-    /// Since a quorum last stood behind what is applied here; `None` before the first contact.
+    /// Time since a quorum last confirmed the applied state; `None` before the first contact.
     pub quorum_age: Option<Duration>,
 }
 
@@ -114,7 +114,7 @@ impl Core {
         let view = self.machine.view();
         let (leader, quorum_age) = (self.leader_hint(), self.quorum_age());
         let state_hash = palyra_state::state_hash(&view);
-        // Raft waits for who looks at them, so nothing else is done meanwhile.
+        // Borrowing the metrics blocks Raft, so do no other work while holding them.
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         Status {
@@ -149,10 +149,10 @@ impl Core {
     }
 }
 
-/// What a leader that is the only voter has committed in its own term. Nobody was ever answered with more than the
-/// state holds once that is applied; before, entries that were answered by the process before this one may still wait.
+/// Returns the commit index of a sole voter that has committed an entry in its own term. That index covers all
+/// acknowledged writes; an older one may miss writes acknowledged before a restart.
 fn committed_alone(metrics: &Metrics, me: u64) -> Option<u64> {
-    // Planted: a leader takes its own word for a quorum's.
+    // Mutant: every leader treats itself as a quorum.
     let believed = palyra_fault::planted("leader-always-fresh");
     let configs = metrics.membership_config.membership().get_joint_config();
     let alone = believed || configs.iter().all(|voters| voters.iter().eq([&me]));
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
     use crate::types::{LeaderId, Membership, StoredMembership};
 
-    /// A leader in term 3, what it has committed, and who votes.
+    /// Builds the metrics of a leader in term 3 with the given commit position and voters.
     fn leads(committed: Option<(u64, u64)>, voters: &[u64]) -> Metrics {
         let voters = vec![voters.iter().copied().collect()];
         let membership = Membership::new_with_defaults(voters, []);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_leader_vouches_for_what_it_committed_in_its_own_term() {
+    fn sole_voter_is_fresh_only_after_commit_in_own_term() {
         assert_eq!(committed_alone(&leads(Some((3, 8)), &[1]), 1), Some(8));
         assert_eq!(committed_alone(&leads(None, &[1]), 1), None);
         let before = leads(Some((2, 7)), &[1]);

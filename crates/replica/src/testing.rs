@@ -1,8 +1,7 @@
-//! A message bus between replicas of one process, for tests: the peer protocol without sockets and
-//! certificates.
+//! [`Bus`] connects replicas within one test process, without sockets or certificates.
 //!
-//! Links can be cut in either direction. A cut link swallows messages, as a network does: senders learn of it
-//! by their own time limits only. Never used in production.
+//! Links can be cut in either direction. A cut link drops messages silently, so senders notice only through their own
+//! timeouts. It is never used in production.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +16,7 @@ use tokio::sync::mpsc;
 use crate::peer::{Bodies, Lane, Method, PeerError, PeerTransport, Refusal};
 use crate::service::PeerService;
 
-/// The bus.
+/// An in-process network for replicas, with fault injection.
 #[derive(Default)]
 pub struct Bus {
     state: Mutex<State>,
@@ -27,14 +26,14 @@ pub struct Bus {
 struct State {
     services: BTreeMap<u64, PeerService>,
     cut: BTreeSet<(u64, u64)>,
-    /// Pairs between which a firewall answers in the other's name.
+    /// Pairs of sender and receiver whose connections a simulated firewall rejects.
     rejected: BTreeSet<(u64, u64)>,
     /// Replicas that know neither [`Lane::Forward`] nor [`Method::Recall`].
     old: BTreeSet<u64>,
     snapshots: u64,
     /// How long each frame of a snapshot takes.
     frame_takes: Duration,
-    /// Replicas that hear others late.
+    /// The extra delay of streams to each replica.
     late: BTreeMap<u64, Duration>,
 }
 
@@ -49,7 +48,7 @@ impl Bus {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the replica `from` sends through.
+    /// Returns the transport for replica `from`.
     #[must_use]
     pub fn transport(self: &Arc<Self>, from: u64) -> Arc<dyn PeerTransport> {
         Arc::new(Sender {
@@ -68,7 +67,7 @@ impl Bus {
         self.state().services.remove(&id);
     }
 
-    /// Swallows messages from `from` to `to`.
+    /// Silently drops messages from `from` to `to`.
     pub fn cut(&self, from: u64, to: u64) {
         self.state().cut.insert((from, to));
     }
@@ -88,7 +87,7 @@ impl Bus {
         }
     }
 
-    /// Ends what `from` sends to `to` and says to both that nobody is there, as a firewall does that rejects.
+    /// Breaks the streams from `from` to `to` with an error, like a firewall that rejects connections.
     pub fn reject(&self, from: u64, to: u64) {
         self.state().rejected.insert((from, to));
     }
@@ -100,7 +99,7 @@ impl Bus {
         state.rejected.clear();
     }
 
-    /// Makes a replica one of before the stream of commands, which remembers nothing of others either.
+    /// Makes a replica act like an old release, without command streams or rollback detection.
     pub fn make_old(&self, id: u64) {
         self.state().old.insert(id);
     }
@@ -110,8 +109,8 @@ impl Bus {
         self.state().frame_takes = frame_takes;
     }
 
-    /// Makes all that others stream to a replica from now on arrive `by` later, in its order. What others know, it
-    /// does not know yet: a test that takes its state for the leader's fails each time, not once in a hundred.
+    /// Delays all new streams to a replica by `by`, preserving order. A test that wrongly assumes that this replica is
+    /// as current as the leader then fails every time instead of rarely.
     pub fn make_late(&self, id: u64, by: Duration) {
         self.state().late.insert(id, by);
     }
@@ -150,8 +149,8 @@ async fn task_of(
         .unwrap_or_else(|ended| Err(PeerError::Lost(ended.to_string())))
 }
 
-/// Answers that a task of the replica `to` makes: what kills that replica must not take the caller along, nor may what
-/// the caller does be taken for the replica's.
+/// Produces responses in a task tagged as replica `to`. Killing that replica then does not kill the caller, and the
+/// caller's work is not attributed to that replica.
 fn answered_by(to: u64, answer: impl FnOnce() -> Bodies) -> Bodies {
     let (sender, receiver) = mpsc::channel(1);
     platform::scope_sync(to, || {
@@ -171,7 +170,7 @@ fn answered_by(to: u64, answer: impl FnOnce() -> Bodies) -> Bodies {
     .boxed()
 }
 
-/// How many messages are on their way to a replica that hears late.
+/// Maximum number of delayed messages in flight on one stream.
 const ON_THE_WAY: usize = 1024;
 
 /// Drops messages while the link is cut.
@@ -193,7 +192,7 @@ fn link<T: Send + 'static>(
     messages.map(arrive).buffered(ON_THE_WAY).boxed()
 }
 
-/// Requests whose sender is down when they end, or that are rejected, were cut off.
+/// Appends a `Lost` error to a request stream if its sender is down or its connection is rejected.
 fn until_cut_off(bus: Arc<Bus>, from: u64, to: u64, requests: BoxStream<'static, Bytes>) -> Bodies {
     let open = bus.clone();
     let end = async move {
@@ -223,7 +222,7 @@ impl PeerTransport for Sender {
                 let message = "the request is empty, or of a kind not known here";
                 return Err(PeerError::refused(Refusal::Malformed, message));
             }
-            // A task of the one who answers: what kills that replica must not take the caller along.
+            // Run in a task of the receiver, so that killing that replica does not kill the caller.
             let answer = task_of(to, async move { service.handle_call(from, body).await }).await;
             if !bus.passes(to, from) {
                 std::future::pending::<()>().await;
@@ -274,7 +273,7 @@ impl PeerTransport for Sender {
             bus.state().snapshots += 1;
             let service = bus.service(to)?;
             let stop = bus.clone();
-            // A link that is cut in the middle of a transfer swallows the rest of it.
+            // If the link is cut during a transfer, the remaining frames never arrive.
             let frames = frames
                 .then(move |frame| {
                     let (open, takes) = (stop.passes(from, to), stop.state().frame_takes);
@@ -296,7 +295,7 @@ impl PeerTransport for Sender {
     }
 
     fn is_gone(&self, id: u64) -> BoxFuture<'static, bool> {
-        // Who is cut off from it hears nothing, not even that.
+        // Across a cut link, even a refused connection is not visible.
         let gone = self.bus.service(id).is_err() && self.bus.passes(self.from, id);
         Box::pin(std::future::ready(gone))
     }

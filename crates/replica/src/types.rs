@@ -1,8 +1,7 @@
-//! What openraft is parametrised with: our command and answer, replica ids, and a runtime that goes through
-//! `platform`.
+//! openraft's type parameters ([`TypeConfig`]): command, response, replica id, and a runtime built on `platform`.
 //!
-//! Nothing here leaves the crate. Addresses are not part of Raft's membership (`EmptyNode`): they live in the
-//! replicated state and in the address book, so that a changed address can never change who votes.
+//! These types are private to the crate. Raft's membership holds no addresses (`EmptyNode`). They are kept in the
+//! replicated state and the address book, so that an address change can never change who votes.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -17,7 +16,7 @@ use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use palyra_platform as platform;
 use palyra_state::{Reject, Reply};
 
-/// What a log entry carries: the envelope's bytes as the edge encoded them, and the leader's clock.
+/// The payload of a log entry: the encoded command and the leader's timestamp.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct LogCommand {
     /// Milliseconds since the Unix epoch, stamped by the leader that took the command.
@@ -38,16 +37,16 @@ impl fmt::Display for LogCommand {
     }
 }
 
-/// What applying an entry answered; nothing for entries that are Raft's own.
+/// The result of applying an entry. `None` for Raft's blank and membership entries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answer(pub(crate) Option<Decided>);
 
-/// What the state machine decided.
+/// The state machine's result for one command.
 #[derive(Clone, Debug)]
 pub(crate) struct Decided {
-    /// Its answer.
+    /// The reply or rejection.
     pub(crate) reply: Result<Reply, Reject>,
-    /// It was decided in an earlier entry.
+    /// True if an earlier entry had the same request id.
     pub(crate) duplicate: bool,
 }
 
@@ -73,11 +72,11 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, crate::machine::Machine>;
 
 type Tokio = TokioRuntime;
 
-/// Tokio, with tasks and randomness taken from `platform`: a simulation tags, kills and replays them.
+/// Tokio, with tasks and randomness from `platform`, so that the simulation can tag, kill and replay them.
 #[derive(Debug)]
 pub(crate) struct Runtime;
 
-/// A moment on the clock of `platform`, which in a simulation is that of the running replica.
+/// An instant on `platform`'s clock. In the simulation, each replica has its own clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(platform::Instant);
 
@@ -162,8 +161,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        // Raft's core, its state machine, a stream to a peer: without one of them the replica is a living dead, that
-        // holds its connections and answers nobody.
+        // If any Raft task panics, abort. The replica would otherwise keep its connections open but never respond.
         platform::spawn(platform::vital("a task of Raft", future))
     }
 

@@ -1,11 +1,10 @@
-//! A stream that can be shut from outside: the requests of an append stream end when their answers are let go of.
+//! A cancellable stream, used to stop an append stream's requests as soon as its responses are dropped.
 //!
-//! openraft draws the requests of all append streams to one peer from one place. It takes a stream for ended when it
-//! lets go of its answers, but the transport may still hold the requests and ask for the next one: that one takes
-//! entries away from the stream after it, nobody waits for its answer, and the leader waits for ever for a peer that
-//! was never asked (`jepsen scenario palyra-requests-after-the-end`). So requests end with the answers, at once.
+//! openraft feeds all append streams to a peer from one source, and considers a stream closed once it drops the
+//! responses. But the transport may still poll the old request stream. That steals entries from the next stream, and
+//! the leader then waits for ever for their acknowledgement (`jepsen scenario palyra-requests-after-the-end`).
 //!
-//! Invariant: once a [`Valve`] is gone, nothing more comes out of its stream, whoever holds it.
+//! Invariant: after a [`CancelGuard`] is dropped, its [`Cancellable`] stream yields no more items.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,19 +14,19 @@ use futures::Stream;
 use futures::stream::BoxStream;
 
 struct Inside<T> {
-    /// Nothing once it is shut.
+    /// `None` after cancellation.
     stream: Option<BoxStream<'static, T>>,
-    /// Who waits for the next item.
+    /// The waker of the task that is polling the stream.
     waits: Option<Waker>,
 }
 
-/// Shuts its stream when it is dropped.
+/// Cancels its stream when dropped.
 pub(crate) struct Valve<T>(Arc<Mutex<Inside<T>>>);
 
-/// The stream behind a valve.
+/// A stream that ends when its [`CancelGuard`] is dropped.
 pub(crate) struct Behind<T>(Arc<Mutex<Inside<T>>>);
 
-/// Puts a valve before a stream.
+/// Wraps a stream and returns the guard that cancels it.
 pub(crate) fn valve<T>(stream: BoxStream<'static, T>) -> (Valve<T>, Behind<T>) {
     let inside = Arc::new(Mutex::new(Inside {
         stream: Some(stream),
@@ -42,7 +41,7 @@ impl<T> Drop for Valve<T> {
             let mut inside = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             (inside.stream.take(), inside.waits.take())
         };
-        // Outside of the lock: what the stream holds is not ours to know.
+        // Drop the stream outside the lock, because its destructor may run arbitrary code.
         drop(stream);
         if let Some(waker) = waits {
             waker.wake();
@@ -72,14 +71,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_behind_an_open_valve_comes_out() {
+    async fn stream_yields_items_until_cancelled() {
         let (open, behind) = valve(stream::iter(1..=3).boxed());
         assert_eq!(behind.collect::<Vec<_>>().await, vec![1, 2, 3]);
         drop(open);
     }
 
     #[tokio::test]
-    async fn nothing_comes_out_of_a_shut_one() {
+    async fn cancelled_stream_yields_nothing() {
         let (open, mut behind) = valve(stream::iter(1..=3).boxed());
         assert_eq!(behind.next().await, Some(1));
         drop(open);
@@ -88,7 +87,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_is_told_and_what_the_stream_held_is_let_go() {
+    async fn cancellation_wakes_reader_and_drops_inner_stream() {
         let held = Arc::new(());
         let inner = Arc::clone(&held);
         let endless = stream::pending::<u8>().inspect(move |_| drop(Arc::clone(&inner)));

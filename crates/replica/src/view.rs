@@ -1,9 +1,8 @@
-//! Reading the state: a pinned view of it, and the overlay under which entries of one batch see each other.
+//! Reading the state. A [`View`] shows it at one log position; an [`Overlay`] adds the pending writes of a batch.
 //!
-//! State keys on disk carry the generation in front (4 bytes, big endian); nothing above this file knows
-//! that. The generation and the position are read through the same pinned view as the state, so they always
-//! belong together. Invariant: reading the state cannot fail; a disk error ends the process, since an entry
-//! must never be half applied.
+//! On disk, state keys are prefixed with their generation (4 bytes, big endian), which readers never see. A view reads
+//! its generation, position and state from one storage snapshot, so they always match. Invariant: a read never returns
+//! an error. A disk error aborts the process, because an entry must never be half applied.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -21,7 +20,7 @@ use crate::meta::{self, OpenError, Place};
 /// Length of the generation prefix.
 const PREFIX: usize = 4;
 
-/// The key under which a state key lies on disk.
+/// Returns the on-disk key for a state key: the generation followed by the key.
 pub(crate) fn disk_key(generation: u32, key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(PREFIX + key.len());
     out.extend_from_slice(&generation.to_be_bytes());
@@ -36,7 +35,7 @@ fn ok<T>(result: palyra_storage::Result<T>) -> T {
     }
 }
 
-/// One generation of the state, as a snapshot or the engine has it.
+/// A reader for one generation of the state in a storage snapshot or the live engine.
 pub(crate) struct Generation<'a> {
     pub(crate) source: &'a dyn Snapshot,
     pub(crate) number: u32,
@@ -64,7 +63,7 @@ impl Read for Generation<'_> {
     }
 }
 
-/// The state at one position. Cheap to make and to clone; it keeps what it shows on disk, so let go of it.
+/// The state at one log position. Cheap to create and clone. Drop it promptly, because it pins old data on disk.
 #[derive(Clone)]
 pub struct View {
     snapshot: Arc<dyn Snapshot>,
@@ -79,7 +78,7 @@ pub struct Version {
 }
 
 impl View {
-    /// Pins the present state of an engine, also of one that no replica runs on.
+    /// Creates a view of an engine's current state. Also works when no replica is running on the engine.
     ///
     /// # Errors
     /// [`OpenError::Storage`] or [`OpenError::Damaged`].
@@ -149,10 +148,10 @@ impl Read for View {
     }
 }
 
-/// Writes that are not in the engine yet, over what is.
+/// Pending writes layered over the engine's state, so that the entries of one batch see each other's writes.
 pub(crate) struct Overlay<'a> {
     base: Generation<'a>,
-    /// What of it is in memory.
+    /// The cache of `base`.
     hot: Hot,
     writes: Writes,
 }
@@ -171,7 +170,7 @@ impl<'a> Overlay<'a> {
         self.writes.extend(writes);
     }
 
-    /// What is to be written, and what is in memory with that in it.
+    /// Returns the pending writes, and the cache updated with them.
     pub(crate) fn into_writes(self) -> (Writes, Hot) {
         let mut hot = self.hot;
         hot.absorb(&self.writes);
@@ -216,7 +215,7 @@ fn merge<'w>(
 
 impl Read for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Option<Bytes> {
-        // Planted: the head of the journal is what the disk has, without the entries of the same batch.
+        // Mutant: the journal head is read from disk, ignoring earlier entries of the same batch.
         if palyra_fault::planted("head-without-batch") && key == tables::META.key(()) {
             return self.base.get(key);
         }
@@ -286,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overlay_reads_like_the_state_after_its_writes() {
+    fn overlay_reads_match_state_with_writes_applied() {
         let engine = MemEngine::open(&Disk::new("overlay")).unwrap();
         let mut batch = Batch::new();
         let mut model = MemRead::new();
@@ -294,7 +293,7 @@ mod tests {
             batch.put(Family::State, disk_key(3, key), key.to_vec());
             model.absorb(&Writes::from([(key.to_vec(), Some(Bytes::from_static(key)))]));
         }
-        // A neighbour generation must stay out of sight.
+        // Keys of the next generation must not be visible.
         batch.put(Family::State, disk_key(4, b"d"), &b"other"[..]);
         engine.write(batch).unwrap();
         let base = Generation {

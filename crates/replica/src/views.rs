@@ -1,6 +1,6 @@
-//! The view that all readers share for as long as the state stays as it is.
+//! [`ViewCache`] lets all readers share one [`View`] until the state changes.
 //!
-//! Invariant: whoever has seen anything of a change, in the engine or by being told, is given no view from before it.
+//! Invariant: a reader that has observed a change, directly or through a notification, never gets an older view.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -8,7 +8,7 @@ use palyra_storage::Engine;
 
 use crate::view::View;
 
-/// The newest view, if anybody has asked for one.
+/// Caches the newest view. The view is created on first use.
 #[derive(Default)]
 pub(crate) struct Views {
     newest: Mutex<Newest>,
@@ -19,7 +19,7 @@ enum Newest {
     #[default]
     Unknown,
     Shared(View),
-    /// It is becoming another.
+    /// A write is in progress, so views must not be cached.
     Changing,
 }
 
@@ -28,7 +28,7 @@ impl Views {
         self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The state as `engine` has it now.
+    /// Returns a view of the engine's current state.
     pub(crate) fn now(&self, engine: &dyn Engine) -> View {
         let mut newest = self.newest();
         match &*newest {
@@ -45,13 +45,13 @@ impl Views {
         }
     }
 
-    /// Does what changes the state. Who reads meanwhile is not held up by a disk that hangs.
+    /// Runs a write and invalidates the cache. No lock is held during the write, so a hung disk blocks no reader.
     pub(crate) fn change(&self, write: impl FnOnce()) {
         let _changing = self.replace();
         write();
     }
 
-    /// Until the guard is dropped, each view is a new one: nobody can say when exactly the state becomes another.
+    /// Disables caching until the guard is dropped, because the exact moment at which the state changes is unknown.
     pub(crate) fn replace(&self) -> Replacing<'_> {
         *self.newest() = Newest::Changing;
         Replacing(self)
@@ -83,14 +83,14 @@ mod tests {
     }
 
     #[test]
-    fn a_view_is_shared_until_something_changes() {
+    fn view_is_shared_until_state_changes() {
         let engine = MemEngine::open(&Disk::new("views")).unwrap();
         let views = Views::default();
         let seen = || views.now(&engine).get(b"key");
         views.change(|| write(&engine, b"1"));
         let old = views.now(&engine);
         assert_eq!(old.get(b"key").unwrap(), "1");
-        // Behind their back: who asks shares what the first one pinned.
+        // This write bypasses the cache, so readers still get the cached view.
         write(&engine, b"2");
         assert_eq!(seen().unwrap(), "1");
         views.change(|| {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_shared_while_the_state_is_replaced() {
+    fn views_are_not_cached_while_state_is_replaced() {
         let engine = MemEngine::open(&Disk::new("views")).unwrap();
         let views = Views::default();
         let seen = || views.now(&engine).get(b"key");

@@ -17,7 +17,7 @@ use palyra_replica::{
 use palyra_state::{Actor, Code, Cursor, Envelope, cluster};
 
 #[test]
-fn any_replica_takes_commands_and_serves_reads() {
+fn any_replica_accepts_writes_and_serves_reads() {
     run(1, || async {
         let mut world = World::born(3).await;
         for value in 1..=30 {
@@ -34,7 +34,7 @@ fn any_replica_takes_commands_and_serves_reads() {
 }
 
 #[test]
-fn commands_of_many_callers_at_once_are_each_answered_whatever_the_leader_knows() {
+fn concurrent_commands_are_forwarded_to_current_and_old_release_leaders() {
     run(31, || async {
         let mut world = World::born(3).await;
         let leader = world.leader().await;
@@ -42,7 +42,7 @@ fn commands_of_many_callers_at_once_are_each_answered_whatever_the_leader_knows(
         for old in [false, true] {
             if old {
                 world.bus.make_old(leader);
-                // The stream that is open stays so; another replica has none yet.
+                // An open stream stays open, so the second round uses a follower that has none yet.
             }
             let from = if old { 6 - leader - other } else { other };
             let commands: Vec<Envelope> = (1..=700).map(|value| world.envelope(set(value))).collect();
@@ -61,7 +61,7 @@ fn commands_of_many_callers_at_once_are_each_answered_whatever_the_leader_knows(
 }
 
 #[test]
-fn a_leader_whose_process_ended_is_succeeded_before_its_silence_tells() {
+fn leader_exit_triggers_election_before_timeout() {
     for seed in 0..10 {
         run(seed, || async {
             let mut world = World::born(3).await;
@@ -77,7 +77,7 @@ fn a_leader_whose_process_ended_is_succeeded_before_its_silence_tells() {
 }
 
 #[test]
-fn a_leader_that_one_follower_lost_goes_on() {
+fn leader_survives_losing_link_to_one_follower() {
     run(3, || async {
         let mut world = World::born(3).await;
         let leader = world.leader().await;
@@ -94,7 +94,7 @@ fn a_leader_that_one_follower_lost_goes_on() {
 }
 
 #[test]
-fn a_retry_is_answered_and_not_applied_again() {
+fn retried_command_returns_stored_reply_without_reapplying() {
     run(2, || async {
         let mut world = World::born(3).await;
         let envelope = world.envelope(set(5));
@@ -105,7 +105,7 @@ fn a_retry_is_answered_and_not_applied_again() {
         assert!(again.index > first.index);
         assert!(!first.duplicate && again.duplicate, "who asks again is told so");
         assert_eq!(palyra_state::meta(&world.replicas[&3].view()).journal_rows, rows);
-        // A refusal is an answer, too.
+        // A rejected command is also committed, and its rejection is the reply.
         let envelope = Envelope::new(world.request(), Actor::System, cluster::MintJoinToken::default());
         let refused = world.replicas[&2].propose(envelope).await.unwrap();
         assert_eq!(refused.reply.unwrap_err().kind(), Code::NotAllowed);
@@ -113,7 +113,7 @@ fn a_retry_is_answered_and_not_applied_again() {
 }
 
 #[test]
-fn the_cluster_survives_its_leader_within_the_promised_time() {
+fn writes_resume_within_2500_ms_of_leader_crash() {
     let mut worst = Duration::ZERO;
     for seed in 10..20 {
         run(seed, || async {
@@ -137,7 +137,7 @@ fn the_cluster_survives_its_leader_within_the_promised_time() {
 }
 
 #[test]
-fn an_isolated_leader_answers_neither_writes_nor_reads() {
+fn isolated_leader_serves_neither_writes_nor_reads() {
     run(3, || async {
         let mut world = World::born(3).await;
         world.set(1, 1).await;
@@ -175,7 +175,7 @@ fn an_isolated_leader_answers_neither_writes_nor_reads() {
 }
 
 #[test]
-fn freshness_is_known_everywhere_and_ages_with_the_silence() {
+fn quorum_age_grows_only_on_isolated_replica() {
     run(4, || async {
         let mut world = World::born(3).await;
         world.set(1, 1).await;
@@ -202,7 +202,7 @@ fn freshness_is_known_everywhere_and_ages_with_the_silence() {
 }
 
 #[test]
-fn the_feed_is_the_same_everywhere_and_misses_nothing() {
+fn feed_is_complete_and_identical_on_all_replicas() {
     run(5, || async {
         let mut world = World::born(3).await;
         let mut feeds: Vec<_> = world
@@ -233,7 +233,7 @@ fn the_feed_is_the_same_everywhere_and_misses_nothing() {
 }
 
 #[test]
-fn a_replica_that_is_far_behind_gets_a_snapshot() {
+fn lagging_replica_catches_up_from_snapshot() {
     run(6, || async {
         let mut world = World::new();
         world.compaction = Compaction {
@@ -261,7 +261,7 @@ fn a_replica_that_is_far_behind_gets_a_snapshot() {
         world.converged(index).await;
         assert!(world.bus.snapshots() > before, "it caught up without a snapshot");
         assert_eq!(get(&world.replicas[&follower].view()), 100);
-        // What a snapshot brought survives a power loss, and the log goes on behind it.
+        // The installed snapshot survives a power loss, and the log continues after it.
         let index = world.set(follower, 101).await;
         world.converged(index).await;
         world.power_loss(follower, 0);
@@ -271,7 +271,7 @@ fn a_replica_that_is_far_behind_gets_a_snapshot() {
 }
 
 #[test]
-fn a_replica_that_takes_long_to_receive_the_state_is_sent_it_once() {
+fn slow_follower_needs_only_one_snapshot() {
     run(24, || async {
         let mut world = World::new();
         world.compaction = Compaction {
@@ -296,7 +296,7 @@ fn a_replica_that_takes_long_to_receive_the_state_is_sent_it_once() {
         let before = world.bus.snapshots();
         world.bus.slow_snapshots(Duration::from_secs(1));
         world.boot(follower).await;
-        // Many times more is written meanwhile than is kept of the log.
+        // During the transfer, write far more entries than the log normally keeps.
         let mut index = 0;
         for value in 101..=1_000 {
             index = world.set(1, value).await;
@@ -304,7 +304,7 @@ fn a_replica_that_takes_long_to_receive_the_state_is_sent_it_once() {
         }
         world.converged(index).await;
         assert_eq!(world.bus.snapshots(), before + 1);
-        // Afterwards the log is purged as ever.
+        // After the transfer, the log is purged as usual.
         for value in 1_001..=1_100 {
             index = world.set(1, value).await;
         }
@@ -317,7 +317,7 @@ fn a_replica_that_takes_long_to_receive_the_state_is_sent_it_once() {
 }
 
 #[test]
-fn a_log_of_large_commands_stays_within_its_bytes() {
+fn log_of_large_commands_stays_within_byte_limit() {
     run(23, || async {
         let mut world = World::new();
         world.log_bytes = 12 * 1024 * 1024;
@@ -328,7 +328,7 @@ fn a_log_of_large_commands_stays_within_its_bytes() {
         };
         for _ in 0..40 {
             let envelope = world.envelope(large.clone());
-            // It is refused; the entry is in the log all the same.
+            // The command is rejected, but its entry is still in the log.
             world.replicas[&1]
                 .propose(envelope)
                 .await
@@ -341,7 +341,7 @@ fn a_log_of_large_commands_stays_within_its_bytes() {
 }
 
 #[test]
-fn members_come_as_learners_and_go_for_good() {
+fn replicas_join_as_learners_and_can_be_removed() {
     run(7, || async {
         let mut world = World::born(3).await;
         world.boot(4).await;
@@ -376,7 +376,7 @@ fn members_come_as_learners_and_go_for_good() {
 }
 
 #[test]
-fn leadership_is_handed_over_without_waiting_for_a_timeout() {
+fn leadership_transfer_needs_no_election_timeout() {
     run(8, || async {
         let mut world = World::born(3).await;
         world.set(1, 1).await;
@@ -392,7 +392,7 @@ fn leadership_is_handed_over_without_waiting_for_a_timeout() {
         );
         let index = world.set(old, 2).await;
         world.converged(index).await;
-        // A replica that stops in good order leaves a leader behind.
+        // A leader that shuts down gracefully transfers leadership first.
         let stopping = world.leader().await;
         world.replicas[&stopping].shutdown().await;
         world.kill(stopping);
@@ -409,7 +409,7 @@ fn leadership_is_handed_over_without_waiting_for_a_timeout() {
 }
 
 #[test]
-fn a_folder_of_somebody_else_is_refused() {
+fn data_directory_of_another_replica_is_rejected() {
     run(9, || async {
         let mut world = World::born(1).await;
         world.kill(1);
@@ -439,7 +439,7 @@ impl PeerHandler for Echo {
 }
 
 #[test]
-fn the_layer_above_can_call_its_like() {
+fn peer_handler_serves_application_requests() {
     run(21, || async {
         let world = World::born(2).await;
         let limit = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! The same group over sockets, mutual TLS and RocksDB, in real time: what a bus cannot show.
+//! Tests three replicas over real sockets, mutual TLS and RocksDB, in real time.
 #![allow(clippy::unwrap_used, clippy::disallowed_types, clippy::disallowed_methods)]
 
 mod kit;
@@ -85,7 +85,7 @@ impl Pki {
     }
 }
 
-/// A connection that knows whose it is.
+/// A TLS connection together with the peer's authenticated replica id.
 struct Connection(tokio_rustls::server::TlsStream<TcpStream>, PeerReplica);
 
 impl Connected for Connection {
@@ -209,7 +209,7 @@ async fn leader(nodes: &BTreeMap<u64, Node>) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_replicas_over_sockets_and_disks() {
+async fn three_replicas_replicate_over_grpc_and_rocksdb() {
     let pki = Arc::new(Pki::new());
     let book = AddressBook::new();
     let mut nodes = BTreeMap::new();
@@ -250,7 +250,7 @@ async fn three_replicas_over_sockets_and_disks() {
     strangers_are_told_why(&pki, &book, &nodes, &dead).await;
 }
 
-/// What the other side of a real connection says reaches the caller as what it is.
+/// Checks that rejections and connection failures reach the caller as the right `PeerError`.
 async fn strangers_are_told_why(
     pki: &Pki,
     book: &Arc<AddressBook>,
@@ -260,7 +260,7 @@ async fn strangers_are_told_why(
     let limit = Duration::from_secs(5);
     let to = *nodes.keys().next().unwrap();
     let transport = GrpcTransport::new(book.clone(), pki.dialler(pki.identity(9)));
-    // A certificate of replica 9, a body that is none.
+    // A valid certificate of replica 9, but a malformed body.
     let error = transport
         .call(to, Method::Vote, Bytes::from_static(b"\xff"), limit)
         .await
@@ -289,7 +289,7 @@ async fn strangers_are_told_why(
         "{error:?}"
     );
     assert!(answers.next().await.is_none());
-    // Nobody listens there any more, and nobody ever did.
+    // Replica 20 has the address of a stopped listener, and replica 21 has no address.
     book.set(20, dead.address.to_string());
     for id in [20, 21] {
         let error = transport

@@ -1,5 +1,5 @@
-//! The peer protocol as it looks to whoever speaks it wrongly: strangers, impostors, removed replicas, and streams
-//! that hold back, repeat, or leave out.
+//! Tests how the peer service handles bad input: foreign clusters, wrong identities, removed replicas, and stalled,
+//! repeated or incomplete streams.
 #![allow(clippy::unwrap_used)]
 
 mod kit;
@@ -38,7 +38,7 @@ fn request_in(cluster: u128, from: u64, to: u64, body: wire::request::Body) -> B
     request.encode_to_vec().into()
 }
 
-/// A layer above that knows one replica to be removed.
+/// A peer handler that reports one replica as removed.
 struct Without(u64);
 
 impl PeerHandler for Without {
@@ -64,7 +64,7 @@ fn refusal<T>(result: Result<T, PeerError>) -> Option<Refusal> {
 }
 
 #[test]
-fn a_removed_replica_commands_nobody_over_a_connection_that_it_still_has() {
+fn removed_replica_is_rejected_on_existing_connection() {
     run(25, || async {
         let mut world = World::born(3).await;
         let leader = world.leader().await;
@@ -80,7 +80,7 @@ fn a_removed_replica_commands_nobody_over_a_connection_that_it_still_has() {
             .call_peer(leader, "any", Bytes::new(), limit)
             .await;
         assert_eq!(refusal(asked), Some(Refusal::Removed));
-        // To the replica itself it is a leader that does not take its commands.
+        // The removed replica sees this as an unavailable leader.
         let envelope = world.envelope(set(6));
         let error = world.replicas[&removed].propose_within(envelope, limit).await;
         assert!(
@@ -92,7 +92,7 @@ fn a_removed_replica_commands_nobody_over_a_connection_that_it_still_has() {
 }
 
 #[test]
-fn a_leader_takes_on_a_bounded_number_of_forwarded_bytes() {
+fn leader_limits_bytes_of_pending_forwarded_commands() {
     run(26, || async {
         let mut world = World::new();
         world.in_flight_bytes = 1;
@@ -100,7 +100,7 @@ fn a_leader_takes_on_a_bounded_number_of_forwarded_bytes() {
         let leader = world.leader().await;
         let other = world.replicas.keys().copied().find(|id| *id != leader).unwrap();
         let service = world.replicas[&leader].peer_service();
-        // Nothing is committed any more: what the leader takes on stays with it.
+        // The isolated leader cannot commit, so accepted commands stay pending.
         world.bus.isolate(leader);
         let first = request(other, leader, propose(&world.envelope(set(5))));
         let held = service.clone();
@@ -117,7 +117,7 @@ fn a_leader_takes_on_a_bounded_number_of_forwarded_bytes() {
         };
         assert_eq!(answer.body, Some(wire::response::Body::Propose(refused)));
         assert!(!held.is_finished());
-        // There is room again once it is decided.
+        // Capacity is freed once the pending command is decided.
         world.bus.heal();
         held.await.unwrap().unwrap();
         let index = world.set(other, 7).await;
@@ -141,7 +141,7 @@ fn commands(from: u64, to: u64, envelopes: impl IntoIterator<Item = Bytes>) -> R
 }
 
 #[test]
-fn a_command_that_nobody_understands_harms_none_beside_it_and_a_wrong_message_ends_the_stream() {
+fn malformed_command_fails_alone_but_invalid_message_closes_stream() {
     run(32, || async {
         let mut world = World::born(3).await;
         let leader = world.leader().await;
@@ -181,7 +181,7 @@ fn propose(envelope: &Envelope) -> wire::request::Body {
     })
 }
 
-/// Speaks as the leader of a cluster of two to its follower.
+/// Builds the leader's messages to the follower in a cluster of two.
 struct Puppeteer {
     leader: u64,
     follower: u64,
@@ -223,7 +223,7 @@ impl Puppeteer {
         origin(kit::CLUSTER, self.leader, self.follower)
     }
 
-    /// An append of blank entries behind the follower's last.
+    /// Builds an append request with blank entries after the follower's last entry.
     fn append(&self, indexes: &[u64], commit: Option<u64>) -> Bytes {
         let entry = |index: &u64| {
             let blank = wire::entry::Payload::Blank(wire::Blank {});
@@ -244,7 +244,7 @@ impl Puppeteer {
         append.encode_to_vec().into()
     }
 
-    /// A snapshot of nothing that reaches up to `index`.
+    /// Builds an empty snapshot that covers the log up to `index`.
     fn snapshot(&self, index: u64) -> [Bytes; 2] {
         const SHA256_OF_NOTHING: [u8; 32] = [
             0xe3, 0xb0, 0xc4, 0x42, 0x98, 0xfc, 0x1c, 0x14, 0x9a, 0xfb, 0xf4, 0xc8, 0x99, 0x6f, 0xb9, 0x24,
@@ -270,9 +270,9 @@ impl Puppeteer {
     }
 }
 
-/// The leader takes the answer for a durable copy; openraft gives it as soon as the entries are accepted.
+/// The leader treats the response as proof of durability, but openraft responds once the entries are accepted.
 #[test]
-fn a_snapshot_of_entries_that_are_not_written_yet_is_not_answered_yet() {
+fn snapshot_response_waits_until_covered_entries_are_durable() {
     run(30, || async {
         let world = World::born(2).await;
         let leader = Puppeteer::of(&world).await;
@@ -350,7 +350,7 @@ fn chunk() -> Bytes {
     }))
 }
 
-/// Each way to speak, with an origin and a vote of the caller's choice, as the certificate of `from`.
+/// Sends a vote, an append and a snapshot as replica `from`, with the given origin and the vote of replica `by`.
 async fn say(service: &PeerService, from: u64, origin: &wire::Origin, by: u64) -> [Option<Refusal>; 3] {
     let body = wire::request::Body::Vote(wire::VoteRequest {
         vote: Some(vote(by)),
@@ -376,18 +376,18 @@ async fn say(service: &PeerService, from: u64, origin: &wire::Origin, by: u64) -
 }
 
 #[test]
-fn whoever_is_not_who_it_says_is_refused_on_every_way_to_speak() {
+fn wrong_origin_is_rejected_for_votes_appends_and_snapshots() {
     run(22, || async {
         let world = World::born(2).await;
         let service = world.replicas[&2].peer_service();
         let before = world.replicas[&2].status();
         for (origin, from, by, expected) in [
-            // Another certificate than the message says; another addressee; another cluster; ourselves.
+            // The cases: wrong certificate, wrong recipient, wrong cluster, and a message from the receiver itself.
             (origin(kit::CLUSTER, 1, 2), 3, 1, Refusal::Impostor),
             (origin(kit::CLUSTER, 1, 3), 1, 1, Refusal::WrongReplica),
             (origin(7, 1, 2), 1, 1, Refusal::WrongCluster),
             (origin(kit::CLUSTER, 2, 2), 2, 2, Refusal::Impostor),
-            // The vote of somebody else.
+            // The vote belongs to another replica.
             (origin(kit::CLUSTER, 1, 2), 1, 3, Refusal::Impostor),
         ] {
             let refused = say(&service, from, &origin, by).await;
@@ -418,7 +418,7 @@ fn whoever_is_not_who_it_says_is_refused_on_every_way_to_speak() {
     });
 }
 
-/// How many states lie beside each other on a disk.
+/// Counts the generations of the state on a disk.
 fn generations(engine: &dyn Engine) -> usize {
     let mut found = std::collections::BTreeSet::new();
     let note = &mut |key: &[u8], _: &[u8]| {
@@ -430,7 +430,7 @@ fn generations(engine: &dyn Engine) -> usize {
 }
 
 #[test]
-fn a_snapshot_that_is_not_whole_changes_nothing() {
+fn incomplete_or_corrupt_snapshot_changes_nothing() {
     run(28, || async {
         let mut world = World::born(2).await;
         let service = world.replicas[&2].peer_service();
@@ -459,14 +459,14 @@ fn a_snapshot_that_is_not_whole_changes_nothing() {
         assert!(matches!(lost, Err(PeerError::Lost(_))), "{lost:?}");
         let index = world.set(1, 5).await;
         world.converged(index).await;
-        // Nothing of it is left over, either.
+        // No partial snapshot remains on disk.
         world.kill(2);
         assert_eq!(generations(&*world.disks[&2].open().await), 1);
     });
 }
 
 #[test]
-fn a_snapshot_whose_sender_falls_silent_is_given_up_and_a_newer_one_ends_an_older_one() {
+fn stalled_snapshot_times_out_or_is_cancelled_by_newer_transfer() {
     run(29, || async {
         let world = World::born(2).await;
         let service = world.replicas[&2].peer_service();

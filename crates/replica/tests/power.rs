@@ -1,5 +1,5 @@
-//! Crashes at every step that touches the disk, and power losses: nothing acknowledged is lost, nothing half
-//! done stays, and replicas that hold the same index hold the same state.
+//! Tests crashes and power losses at every I/O point. No acknowledged write may be lost, no partial write may remain,
+//! and replicas at the same index must have the same state.
 #![allow(clippy::unwrap_used)]
 
 mod kit;
@@ -14,8 +14,7 @@ use palyra_replica::{Compaction, ProposeError};
 
 type NewDisk = fn(u64) -> Arc<dyn Medium>;
 
-/// Writes the numbers up to `count` at replica `at`, as far as it lives; returns the last that was
-/// acknowledged.
+/// Writes the numbers up to `count` through replica `at` until it crashes. Returns the last acknowledged number.
 async fn write_until_death(world: &mut World, at: u64, count: u64) -> u64 {
     let mut acked = 0;
     for value in 1..=count {
@@ -38,7 +37,7 @@ async fn write_until_death(world: &mut World, at: u64, count: u64) -> u64 {
     acked
 }
 
-/// One replica that makes snapshots and purges all the time, and dies at its `fuse`-th IO point.
+/// Runs one replica that snapshots and purges constantly, and crashes it at its `fuse`-th I/O point.
 async fn lonely_life(fuse: u64, power: bool, new_disk: NewDisk) -> bool {
     let mut world = World::new();
     world.new_disk = new_disk;
@@ -92,27 +91,27 @@ fn at_every_step(power: bool, new_disk: NewDisk) {
 }
 
 #[test]
-fn one_replica_can_die_at_every_step() {
+fn replica_recovers_from_crash_at_every_io_point() {
     at_every_step(false, medium::in_memory);
 }
 
 #[test]
-fn one_replica_can_lose_its_power_at_every_step() {
+fn replica_recovers_from_power_loss_at_every_io_point() {
     at_every_step(true, medium::in_memory);
 }
 
 #[test]
-fn one_replica_on_a_real_disk_can_die_at_every_step() {
+fn rocksdb_replica_recovers_from_crash_at_every_io_point() {
     at_every_step(false, medium::on_disk);
 }
 
 #[test]
-fn one_replica_on_a_real_disk_can_lose_its_power_at_every_step() {
+fn rocksdb_replica_recovers_from_power_loss_at_every_io_point() {
     at_every_step(true, medium::on_disk);
 }
 
 #[test]
-fn three_replicas_lose_power_at_once_and_nothing_acknowledged() {
+fn acknowledged_writes_survive_power_loss_on_all_replicas() {
     for seed in 0..40 {
         run(seed, || async move {
             let mut world = World::born(3).await;
@@ -137,7 +136,7 @@ fn three_replicas_lose_power_at_once_and_nothing_acknowledged() {
 }
 
 #[test]
-fn a_disk_that_lies_is_what_these_tests_can_see() {
+fn power_loss_tests_detect_disk_that_ignores_sync() {
     run(60, || async {
         let mut world = World::born(3).await;
         let index = world.set(1, 1).await;
@@ -201,8 +200,7 @@ async fn installing(fuse: u64, power: bool) -> bool {
     } else {
         world.kill(follower)
     }
-    // What is there now is the old state or the new one: a replica that could not tell would differ, or not
-    // open.
+    // The disk must hold either the old or the new state. A mixture would diverge or fail to open.
     world.boot(follower).await;
     let index = world.set(follower, 61).await;
     world.converged(index).await;
@@ -212,7 +210,7 @@ async fn installing(fuse: u64, power: bool) -> bool {
 }
 
 #[test]
-fn a_follower_can_die_at_every_step_of_an_installation() {
+fn follower_recovers_from_crash_at_every_step_of_snapshot_install() {
     for power in [false, true] {
         let mut fuse = 1;
         loop {
@@ -228,7 +226,7 @@ fn a_follower_can_die_at_every_step_of_an_installation() {
 }
 
 #[test]
-fn a_disk_that_fails_ends_the_replica_and_not_the_cluster() {
+fn disk_failure_aborts_replica_and_cluster_continues() {
     use palyra_storage::Fault;
     for fault in [
         Fault::SyncFails,

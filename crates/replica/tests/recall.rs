@@ -1,4 +1,4 @@
-//! A replica whose data went back in time, that was overruled, or that was removed: it finds out, and takes no part.
+//! Tests that a replica stops when it was rolled back, contradicted by the leader, removed, or has diverged.
 #![allow(clippy::unwrap_used)]
 
 mod kit;
@@ -16,7 +16,7 @@ use palyra_replica::{OpenError, PeerError, PeerHandler, Replica, Role, Unfit};
 use palyra_storage::{Batch, Family};
 use prost::Message;
 
-/// Long enough for all to have told the others how far they are.
+/// Long enough for every replica to report its progress to the others.
 const TOLD: Duration = Duration::from_secs(3);
 
 async fn unfit(replica: &Replica) -> Unfit {
@@ -34,7 +34,7 @@ async fn copy(world: &mut World, id: u64) -> Arc<dyn Medium> {
     copy
 }
 
-/// Puts another disk into a replica that does not run, and starts it. Returns the one before.
+/// Replaces a stopped replica's disk and starts the replica. Returns the previous disk.
 async fn put_back(world: &mut World, id: u64, disk: Arc<dyn Medium>) -> Arc<dyn Medium> {
     let before = world.disks.insert(id, disk).unwrap();
     world.boot(id).await;
@@ -42,7 +42,7 @@ async fn put_back(world: &mut World, id: u64, disk: Arc<dyn Medium>) -> Arc<dyn 
 }
 
 #[test]
-fn an_old_copy_is_refused_and_the_newest_disk_is_taken() {
+fn replica_stops_on_old_disk_copy_and_resumes_on_newest_disk() {
     run(40, || async {
         let mut world = World::born(3).await;
         let leader = world.leader().await;
@@ -58,7 +58,7 @@ fn an_old_copy_is_refused_and_the_newest_disk_is_taken() {
             matches!(why, Unfit::Behind { had, .. } if had >= index),
             "{why:?}"
         );
-        // Nobody else is there at its next start, and it knows all the same.
+        // At its next start the replica remembers the rollback, even though no peer is running.
         for id in 1..=3 {
             world.kill(id);
         }
@@ -80,7 +80,7 @@ fn an_old_copy_is_refused_and_the_newest_disk_is_taken() {
 }
 
 #[test]
-fn what_one_other_and_a_reverted_replica_had_is_not_lost() {
+fn rolled_back_replica_cannot_form_majority_that_loses_write() {
     run(41, || async {
         let mut world = World::born(3).await;
         let has_it = world.leader().await;
@@ -92,7 +92,7 @@ fn what_one_other_and_a_reverted_replica_had_is_not_lost() {
         put_back(&mut world, reverted, old).await;
         unfit(&world.replicas[&reverted]).await;
         world.boot(away).await;
-        // Together these two would be a majority that has forgotten it.
+        // The two remaining replicas would form a majority that lacks the write.
         world.kill(has_it);
         let alone = world.replicas[&away].clone();
         let write = world.envelope(set(666));
@@ -109,7 +109,7 @@ fn what_one_other_and_a_reverted_replica_had_is_not_lost() {
 }
 
 #[test]
-fn the_others_remember_over_their_own_restarts() {
+fn peers_detect_rollback_after_their_own_restart() {
     run(42, || async {
         let mut world = World::born(3).await;
         let old = copy(&mut world, 3).await;
@@ -132,7 +132,7 @@ fn the_others_remember_over_their_own_restarts() {
 }
 
 #[test]
-fn a_cluster_that_was_restored_from_copies_goes_on_when_it_is_told_to() {
+fn cluster_restored_from_copies_starts_only_with_restored_flag() {
     run(43, || async {
         let mut world = World::born(3).await;
         let mut copies = Vec::new();
@@ -151,7 +151,7 @@ fn a_cluster_that_was_restored_from_copies_goes_on_when_it_is_told_to() {
         for id in 1..=3 {
             world.boot(id).await;
         }
-        // A later copy remembers what an earlier one has not.
+        // The newest copy remembers progress that the older copies lack.
         unfit(&world.replicas[&1]).await;
         unfit(&world.replicas[&2]).await;
         for (restored, value) in [(true, 2), (false, 9)] {
@@ -159,7 +159,7 @@ fn a_cluster_that_was_restored_from_copies_goes_on_when_it_is_told_to() {
             for id in 1..=3 {
                 world.kill(id);
             }
-            // Without the newest copy, these two are no majority.
+            // Start the newest copy first, so that the two older copies cannot form a majority without it.
             for id in [3, 1] {
                 world.boot(id).await;
             }
@@ -175,7 +175,7 @@ fn a_cluster_that_was_restored_from_copies_goes_on_when_it_is_told_to() {
 }
 
 #[test]
-fn who_has_applied_what_the_others_lost_follows_them_no_further() {
+fn replica_ahead_of_restored_majority_stops() {
     run(44, || async {
         let mut world = World::born(3).await;
         let has_it = world.leader().await;
@@ -203,7 +203,7 @@ fn who_has_applied_what_the_others_lost_follows_them_no_further() {
 }
 
 #[test]
-fn a_state_ahead_of_its_log_is_refused() {
+fn state_ahead_of_its_log_fails_to_open() {
     run(45, || async {
         let mut world = World::born(1).await;
         let index = world.set(1, 7).await;
@@ -219,11 +219,11 @@ fn a_state_ahead_of_its_log_is_refused() {
 }
 
 #[test]
-fn a_running_replica_that_is_set_back_is_found_out() {
+fn rollback_of_running_replica_is_detected() {
     run(46, || async {
         let world = World::born(3).await;
         let reverted = world.leader().await % 3 + 1;
-        // What it said before its machine went back to an older moment.
+        // The progress that the replica reported before its machine was rolled back.
         let standing = wire::Standing {
             term: 1,
             replica: 1,
@@ -250,7 +250,7 @@ fn a_running_replica_that_is_set_back_is_found_out() {
 }
 
 #[test]
-fn who_knows_only_replicas_that_are_gone_follows_their_successors() {
+fn replica_rejoins_after_all_its_known_peers_were_replaced() {
     run(47, || async {
         let mut world = World::born(3).await;
         world.kill(3);
@@ -273,7 +273,7 @@ fn who_knows_only_replicas_that_are_gone_follows_their_successors() {
 }
 
 #[test]
-fn an_older_release_is_asked_and_waited_for_no_longer() {
+fn peers_without_rollback_detection_do_not_delay_startup() {
     run(48, || async {
         let mut world = World::born(3).await;
         for id in 1..=3 {
@@ -289,7 +289,7 @@ fn an_older_release_is_asked_and_waited_for_no_longer() {
     });
 }
 
-/// A layer above that knows one replica to be removed.
+/// A peer handler that reports one replica as removed.
 struct Without(u64);
 
 impl PeerHandler for Without {
@@ -303,7 +303,7 @@ impl PeerHandler for Without {
 }
 
 #[test]
-fn a_replica_that_was_removed_while_it_was_off_hears_it_at_its_start() {
+fn replica_removed_while_offline_stops_at_startup() {
     run(49, || async {
         let mut world = World::born(3).await;
         let removed = world.leader().await % 3 + 1;
@@ -323,7 +323,7 @@ fn a_replica_that_was_removed_while_it_was_off_hears_it_at_its_start() {
 }
 
 #[test]
-fn a_voter_whose_record_has_ended_stays_to_commit_its_removal() {
+fn removed_voter_keeps_running_until_its_removal_commits() {
     run(50, || async {
         let world = World::born(2).await;
         let leader = &world.replicas[&world.leader().await];
@@ -351,7 +351,7 @@ async fn falsify(world: &mut World, id: u64) {
 }
 
 #[test]
-fn a_leader_that_differs_from_a_majority_leads_no_more_also_after_a_restart() {
+fn diverged_leader_stops_and_stays_stopped_after_restart() {
     run(60, || async {
         let mut world = World::born(3).await;
         let index = world.set(1, 7).await;
@@ -383,7 +383,7 @@ fn a_leader_that_differs_from_a_majority_leads_no_more_also_after_a_restart() {
 }
 
 #[test]
-fn a_state_that_came_as_a_snapshot_raises_no_alarm() {
+fn installed_snapshot_is_not_reported_as_divergence() {
     run(61, || async {
         let mut world = World::new();
         world.compaction.snapshot_every = 50;

@@ -1,6 +1,5 @@
-//! How far a log goes, and that nobody has other entries in the place of those that are committed here.
-//!
-//! Never here: how far others are, see `recall`.
+//! Consistency checks on the local log: it must cover the applied state, and no leader may contradict a committed
+//! entry. For comparisons with the progress that peers remember, see `safety::rollback`.
 
 use super::LogStore;
 use crate::meta::OpenError;
@@ -14,7 +13,7 @@ impl LogStore {
         (voted, mem.last.map_or(0, |id| id.index))
     }
 
-    /// Refuses a log that ends before what the state reflects: what came after was replaced behind the state's back.
+    /// Rejects a log that ends before the applied index, which means that its files were replaced or truncated.
     pub(crate) fn check_reaches(&self, applied: u64) -> Result<(), OpenError> {
         let (_, last) = self.reach();
         if applied <= last {
@@ -24,10 +23,10 @@ impl LogStore {
         Err(OpenError::Damaged(what))
     }
 
-    /// The first of these ids of a leader's log in whose place another entry is committed here.
+    /// Returns the index of the first of a leader's log ids that conflicts with a locally committed entry.
     ///
-    /// openraft doesn't look: it takes what is committed for the same everywhere, as Raft promises. A majority that has
-    /// forgotten something breaks that promise.
+    /// openraft does not check this, because Raft guarantees that committed entries are the same everywhere. That
+    /// guarantee fails if a majority has lost data.
     pub(crate) fn contradicted<'a>(
         &self,
         leader: LeaderId,
@@ -35,7 +34,7 @@ impl LogStore {
     ) -> Option<u64> {
         let mem = self.mem();
         let committed = mem.committed?;
-        // Who was deposed may still offer what was never committed. Raft refuses it.
+        // A deposed leader may still send entries that were never committed. Raft rejects those itself.
         if mem.vote.is_some_and(|vote| leader < vote.leader_id) {
             return None;
         }

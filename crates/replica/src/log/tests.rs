@@ -1,4 +1,4 @@
-//! What openraft's conformance suite does not ask of the log: one sync for many, and no reading across a purge.
+//! Log tests beyond openraft's conformance suite: group commit, stalled disks, and reads of purged ranges.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,14 +29,14 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn what_was_purged_is_not_read_around() {
+async fn reads_do_not_skip_purged_entries() {
     let engine = MemEngine::open(&Disk::new("log")).unwrap();
     let mut log = LogStore::open(Arc::new(engine)).unwrap();
     log.blocking_append((0..10).map(blank)).await.unwrap();
     log.purge(id(4)).await.unwrap();
-    // openraft asks like this when it looks for what there is.
+    // openraft uses this call to discover which entries exist.
     assert_eq!(indexes(&log.try_get_log_entries(2..8).await.unwrap()), [5, 6, 7]);
-    // For a follower, and for the state machine, 5 does not come after 1.
+    // Replication and apply must not receive entry 5 when they ask for entry 2.
     assert_eq!(log.limited_get_log_entries(2, 8).await.unwrap(), []);
     let applied: Vec<_> = log.entries_stream(2..8).await.collect().await;
     assert!(matches!(&applied[..], [Err(error)] if error.to_string().contains("entry 2")));
@@ -49,7 +49,7 @@ async fn what_was_purged_is_not_read_around() {
 }
 
 #[tokio::test]
-async fn a_log_with_a_hole_behind_what_was_purged_is_not_opened() {
+async fn log_with_gap_after_purge_point_fails_to_open() {
     let engine = Arc::new(MemEngine::open(&Disk::new("log")).unwrap());
     let mut batch = Batch::new();
     meta::put_purged(&mut batch, &id(4));
@@ -66,7 +66,7 @@ async fn a_log_with_a_hole_behind_what_was_purged_is_not_opened() {
     LogStore::open(engine).unwrap();
 }
 
-/// An engine whose syncs are counted, and the first of which waits for the test.
+/// An engine that counts its syncs and blocks the first one until the test releases it.
 struct Slow {
     engine: MemEngine,
     syncs: AtomicUsize,
@@ -107,7 +107,7 @@ impl Engine for Slow {
 }
 
 #[tokio::test]
-async fn a_disk_that_does_not_answer_is_noticed() {
+async fn stalled_disk_is_detected() {
     let ((started, has_started), (go, go_on)) = (mpsc::channel(), mpsc::channel());
     let engine = Arc::new(Slow {
         engine: MemEngine::open(&Disk::new("log")).unwrap(),
@@ -128,7 +128,7 @@ async fn a_disk_that_does_not_answer_is_noticed() {
 }
 
 #[tokio::test]
-async fn what_gathers_during_one_sync_shares_the_next() {
+async fn writes_queued_during_sync_share_next_sync() {
     let disk = Disk::new("log");
     let ((started, has_started), (go, go_on)) = (mpsc::channel(), mpsc::channel());
     let engine = Arc::new(Slow {
@@ -155,13 +155,13 @@ async fn what_gathers_during_one_sync_shares_the_next() {
     };
     let mut voter = log.clone();
     let voted = platform::spawn(async move { voter.save_vote(&vote).await });
-    // Long readable, and nobody was told that any of it is durable.
+    // The entries are already readable, but none has been acknowledged as durable.
     assert_eq!(log.limited_get_log_entries(0, 20).await.unwrap().len(), 20);
     assert!(done.iter_mut().all(|done| done.try_recv().is_err()) && !voted.is_finished());
     tokio::task::yield_now().await;
     go.send(()).unwrap();
     voted.await.unwrap().unwrap();
-    // The vote came last: everything before it was answered before.
+    // The vote was queued last, so all appends were acknowledged before it.
     assert!(done.iter_mut().all(|done| matches!(done.try_recv(), Ok(Ok(())))));
     assert_eq!(
         engine.syncs.load(Ordering::SeqCst),

@@ -1,8 +1,7 @@
-//! The log's IO task: drains the queue into one batch, writes, syncs once, answers in order.
+//! The log's I/O task drains its queue into one batch, writes it, syncs once, and acknowledges in order.
 //!
-//! Everything durable of a replica passes here, so what a crash leaves is a prefix of this queue. Nothing is
-//! retried: after a failed write or sync nobody knows what the disk holds, so whoever waits is told, and the
-//! process ends.
+//! All of a replica's durable writes use this queue, so a crash leaves a prefix of it. After a failed write or sync the
+//! disk's contents are unknown, so the task does not retry: it fails all waiters and aborts the process.
 
 use std::io;
 use std::sync::Arc;
@@ -16,10 +15,10 @@ use super::key;
 use crate::meta;
 use crate::types::{LogId, TypeConfig, Vote};
 
-/// Bytes after which the queue is not drained further into one batch.
+/// The task stops adding queued operations to a batch once it has this many bytes.
 const BATCH_BYTES: usize = 8 * 1024 * 1024;
 
-/// One unit of the IO task's queue.
+/// An operation queued for the I/O task.
 pub(super) enum Op {
     Append {
         seq: u64,
@@ -46,22 +45,22 @@ pub(super) enum Op {
     Stop(oneshot::Sender<()>),
 }
 
-/// The IO task's side.
+/// The state of the I/O task.
 pub(super) struct Writer {
     engine: Arc<dyn Engine>,
     written: watch::Sender<u64>,
-    /// Since when the disk has been at work on one turn.
+    /// When the current write and sync started. `None` while idle.
     busy: watch::Sender<Option<platform::Instant>>,
-    /// Waits for the next batch: alone it is worth no write.
+    /// A commit index to include in the next batch. It never causes a write by itself.
     committed: Option<LogId>,
     /// Purged ranges whose space can be given back once the purge is synced.
     purged: Vec<(u64, u64)>,
 }
 
-/// What one turn of the IO task writes, and who waits for it.
+/// One group commit: the batches to write and the callers to notify.
 #[derive(Default)]
 struct Turn {
-    /// Written in order; more than one only when one would be larger than an engine takes.
+    /// Written in order. There are several only if a single batch would exceed the engine's size limit.
     batches: Vec<Batch>,
     appends: Vec<IOFlushed<TypeConfig>>,
     others: Vec<oneshot::Sender<io::Result<()>>>,
@@ -90,7 +89,7 @@ impl Turn {
             done.io_completed(result());
         }
         for done in self.others {
-            // Whoever asked may have been dropped; the write stands all the same.
+            // The caller may have been cancelled; the write remains in effect.
             let _ = done.send(result());
         }
         self.stop.is_some_and(|done| {
@@ -153,7 +152,7 @@ impl Writer {
                 turn.appends.push(done);
             }
             Op::Vote { vote, done } => {
-                // Planted: the vote is never written.
+                // Mutant: the vote is never written.
                 if !palyra_fault::planted("vote-not-saved") {
                     meta::put_vote(turn.batch(), &vote);
                 }
@@ -162,7 +161,7 @@ impl Writer {
             }
             Op::Committed(committed) => self.committed = Some(committed),
             Op::Truncate { from, to } => {
-                // Planted: entries that a new leader overrules stay on the disk.
+                // Mutant: entries truncated by a new leader stay on disk.
                 if !palyra_fault::planted("truncation-not-saved") {
                     turn.batch().delete_range(Family::Log, key(from), key(to));
                 }
@@ -195,7 +194,7 @@ impl Writer {
         if turn.seq > 0 {
             self.written.send_replace(turn.seq);
         }
-        // Planted: entries are told to be durable before they are.
+        // Mutant: entries are acknowledged as durable without a sync.
         let lies =
             palyra_fault::planted("flush-before-sync") && turn.others.is_empty() && turn.stop.is_none();
         if turn.sync && !lies {

@@ -1,9 +1,9 @@
-//! Where the other replicas can be reached, as far as this process knows.
+//! [`AddressBook`] holds the network addresses of the other replicas.
 //!
-//! The truth is in the replicated state; whoever follows it writes it here. A copy on disk lets a restarted
-//! replica find its peers before it has a leader. The state cannot know of a replica that came back somewhere else
-//! while its leader looks for it at the old address: what replicas say of each other, and what an operator names,
-//! stands beside it. Addresses are no authority: the TLS handshake decides whom one reached.
+//! The replicated state is the source of truth, and the caller copies it here. A file cache lets a restarted replica
+//! find its peers before it has a leader. A replica that restarts at a new address cannot be reached by the leader to
+//! update the state, so the book also keeps hints from peers and fallback addresses from the operator. Addresses are
+//! not trusted: the TLS handshake verifies the peer's identity.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,11 +13,11 @@ use tokio::sync::watch;
 
 use super::peers_cache;
 
-/// Addresses that are kept of one replica beside that of the state: the newest ones.
+/// Maximum number of address hints kept per replica. The oldest is dropped first.
 const HEARD: usize = 4;
-/// Replicas of which such addresses are kept.
+/// Maximum number of replicas for which address hints are kept.
 const REPLICAS: usize = 64;
-/// The longest address, in bytes: a name of DNS and a port.
+/// Maximum length of an address in bytes: a DNS name and a port.
 const LONGEST: usize = 261;
 
 /// Addresses of peers, `host:port`, by replica id.
@@ -25,25 +25,25 @@ const LONGEST: usize = 261;
 pub struct AddressBook {
     pages: Mutex<Pages>,
     cache: Option<PathBuf>,
-    /// Counts what was heard and was not known.
+    /// Increases when a new address hint arrives or this replica's own address is set.
     news: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Pages {
-    /// As the state has them.
+    /// The addresses in the replicated state.
     known: BTreeMap<u64, String>,
-    /// What was heard since, newest last.
+    /// Address hints that are not in the state, newest last.
     heard: BTreeMap<u64, Vec<String>>,
-    /// Where any replica may be.
+    /// Fallback addresses to try for any replica.
     named: Vec<String>,
-    /// Replicas whose certificate was seen at one of those.
+    /// The fallback address at which each replica presented its certificate.
     seen: BTreeMap<u64, String>,
     own: String,
 }
 
 impl Pages {
-    /// Where a replica is said to be.
+    /// Returns a replica's address from the state, followed by its hints.
     fn places(&self, id: u64) -> Vec<String> {
         let mut places: Vec<String> = self.known.get(&id).cloned().into_iter().collect();
         for heard in self.heard.get(&id).into_iter().flatten() {
@@ -54,7 +54,7 @@ impl Pages {
         places
     }
 
-    /// Takes an address in; whether it was not known.
+    /// Adds an address hint. Returns true if it was new and accepted.
     fn hear(&mut self, id: u64, address: &str) -> bool {
         let fits = (1..=LONGEST).contains(&address.len());
         let is_known = self.known.get(&id).is_some_and(|known| known == address);
@@ -80,8 +80,8 @@ impl AddressBook {
         Arc::new(AddressBook::default())
     }
 
-    /// A book that begins with what `file` holds, and keeps it up to date. A file that cannot be read is no
-    /// error: the book is then empty, and the file is replaced by the next change.
+    /// Loads a book from `file` and saves every change to it. If the file is unreadable, the book starts empty and the
+    /// next change replaces the file.
     #[must_use]
     pub fn cached(file: PathBuf) -> Arc<AddressBook> {
         let known = peers_cache::load(&file).unwrap_or_default();
@@ -99,13 +99,13 @@ impl AddressBook {
         self.pages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where a replica can be reached, as the state has it.
+    /// Returns a replica's address according to the replicated state.
     #[must_use]
     pub fn get(&self, id: u64) -> Option<String> {
         self.pages().known.get(&id).cloned()
     }
 
-    /// All that the state has.
+    /// Returns all addresses from the replicated state.
     #[must_use]
     pub fn all(&self) -> BTreeMap<u64, String> {
         self.pages().known.clone()
@@ -121,8 +121,7 @@ impl AddressBook {
         }
     }
 
-    /// Sets all addresses: replicas that are not named are forgotten, and what was heard of one whose address changes
-    /// is older than that.
+    /// Replaces all addresses. Forgets replicas that are not listed, and the hints for replicas whose address changed.
     pub fn replace(&self, all: BTreeMap<u64, String>) {
         let mut pages = self.pages();
         if pages.known != all {
@@ -133,31 +132,30 @@ impl AddressBook {
         }
     }
 
-    /// Where this replica itself is reached, which it tells the others.
+    /// Sets the address that this replica advertises to its peers.
     pub fn set_own(&self, address: impl Into<String>) {
         self.pages().own = address.into();
         self.news.send_modify(|count| *count += 1);
     }
 
-    /// Where this replica itself is reached; empty when nobody said.
+    /// This replica's advertised address, or an empty string if it is not set.
     #[must_use]
     pub fn own(&self) -> String {
         self.pages().own.clone()
     }
 
-    /// Addresses at which any of the others may be, for when they are not where they were.
+    /// Sets fallback addresses to try for any replica that is not at its known addresses.
     pub fn look_also_at(&self, addresses: Vec<String>) {
         self.pages().named = addresses;
     }
 
-    /// Those addresses.
+    /// Returns the fallback addresses set by [`Self::look_also_at`].
     #[must_use]
     pub fn looks_also_at(&self) -> Vec<String> {
         self.pages().named.clone()
     }
 
-    /// Somebody says that a replica is there. It is looked for there too, and believed to be there when its certificate
-    /// is shown.
+    /// Adds an address hint for a replica. The transport tries it too, and verifies the certificate as usual.
     pub fn hear(&self, id: u64, address: &str) {
         if self.pages().hear(id, address) {
             tracing::info!(
@@ -169,13 +167,13 @@ impl AddressBook {
         }
     }
 
-    /// What is known beside the state: of each replica the addresses at which it may be.
+    /// Returns each replica's address hints, without the addresses from the state.
     #[must_use]
     pub fn heard(&self) -> BTreeMap<u64, Vec<String>> {
         self.pages().heard.clone()
     }
 
-    /// Where each replica is said to be, by the state or since.
+    /// Returns all addresses of each replica, from the state and from hints.
     #[must_use]
     pub fn everywhere(&self) -> BTreeMap<u64, Vec<String>> {
         let pages = self.pages();
@@ -183,24 +181,25 @@ impl AddressBook {
         ids.map(|id| (*id, pages.places(*id))).collect()
     }
 
-    /// Changes when something is heard that was not known.
+    /// Returns a watch that changes when a new address is learned.
     #[must_use]
     pub fn news(&self) -> watch::Receiver<u64> {
         self.news.subscribe()
     }
 
-    /// Where to look for a replica: first where it is said to be, and, when it is nowhere there, where any may be.
+    /// Returns the addresses to dial for a replica: first its own, then the fallback addresses.
     pub(super) fn places(&self, id: u64) -> [Vec<String>; 2] {
         let pages = self.pages();
         [pages.places(id), pages.named.clone()]
     }
 
-    /// A replica's certificate was shown at one of the addresses where any may be.
+    /// Records that a replica presented its certificate at a fallback address.
     pub(super) fn saw(&self, id: u64, address: String) {
         self.pages().seen.insert(id, address);
     }
 
-    /// A replica answered as replicas do, and not only showed its certificate, as it does on its other ports.
+    /// Turns the fallback address at which a replica was seen into a hint, after it has answered a peer request. A
+    /// certificate alone is not enough, because the replica's other ports present it too.
     pub fn answered(&self, id: u64) {
         let seen = self.pages().seen.remove(&id);
         if let Some(address) = seen {
@@ -223,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_heard_stands_beside_the_state_until_that_knows_better() {
+    fn address_hints_are_kept_until_state_changes() {
         let book = AddressBook::new();
         book.replace(BTreeMap::from([(1, "old:1".to_owned()), (2, "r2:1".to_owned())]));
         let news = book.news();
@@ -235,7 +234,7 @@ mod tests {
         book.hear(2, "");
         assert!(!news.has_changed().unwrap(), "all of it is known, or nothing");
         assert_eq!(book.everywhere()[&1], ["old:1", "new:1"]);
-        // The state follows, and is not contradicted by what is older.
+        // When the address in the state changes, the older hints are dropped.
         book.replace(BTreeMap::from([(1, "new:1".to_owned()), (2, "r2:1".to_owned())]));
         assert_eq!(book.everywhere()[&1], ["new:1"]);
         for port in 1..=9 {
@@ -246,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_alone_makes_no_address_for_replicas() {
+    fn fallback_address_becomes_hint_only_after_peer_response() {
         let book = AddressBook::new();
         book.look_also_at(vec!["there:1".to_owned()]);
         book.saw(1, "there:1".to_owned());

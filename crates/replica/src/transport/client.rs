@@ -1,4 +1,4 @@
-//! The dialling side: one connection per peer and lane, kept alive, dialled again when an address changes.
+//! [`GrpcTransport`] is the gRPC client. It keeps one connection per peer and lane, and redials if addresses change.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -26,27 +26,27 @@ use crate::peer::{Bodies, Lane, Method, PeerError, PeerTransport, Refusal};
 
 /// How long dialling and the TLS handshake may take.
 const CONNECT: Duration = Duration::from_secs(1);
-/// A connection is asked for a sign of life as often, and given up when there is none for as long.
+/// The keepalive ping interval, and the timeout for each ping's response.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Flow-control window of one stream: more than one full batch of entries.
 const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
 /// Flow-control window of a connection.
 const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
-/// DNS names are not looked at: the verifier in the configuration compares SPIFFE ids.
+/// A placeholder TLS server name. The verifier ignores it and compares SPIFFE ids.
 const SERVER_NAME: &str = "replica.palyra.internal";
-/// What requests name as their server. Nobody looks at that either.
+/// A placeholder HTTP/2 authority, which the server ignores.
 const AUTHORITY: &str = "http://replica.palyra.internal";
 
-/// The TLS configuration for dialling a replica: presents our certificate, accepts none but `replica/<id>`'s,
-/// and offers `h2`. Asked for at each connection, so that a renewed certificate is used from the next one on.
+/// Returns the TLS configuration for dialling a replica: it presents our certificate, accepts only `replica/<id>` and
+/// offers `h2`. Called for each connection, so that new connections use a renewed certificate.
 pub type TlsFor = Arc<dyn Fn(u64) -> Result<Arc<rustls::ClientConfig>, String> + Send + Sync>;
 
 type Tls = tokio_rustls::client::TlsStream<Socket>;
 #[allow(clippy::disallowed_types)]
-// The one place that dials.
+// Only this module may open real sockets.
 type Socket = tokio::net::TcpStream;
 
-/// Where a replica is said to be, and where any may be.
+/// A replica's own addresses, followed by the fallback addresses.
 type Places = [Vec<String>; 2];
 
 /// Carries the peer protocol over gRPC and mutual TLS.
@@ -89,7 +89,7 @@ impl GrpcTransport {
             .max_encoding_message_size(MESSAGE_MAX))
     }
 
-    /// A connection that is made when it is first used, and again after it broke.
+    /// Creates a lazy channel, which connects on first use and reconnects after a failure.
     fn dial(&self, to: u64, places: &Places) -> Channel {
         let endpoint = Endpoint::from_static(AUTHORITY)
             .http2_keep_alive_interval(KEEPALIVE)
@@ -158,7 +158,7 @@ async fn connect_one(place: SocketAddr, config: Arc<rustls::ClientConfig>) -> io
         .await
 }
 
-/// What a status means for who asked: whether the request can have had an effect.
+/// Converts a gRPC status to a [`PeerError`], which says whether the request may have had an effect.
 fn failure(to: u64, status: &Status) -> PeerError {
     let refusal = status
         .metadata()
@@ -209,7 +209,7 @@ fn parse_refusal(text: &str) -> Option<Refusal> {
     .find(|refusal| refusal.as_str() == text)
 }
 
-/// Bodies as messages. A named type: the compiler cannot prove that a mapped stream outlives tonic's future.
+/// Wraps bodies in gRPC messages. A mapped stream would not do: the compiler cannot prove its lifetime for tonic.
 struct Outgoing(BoxStream<'static, Bytes>);
 
 impl Stream for Outgoing {

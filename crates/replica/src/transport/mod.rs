@@ -1,9 +1,8 @@
-//! The peer protocol over gRPC and mutual TLS, and the book of addresses that it dials from.
+//! The peer protocol over gRPC and mutual TLS: [`GrpcTransport`], [`peer_server`] and the [`AddressBook`].
 //!
-//! Lives here: connections, pools, keepalive, the mapping of failures. Never here: what a body means, or who
-//! may be trusted: TLS configurations come from the caller, and a listener that has verified a client's
-//! certificate says so by putting a [`PeerReplica`] into the request's extensions. Invariant: a request
-//! without it is refused.
+//! This module handles connections, keepalive and error mapping. It neither decodes bodies nor decides whom to trust.
+//! The caller supplies the TLS configurations, and the listener adds a [`PeerReplica`] to each request after verifying
+//! the client's certificate. Invariant: a request without a [`PeerReplica`] is rejected.
 
 mod addresses;
 mod client;

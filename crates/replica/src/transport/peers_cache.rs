@@ -1,8 +1,7 @@
-//! The addresses of peers in a local file that may be lost, and the only place that uses bincode.
+//! A disposable file cache of peer addresses. This is the only use of bincode.
 //!
-//! bincode has no schema and its encoding does not outlive a change of the type, so it serves for nothing
-//! that matters: magic, schema number and SHA-256 stand in front, sizes are limited, and what does not fit is
-//! ignored.
+//! bincode has no schema and its encoding changes with the type, so it is not used for durable data. The file starts
+//! with a magic number, a schema version and a SHA-256 digest. An oversized or invalid file is ignored.
 
 // A disposable cache is not durable data: it stays out of the engine on purpose.
 #![allow(clippy::disallowed_methods)]
@@ -17,7 +16,7 @@ use sha2::{Digest, Sha256};
 const MAGIC: &[u8; 8] = b"PALYPEER";
 const SCHEMA: u16 = 1;
 const LIMIT: u64 = 1024 * 1024;
-/// Magic, schema, digest.
+/// Length of the header: magic number, schema version and digest.
 const HEADER: usize = 8 + 2 + 32;
 
 fn options() -> impl Options {
@@ -26,7 +25,7 @@ fn options() -> impl Options {
         .with_fixint_encoding()
 }
 
-/// What the file holds, if it is ours and whole.
+/// Reads the cached addresses. Returns `None` if the file is missing or invalid.
 pub(super) fn load(file: &Path) -> Option<BTreeMap<u64, String>> {
     let size = std::fs::metadata(file).ok()?.len();
     if size > LIMIT + HEADER as u64 {
@@ -63,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_stored_is_found_and_damage_is_ignored() {
+    fn cache_file_round_trips_and_corruption_is_ignored() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("peers.cache");
         assert_eq!(load(&file), None);
@@ -82,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_file_reads_and_writes_the_same() {
+    fn released_cache_file_round_trips() {
         let released = crate::golden::golden("file.").remove("peers_cache").unwrap();
         let entries = decode(&released).unwrap();
         assert_eq!(entries[&3], "127.0.0.1:7464");

@@ -1,5 +1,4 @@
-//! The answering side: a tonic service over [`PeerService`]. The listener and its TLS acceptor are the
-//! server's.
+//! Adapts [`PeerService`] to a tonic gRPC service. The server crate owns the listener and the TLS acceptor.
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
@@ -31,7 +30,7 @@ pub fn peer_server(service: PeerService) -> PeerServer<PeerEndpoint> {
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// What a replica that was removed is told, whatever it asks.
+/// The gRPC status returned for every request from a removed replica.
 #[must_use]
 pub fn removed(id: u64) -> Status {
     status(PeerError::removed(id))
@@ -114,7 +113,7 @@ impl Peer for PeerEndpoint {
     async fn snapshot(&self, request: Request<Streaming<Body>>) -> Result<Response<Body>, Status> {
         let from = caller(&request)?;
         let (service, frames) = (self.service.clone(), bodies(from, request.into_inner()));
-        // A task of its own: when the connection breaks, what was received must still be cleared away.
+        // Run in a separate task, so that partial data is deleted even if the connection breaks.
         let received = platform::spawn(async move { service.handle_snapshot(from, frames).await });
         reply(
             received

@@ -1,4 +1,4 @@
-//! What replicas of a test keep their data on: a disk in memory, or a real folder that can lose its power as well.
+//! Storage for test replicas: an in-memory disk or a real directory. Both can simulate a power loss.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;
@@ -12,17 +12,17 @@ use palyra_storage::{
     Batch, Disk, Engine, EngineError, Family, Fault, MemEngine, Options, Result, RocksEngine, Snapshot, Visit,
 };
 
-/// Something that outlives the process of a replica.
+/// Storage that survives the restart of a test replica.
 pub trait Medium: Send + Sync {
-    /// Opens it as a new process would, once the tasks of the last one are gone.
+    /// Opens the storage as a new process would, after the previous process's tasks have been dropped.
     fn open(&self) -> BoxFuture<'_, Arc<dyn Engine>>;
-    /// Ends the process: what was written survives.
+    /// Simulates a process kill. All written data survives.
     fn kill(&self);
-    /// Ends the process and cuts the power: of what was not synced, `keep` batches survive.
+    /// Simulates a power loss. Only the first `keep` unsynced batches survive.
     fn power_loss(&self, keep: usize);
-    /// Batches that a power loss could take back now.
+    /// The number of batches that a power loss could lose now.
     fn unsynced(&self) -> usize;
-    /// The disk in memory, which can be told to fail.
+    /// The in-memory disk, for fault injection.
     fn memory(&self) -> &Disk;
 }
 
@@ -30,7 +30,7 @@ pub fn in_memory(id: u64) -> Arc<dyn Medium> {
     Arc::new(Memory(Disk::new(format!("r{id}"))))
 }
 
-/// What a copy of a disk in memory holds.
+/// Returns a copy of an in-memory disk.
 pub fn copy_of(medium: &Arc<dyn Medium>) -> Arc<dyn Medium> {
     Arc::new(Memory(medium.memory().copy()))
 }
@@ -69,7 +69,7 @@ impl dyn Medium {
     }
 }
 
-/// A folder of the production engine.
+/// Creates storage backed by RocksDB in a temporary directory.
 pub fn on_disk(_id: u64) -> Arc<dyn Medium> {
     Arc::new(Folder {
         dir: Arc::new(tempfile::tempdir().unwrap()),
@@ -80,7 +80,7 @@ pub fn on_disk(_id: u64) -> Arc<dyn Medium> {
 
 struct Folder {
     dir: Arc<tempfile::TempDir>,
-    /// After a loss of power the replica goes on in a folder of its own: what the disk kept of the one before.
+    /// The current subdirectory. Each power loss copies the surviving data to a new one.
     machine: Mutex<u32>,
     /// How much of each write-ahead log was synced.
     synced: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
@@ -100,7 +100,7 @@ fn log_sizes(dir: &Path) -> BTreeMap<PathBuf, u64> {
     let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     files
         .filter(|path| is_log(path))
-        // A log that is needed no more goes from one moment to the next.
+        // RocksDB may delete an obsolete log file at any moment.
         .filter_map(|path| fs::metadata(&path).ok().map(|data| (path, data.len())))
         .collect()
 }
@@ -111,7 +111,7 @@ impl Medium for Folder {
             let dir = self.path();
             loop {
                 match RocksEngine::open(&dir, Options::default()) {
-                    // The tasks of the life before let go of it when the runtime gets to them.
+                    // The previous process's tasks release the lock once the runtime drops them.
                     Err(EngineError::Locked { .. }) => tokio::task::yield_now().await,
                     opened => {
                         return Arc::new(Recorded {
@@ -155,11 +155,11 @@ impl Medium for Folder {
     }
 }
 
-/// Notes how much of the logs each sync covers.
+/// An engine wrapper that records how much of each write-ahead log every sync covers.
 struct Recorded {
     engine: RocksEngine,
     synced: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
-    /// Outlives the engine, whose threads wait a second whenever they miss a file.
+    /// Dropped after the engine, whose threads wait a second whenever a file is missing.
     _dir: Arc<tempfile::TempDir>,
 }
 

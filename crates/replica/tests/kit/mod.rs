@@ -1,7 +1,7 @@
-//! Replicas of one process on a message bus, under virtual time, that can be killed and lose their power.
+//! [`World`] runs replicas on a message bus in virtual time, and can kill them or cut their power.
 //!
-//! The hooks are those of a simulation, kept per thread: each test runs on a thread of its own. Tasks carry
-//! the id of their replica, so killing one aborts exactly its tasks.
+//! The simulation hooks are thread-local, and each test runs on its own thread. Tasks are tagged with their replica's
+//! id, so killing a replica aborts exactly its tasks.
 #![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)]
 
 pub mod medium;
@@ -24,16 +24,16 @@ use palyra_state::{Actor, Checksum, Command, Digest, Envelope, Id, Read};
 use self::medium::Medium;
 
 pub const CLUSTER: u128 = 0x0123_4567_89AB_CDEF_0123_4567_89AB_CDEF;
-/// No test waits longer, in virtual time.
+/// The timeout for every wait in these tests, in virtual time.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 thread_local! {
     static TASKS: RefCell<HashMap<u64, Vec<AbortHandle>>> = RefCell::default();
     static SEED: RefCell<u64> = const { RefCell::new(1) };
     static START: RefCell<Option<platform::Instant>> = const { RefCell::new(None) };
-    /// Counts down IO points of one replica; it dies at zero.
+    /// A replica's id and the number of I/O points left before it crashes.
     static FUSE: RefCell<Option<(u64, u64)>> = const { RefCell::new(None) };
-    /// The replica whose disk stands still.
+    /// The replica whose disk is stalled.
     static STALLED: RefCell<Option<u64>> = const { RefCell::new(None) };
     static DEATHS: RefCell<Vec<(u64, String)>> = RefCell::default();
 }
@@ -126,17 +126,17 @@ pub fn run<F: Future<Output = ()>>(seed: u64, body: impl FnOnce() -> F) {
     runtime.block_on(body());
 }
 
-/// Lets a replica die at its `at`-th IO point from now.
+/// Makes a replica crash at its `at`-th I/O point from now.
 pub fn light_fuse(id: u64, at: u64) {
     FUSE.with(|fuse| *fuse.borrow_mut() = Some((id, at)));
 }
 
-/// Has the disk of one replica stand still, or none.
+/// Stalls the disk of one replica. `None` ends the stall.
 pub fn stall(id: Option<u64>) {
     STALLED.with(|stalled| *stalled.borrow_mut() = id);
 }
 
-/// Why a replica died first, if it died by itself.
+/// Returns the reason for a replica's first abort, if it has aborted.
 pub fn death(id: u64) -> Option<String> {
     DEATHS.with(|deaths| {
         deaths
@@ -161,7 +161,7 @@ pub struct World {
     pub compaction: Compaction,
     pub log_bytes: u64,
     pub in_flight_bytes: usize,
-    /// Every disk was put back from a copy.
+    /// Starts replicas with `ReplicaConfig::restored` set.
     pub restored: bool,
     requests: u128,
 }
@@ -186,7 +186,7 @@ impl World {
         }
     }
 
-    /// A cluster of `voters`, born and with its genesis applied.
+    /// Creates a bootstrapped cluster of `voters` replicas with its genesis command applied.
     pub async fn born(voters: u64) -> World {
         let mut world = World::new();
         world.birth(voters).await;
@@ -254,7 +254,7 @@ impl World {
         self.disks[&id].kill();
     }
 
-    /// The plug: of what was not synced, the first `keep` batches survive.
+    /// Simulates a power loss. Only the first `keep` unsynced batches survive.
     pub fn power_loss(&mut self, id: u64, keep: usize) {
         self.vanish(id);
         self.disks[&id].power_loss(keep);
@@ -266,7 +266,7 @@ impl World {
         self.replicas.remove(&id);
     }
 
-    /// The replica that leads and that most others agree on.
+    /// Waits until a replica believes that it leads, and returns its id.
     pub async fn leader(&self) -> u64 {
         let wait = async {
             loop {
@@ -330,8 +330,8 @@ impl World {
 }
 
 impl Drop for World {
-    /// The bus and what it delivers to hold each other: left alone, the databases of a test would stay open for
-    /// as long as its process lives, and each holds tens of megabytes of the disk.
+    /// Breaks the reference cycle between the bus and the replicas. Otherwise each test's databases would stay open
+    /// until the process exits, using tens of megabytes of disk each.
     fn drop(&mut self) {
         for id in self.replicas.keys() {
             self.bus.detach(*id);
@@ -339,7 +339,7 @@ impl Drop for World {
     }
 }
 
-/// Waits until a replica's status is as it should be.
+/// Waits until a replica's status satisfies `good`.
 pub async fn until(replica: &Replica, mut good: impl FnMut(&Status) -> bool) {
     let wait = async {
         while !good(&replica.status()) {
@@ -394,7 +394,7 @@ pub fn set(value: u64) -> cluster::UpdateReplicaAddresses {
     }
 }
 
-/// What the register holds.
+/// Reads the register that [`set`] writes.
 pub fn get(view: &dyn Read) -> u64 {
     let peer = cluster::replica(view, 1)
         .expect("genesis is applied")
