@@ -1,4 +1,4 @@
-//! What a judge knows besides the history: limits, bounds that the run was promised, and the canonical journal.
+//! Checker inputs other than the history: search limits, the run's [`Facts`] and the canonical journal.
 
 use std::collections::BTreeMap;
 
@@ -9,57 +9,56 @@ use crate::resolve::Canonical;
 use crate::revocation;
 use crate::wgl::Limits;
 
-/// What a run tells of itself to the judge; stored as `facts.json`. Each workload's module names the bounds that it
-/// uses.
+/// A run's parameters for the checkers, stored as `facts.json`. Each workload's module lists the bounds it uses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Facts {
     /// Bounds by name, such as `watch_heal_ms`.
     pub bounds: BTreeMap<String, f64>,
-    /// Actors whose every request is in the history, as the journal names them.
+    /// Journal names of the actors whose requests are all recorded in the history.
     pub actors: Vec<String>,
-    /// Replicas by name, in the order in which they are shown; each is read at the end.
+    /// Replica names in display order. Each replica is read at the end of the run.
     pub replicas: Vec<String>,
-    /// Operations whose changes leave entries in the journal, besides those that always do.
+    /// Operations that write journal entries, in addition to the default ones.
     pub journaled: Vec<String>,
-    /// No request of a client was under way any more when the journal was last read: what it does not have never was.
+    /// No request was in flight at the last journal read, so a request missing from the journal had no effect.
     pub settled: bool,
-    /// How rows of the journal tell of registers; `None` when they do not.
+    /// How journal rows record register changes; `None` if they do not.
     pub registers: Option<RegisterRows>,
-    /// When something was broken on purpose, and how long things may take.
+    /// The fault windows and the recovery time.
     pub setting: Setting,
-    /// Within what time revocations must hold.
+    /// Time limits for a revocation to take effect.
     pub revocation: revocation::Bounds,
 }
 
-/// Which rows of the journal tell of registers: their subject is the key.
+/// Identifies the journal rows that record register changes. A row's subject is the register's key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterRows {
-    /// Their action.
+    /// The rows' journal action.
     pub action: String,
     /// Name of the detail that holds the version.
     pub version: String,
 }
 
-/// What checkers are given.
+/// The inputs of a checker, other than the history.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
-    /// When searches give up.
+    /// Limits at which a linearizability search gives up.
     pub limits: Limits,
     /// See [`Facts`].
     pub facts: Facts,
-    /// The journal that the cluster ended with, when it passed its own checks.
+    /// The cluster's final journal, if it passed the journal checks.
     pub canonical: Option<Canonical>,
 }
 
 impl Context {
-    /// A bound.
+    /// Returns the bound with this name, if the run set it.
     #[must_use]
     pub fn bound(&self, name: &str) -> Option<f64> {
         self.facts.bounds.get(name).copied()
     }
 
-    /// A bound, or what it is when the run says nothing.
+    /// Returns the bound with this name, or `usual` if the run did not set it.
     #[must_use]
     pub fn bound_or(&self, name: &str, usual: f64) -> f64 {
         self.bound(name).unwrap_or(usual)

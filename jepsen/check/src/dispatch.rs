@@ -1,43 +1,43 @@
-//! `dispatch`: jobs are run on nodes, once where that was asked for, whatever dies meanwhile; none is lost or invented.
+//! Checker for the `dispatch` workload: under faults, no job is lost or invented, and `once` jobs run at most once.
 //!
 //! # Operations
 //!
 //! Operators:
 //!
-//! | `f` | call | answer |
+//! | `f` | call | response |
 //! |---|---|---|
 //! | `submit` | `{device, effect}`; effect `once` or `idempotent`; the request id is the key | `ok` adds `job` |
-//! | `cancel` | `{job}` | `ok` adds `state`: `cancelled`, it never began; `cancelling`, its node was asked |
-//! | `job` | `{job}`, when the time for everything to end is over | `ok` adds `state`; `fail`: there is none |
+//! | `cancel` | `{job}` | `ok` adds `state`: `cancelled` (never started) or `cancelling` (its node was asked) |
+//! | `job` | `{job}`, sent once all jobs should have finished | `ok` adds `state`; `fail`: no such job |
 //! | `rows` | see [`crate::evidence`] | |
 //!
-//! Nodes of the harness, and of the simulation, each delivery a process of its own:
+//! Nodes played by the harness or the simulator, with one process per delivery:
 //!
-//! | `f` | call | answer |
+//! | `f` | call | response |
 //! |---|---|---|
-//! | `deliver` | `{job, attempt, epoch, device}`, `ok` at once: it was heard and is begun | |
-//! | `complete` | `{job, attempt, epoch, device, outcome}` | `ok`: it counts; `fail`: it came late or was known |
+//! | `deliver` | `{job, attempt, epoch, device}`, `ok` at once: the job was received and started | |
+//! | `complete` | `{job, attempt, epoch, device, outcome}` | `ok`: accepted; `fail`: late or duplicate |
 //!
 //! An `outcome` is `succeeded`, `failed`, `rejected` or `cancelled`.
 //!
-//! Of real agents, what their programs left: `effects`, `ok` with `{device, effects: [{job, from, to}]}`; `from` and
-//! `to` in nanoseconds of the run, `to` null of one that was cut short.
-//! A message that is sent again under the same request id belongs to the operation that it repeats.
+//! With real agents, `effects` reports what the jobs' programs recorded: `ok` with `{device, effects: [{job, from,
+//! to}]}`. Times are nanoseconds since the run started; `to` is null for an interrupted program. A retry with the same
+//! request id belongs to the original operation.
 //!
-//! # Conditions
+//! # Checks
 //!
-//! - `dispatch.all-end`: each job that was accepted has come to one end, and is there at the end, or was forgotten
-//!   after the journal had told its end: of what is over only the newest are kept.
-//! - `dispatch.delivered-once`: no node hears the same attempt of a job twice, over any number of sessions.
-//! - `dispatch.attempts-follow`: an attempt is assigned only after the one before it has ended, and when it has been
-//!   heard of, nothing of an earlier one counts any more.
-//! - `dispatch.one-completion`: one completion counts for a job, and the job ends as that said.
-//! - `dispatch.effects`: a `once` job is begun at most once, an idempotent one at most as often as it was assigned,
-//!   one that succeeded at least once, and none that nobody asked for.
-//! - `dispatch.one-job-per-key`: a key names one job, however often it is sent; a refused one none, an unknown one at
-//!   most one.
-//! - `dispatch.cancelled-stays`: a job that was taken back has come to its end or is being cancelled; one that was
-//!   cancelled before it began does not begin after the answer, and one that was being cancelled gets no new attempt.
+//! - `dispatch.all-end`: each accepted job reaches exactly one final state. It still exists at the end, or was pruned
+//!   after the journal recorded that state (only the newest finished jobs are kept).
+//! - `dispatch.delivered-once`: no node receives the same attempt of a job twice, across all its sessions.
+//! - `dispatch.attempts-follow`: an attempt is assigned only after the previous attempt ended. Once it is delivered, no
+//!   result of an earlier attempt is accepted.
+//! - `dispatch.one-completion`: one completion is accepted per job, and it determines the job's final state.
+//! - `dispatch.effects`: a `once` job starts at most once, an idempotent job at most once per assignment, and a
+//!   successful job at least once. No job starts that was not submitted.
+//! - `dispatch.one-job-per-key`: a key creates one job, however often it is sent. A rejected submission creates none,
+//!   and a submission with an unknown outcome at most one.
+//! - `dispatch.cancelled-stays`: after a cancel, the job is finished or cancelling. A job cancelled before it started
+//!   does not start after the response, and a cancelling job gets no new attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +49,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-/// States in which a job stays.
+/// The final states of a job.
 const ENDS: [&str; 6] = [
     "succeeded",
     "failed",
@@ -59,10 +59,10 @@ const ENDS: [&str; 6] = [
     "session_lost",
 ];
 
-/// So many jobs that have ended are kept; of what is older only the journal tells.
+/// Number of finished jobs that the server keeps. Older jobs appear only in the journal.
 const KEPT: usize = 10_000;
 
-/// Judges a history.
+/// Runs the `dispatch` checks on a history.
 #[must_use]
 pub fn check(history: &History) -> Vec<Check> {
     let ops = history.ops();
@@ -78,13 +78,13 @@ struct Step<'a> {
     attempt: u64,
 }
 
-/// A begin of a program.
+/// One start of a job's program.
 struct Effect<'a> {
     op: Op<'a>,
     from: u64,
 }
 
-/// What is known of a job.
+/// The recorded operations of one job.
 #[derive(Default)]
 struct Job<'a> {
     /// `once` or `idempotent`.
@@ -97,10 +97,10 @@ struct Job<'a> {
     effects: Vec<Effect<'a>>,
 }
 
-/// Everything that a history says of dispatches.
+/// The history's job operations, grouped by job and by idempotency key.
 struct Account<'a> {
     jobs: BTreeMap<String, Job<'a>>,
-    /// By request id.
+    /// Submissions by request id.
     keys: BTreeMap<&'a str, Vec<Op<'a>>>,
     rows: Option<Rows>,
 }
@@ -288,7 +288,7 @@ impl<'a> Account<'a> {
     fn one_completion(&self) -> Check {
         let (mut found, mut counted) = (Vec::new(), 0u64);
         for (id, job) in &self.jobs {
-            // One that failed may be tried again; what ends a job is the last that counted.
+            // A failed attempt may be retried, so the last accepted completion determines the job's result.
             let ends = |step: &&Step<'_>| {
                 step.op.kind() == Kind::Ok && field(&step.op, "outcome") != &serde_json::json!("failed")
             };
@@ -316,7 +316,7 @@ impl<'a> Account<'a> {
         let (mut found, mut begun) = (Vec::new(), 0);
         let assigned = self.rows.as_ref().map(server::assigned).unwrap_or_default();
         for (id, job) in &self.jobs {
-            // A delivery is a begin, of nodes that leave no effects behind.
+            // For nodes that record no effects, a delivery counts as a start.
             let begins = job.begins();
             begun += begins.len();
             let known = job.submit.is_some() || self.whole().is_none() || assigned.contains_key(id.as_str());
@@ -358,7 +358,7 @@ impl<'a> Account<'a> {
         Check::of(name, found).fact("begun", begun)
     }
 
-    /// Whether begins are in the history at all.
+    /// Whether the history records any job start.
     fn leaves_effects(&self) -> bool {
         self.jobs
             .values()
@@ -433,7 +433,7 @@ impl<'a> Account<'a> {
 }
 
 impl<'a> Job<'a> {
-    /// When its program was begun, in order.
+    /// Returns the starts of the job's program, in time order.
     fn begins(&self) -> Vec<(Op<'a>, u64)> {
         let mut begins: Vec<(Op<'a>, u64)> = match self.effects.is_empty() {
             true => self
@@ -452,5 +452,5 @@ impl<'a> Job<'a> {
     }
 }
 
-/// Ids, and what is wrong with them.
+/// The violations found, and the ids of all jobs.
 type Found<'r> = (Vec<Violation>, BTreeSet<&'r str>);

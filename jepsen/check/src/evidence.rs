@@ -1,14 +1,14 @@
-//! What the checkers of pairing, revocations, leases and dispatches share: rows of the server's own account, times in
-//! which something was broken on purpose, and how long something may take when time is lost to faults.
+//! Helpers shared by the pairing, revocation, lease and dispatch checkers: journal [`Rows`], fault [`Window`]s, and
+//! deadlines that exclude time lost to faults ([`Setting`]). The checks themselves are in the workloads' modules.
 //!
-//! What never lives here: a condition. Invariants: a value that lacks a field is a failure of the harness, and ends
-//! as *unknown*; a journal that was not read to its end proves nothing by what it lacks.
+//! A value with a missing field is a harness failure and gives *unknown*. A missing row proves nothing unless the
+//! journal was read to its end.
 //!
 //! # The operation `rows`
 //!
-//! `rows` is read at the end, page by page. Its `ok` has `{"rows": [ROW, …], "end": BOOL}`; `end` is true when the
-//! page reaches the newest row. A ROW is `{"index", "ordinal", "at_ms", "action", "subject", "detail": {NAME:
-//! TEXT}}`, as the server's journal has it, with `"request"` where it has one; `at_ms` is the server's time.
+//! `rows` reads the journal page by page at the end of the run. Its `ok` has `{"rows": [ROW, …], "end": BOOL}`; `end`
+//! is true when the page reaches the newest row. A ROW is `{"index", "ordinal", "at_ms", "action", "subject", "detail":
+//! {NAME: TEXT}}`, plus `"request"` if it has a request id. `at_ms` is the server's time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,36 +19,35 @@ use crate::history::{History, Kind, Op};
 use crate::journal::again::Pages;
 use crate::verdict::{Check, Violation};
 
-/// Nanoseconds of a millisecond.
+/// Nanoseconds per millisecond.
 pub const MS: u64 = 1_000_000;
 
-/// A time in which a fault was under way.
+/// The time interval during which a fault was active.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
-    /// Nanoseconds since the run began.
+    /// Start time, in nanoseconds since the run started.
     pub from: u64,
-    /// The same, of its end.
+    /// End time, in nanoseconds since the run started.
     pub to: u64,
-    /// The fault.
+    /// The fault's name.
     #[serde(default)]
     pub name: String,
-    /// Replicas that are cut off from every quorum by it, or whose process stands still; empty when none is known to
-    /// be.
+    /// Replicas that the fault cuts off from every quorum or pauses. Empty if none is known to be.
     #[serde(default)]
     pub isolated: Vec<String>,
 }
 
-/// What a checker is told of the run that the history does not say.
+/// Timing information about a run: its fault windows, recovery time and clock origin.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Setting {
-    /// Times of faults, those of the last stage (restarts, healing) included.
+    /// The fault windows, including the final phase (restarts and healing).
     pub faults: Vec<Window>,
-    /// For a cluster to serve again after a fault has ended, and for what is due to be noticed.
+    /// Time allowed after a fault for the cluster to serve again and to notice expired deadlines.
     pub recover_ms: u64,
-    /// The server's time at the begin of the run. `None` when its clock was moved: what compares the two is skipped.
+    /// The server's time at the start of the run. `None` if its clock was moved; clock comparisons are then skipped.
     pub epoch_ms: Option<u64>,
-    /// The history's end, when clients stopped; 0: that of its last event.
+    /// The time at which the clients stopped. 0 means the time of the last event.
     pub end: u64,
 }
 
@@ -63,7 +62,7 @@ impl Default for Setting {
     }
 }
 
-/// Partitions that leave the replicas that they strike without a quorum, when they strike a minority.
+/// Partitions that cut their targets off from the quorum, provided the targets are a minority.
 const ISOLATING: [&str; 5] = [
     "partition:leader",
     "partition:one",
@@ -73,9 +72,8 @@ const ISOLATING: [&str; 5] = [
 ];
 
 impl Setting {
-    /// As the nemesis's events in a history tell it (see [`crate::history`]): faults with their `start` and `stop`,
-    /// `phase` with `{"phase"}`, `ended` of a process, and `healed` when the last stage has everything started and in
-    /// agreement.
+    /// Builds the setting from the nemesis events (see [`crate::history`]): each fault's `start` and `stop`, `phase`
+    /// with `{"phase"}`, a process's `ended`, and `healed` once all replicas are running and agree in the final phase.
     #[must_use]
     pub fn of(history: &History, epoch_ms: Option<u64>) -> Setting {
         let nodes: BTreeSet<&str> = history
@@ -137,7 +135,7 @@ impl Setting {
         setting
     }
 
-    /// Faults with the time that it takes to recover from them, in order, none touching another.
+    /// Returns the fault windows, extended by the recovery time, sorted and merged.
     #[must_use]
     pub fn disturbed(&self) -> Vec<(u64, u64)> {
         let after = self.recover_ms.saturating_mul(MS);
@@ -157,7 +155,7 @@ impl Setting {
         joined
     }
 
-    /// When something is due that takes `bound` of undisturbed time from `from` on.
+    /// Returns the time at which `bound` nanoseconds of fault-free time have passed since `from`.
     #[must_use]
     pub fn due(&self, from: u64, bound: u64) -> u64 {
         let mut at = from;
@@ -176,7 +174,7 @@ impl Setting {
         at.saturating_add(left)
     }
 
-    /// Whether nothing was wrong from `from` to `to`.
+    /// Whether the interval from `from` to `to` is free of faults and recovery.
     #[must_use]
     pub fn is_calm(&self, from: u64, to: u64) -> bool {
         !self
@@ -185,8 +183,7 @@ impl Setting {
             .any(|(begin, end)| *begin <= to && from < *end)
     }
 
-    /// What was wrong at that moment, each fault once: those that lasted, and those that were being recovered from;
-    /// `none` alone when nothing was.
+    /// Returns the names of the faults that were active or in recovery at `time`, or just `none`.
     #[must_use]
     pub fn faults_at(&self, time: u64) -> BTreeSet<&str> {
         let after = self.recover_ms.saturating_mul(MS);
@@ -203,14 +200,14 @@ impl Setting {
         found
     }
 
-    /// The moment of the run at which the server's clock said so.
+    /// Converts a server timestamp to nanoseconds since the run started.
     #[must_use]
     pub fn moment(&self, at_ms: u64) -> Option<u64> {
         let since = at_ms.saturating_sub(self.epoch_ms?);
         Some(since.saturating_mul(MS))
     }
 
-    /// Where the history ends.
+    /// Returns the end time of the history.
     #[must_use]
     pub fn end_of(&self, history: &History) -> u64 {
         let last = history.events.last().map_or(0, |event| event.time);
@@ -218,10 +215,10 @@ impl Setting {
     }
 }
 
-/// The number under which the last stage stands among faults.
+/// The fault id that represents the final phase.
 const FINAL: u64 = u64::MAX;
 
-/// Who has no quorum while this lasts.
+/// Returns the replicas that this fault cuts off from the quorum.
 fn isolated(nemesis: &str, value: &Value, replicas: usize) -> Vec<String> {
     let minority = |names: &[String]| names.len() * 2 < replicas;
     let targets = value["targets"].as_array().into_iter().flatten();
@@ -243,32 +240,32 @@ fn isolated(nemesis: &str, value: &Value, replicas: usize) -> Vec<String> {
 /// A row of the server's journal.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Row {
-    /// Log index of its entry.
+    /// Index of the log entry that wrote the row.
     pub index: u64,
-    /// Place within the entry.
+    /// The row's position within that log entry.
     pub ordinal: u64,
     /// The server's time.
     pub at_ms: u64,
-    /// What happened.
+    /// The journal action.
     pub action: String,
-    /// To what.
+    /// The object of the action, such as a job id.
     pub subject: String,
-    /// Under which request id; empty when it has none.
+    /// The request id; empty if the row has none.
     #[serde(default)]
     pub request: String,
-    /// More, by name.
+    /// Further details, by name.
     #[serde(default)]
     pub detail: BTreeMap<String, String>,
 }
 
 impl Row {
-    /// A detail; empty when there is none.
+    /// Returns the named detail, or an empty string if it is missing.
     #[must_use]
     pub fn detail(&self, name: &str) -> &str {
         self.detail.get(name).map_or("", String::as_str)
     }
 
-    /// A detail that is a number.
+    /// Returns the named detail as a number.
     #[must_use]
     pub fn number(&self, name: &str) -> Option<u64> {
         self.detail(name).parse().ok()
@@ -278,20 +275,20 @@ impl Row {
 /// The server's journal as it was read at the end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
-    /// In their order, each once.
+    /// The rows in journal order, without duplicates.
     pub rows: Vec<Row>,
-    /// Whether the newest is among them.
+    /// Whether the read reached the newest row.
     pub whole: bool,
-    /// The event that completed the reading.
+    /// Index of the event that completed the read.
     pub event: u64,
-    /// When that was.
+    /// Time of that event.
     pub time: u64,
 }
 
 impl Rows {
-    /// Reads them out of a history. `None` when nobody has read the journal.
+    /// Extracts the journal rows from a history. Returns `None` if the journal was never read.
     ///
-    /// Errors: pages that are not what the doc of this module says.
+    /// Errors: a page does not have the format described in the module header.
     pub fn of(ops: &[Op<'_>]) -> Result<Option<Rows>, String> {
         let mut found: BTreeMap<(u64, u64), Row> = BTreeMap::new();
         let (mut any, mut whole, mut event, mut time) = (false, false, 0, 0);
@@ -318,12 +315,12 @@ impl Rows {
         }))
     }
 
-    /// Those of one action.
+    /// Returns the rows with this action.
     pub fn of_action<'r>(&'r self, action: &'r str) -> impl Iterator<Item = &'r Row> {
         self.rows.iter().filter(move |row| row.action == action)
     }
 
-    /// A violation that rows show.
+    /// Builds a violation whose evidence is the journal read.
     #[must_use]
     pub fn violation(&self, what: String) -> Violation {
         Violation {
@@ -334,23 +331,23 @@ impl Rows {
     }
 }
 
-/// A field that is text.
+/// Returns a string field of the operation.
 ///
-/// Errors: it is missing or something else.
+/// Errors: the field is missing or has another type.
 pub fn text<'a>(op: &Op<'a>, name: &str) -> Result<&'a str, String> {
     field(op, name).as_str().ok_or_else(|| lacks(op, name, "a text"))
 }
 
-/// A field that is a number.
+/// Returns a numeric field of the operation.
 ///
-/// Errors: it is missing or something else.
+/// Errors: the field is missing or has another type.
 pub fn number(op: &Op<'_>, name: &str) -> Result<u64, String> {
     field(op, name)
         .as_u64()
         .ok_or_else(|| lacks(op, name, "a number"))
 }
 
-/// A field of the answer, or of the call when the answer does not have it.
+/// Returns a field of the response, falling back to the call.
 #[must_use]
 pub fn field<'a>(op: &Op<'a>, name: &str) -> &'a Value {
     match &op.value()[name] {
@@ -366,13 +363,13 @@ fn lacks(op: &Op<'_>, name: &str, what: &str) -> String {
     )
 }
 
-/// What is said when a history is not what a checker can read: that is the harness's fault and no verdict.
+/// Returns the *unknown* result for a malformed history, which is a harness failure.
 #[must_use]
 pub fn unreadable(workload: &str, why: &str) -> Vec<Check> {
     vec![Check::unknown(format!("{workload}.history"), why)]
 }
 
-/// A violation that operations show, at the time of the last of them.
+/// Builds a violation from these operations, timed at the latest of them.
 #[must_use]
 pub fn violation(what: String, ops: &[&Op<'_>]) -> Violation {
     let ends: Vec<&crate::Event> = ops.iter().map(|op| op.end.unwrap_or(op.invoke)).collect();
@@ -383,7 +380,7 @@ pub fn violation(what: String, ops: &[&Op<'_>]) -> Violation {
     }
 }
 
-/// The middle one of some times, or half way between the two in the middle; 0 of none.
+/// Returns the median of `times` (the midpoint of the middle two for an even count), or 0 if empty.
 #[must_use]
 pub fn median(mut times: Vec<u64>) -> u64 {
     times.sort_unstable();
@@ -392,7 +389,7 @@ pub fn median(mut times: Vec<u64>) -> u64 {
     u64::midpoint(lower, upper)
 }
 
-/// Seconds, for people.
+/// Formats nanoseconds as seconds for display.
 #[must_use]
 pub fn seconds(nanoseconds: u64) -> String {
     let ms = nanoseconds / MS;
@@ -418,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_median_of_an_even_number_lies_between_two() {
+    fn median_of_even_count_is_midpoint() {
         assert_eq!(median(vec![9, 1, 5]), 5);
         assert_eq!(median(vec![9, 1, 5, 7]), 6);
         assert_eq!(median(vec![4]), 4);
@@ -426,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_the_same_however_they_were_told() {
+    fn compact_and_full_histories_yield_same_rows() {
         let row =
             |index: u64| json!({"index": index, "ordinal": 0, "at_ms": 1, "action": "x", "subject": "y"});
         let read = |mut recorder: crate::Recorder| {
@@ -452,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_read_from_the_history() {
+    fn fault_windows_are_read_from_history() {
         let mut recorder = crate::Recorder::default();
         let process = recorder.process();
         for (time, node) in [(1, "r1"), (2, "r2"), (3, "r3")] {
@@ -506,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn time_lost_to_faults_does_not_count() {
+    fn deadlines_exclude_time_lost_to_faults() {
         let setting = with(&[(100, 150), (155, 200), (400, 410)]);
         assert_eq!(setting.disturbed(), [(100 * MS, 210 * MS), (400 * MS, 420 * MS)]);
         for (from, bound, due) in [

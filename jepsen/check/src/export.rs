@@ -1,6 +1,6 @@
-//! What a run leaves behind for others to read: Jepsen's EDN for knossos and elle, JSON, JUnit, and a page for people.
+//! Exports a run's history and verdict: EDN for knossos and elle, JSON, JUnit, and an HTML timeline.
 //!
-//! Invariants: every file is written whole or not at all, under its own name; nothing here judges.
+//! Each file is written atomically. This module runs no checks.
 
 pub mod edn;
 pub mod html;
@@ -17,17 +17,17 @@ use serde_json::{Value, json};
 use crate::history::{History, Kind};
 use crate::verdict::Verdict;
 
-/// What a run is called, for the heads of files.
+/// Identifies a run in the headers of exported files.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Title {
-    /// `lease`.
+    /// The workload's name, such as `lease`.
     pub workload: String,
-    /// `partition,kill`.
+    /// The nemeses, such as `partition,kill`.
     pub nemesis: String,
-    /// What its chances were drawn from.
+    /// The random seed.
     pub seed: u64,
-    /// The command that runs it again.
+    /// The command that repeats the run.
     pub replay: String,
 }
 
@@ -35,19 +35,18 @@ pub struct Title {
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {source}", path.display())]
 pub struct Error {
-    /// The file.
+    /// The file that could not be written.
     pub path: PathBuf,
-    /// Why.
+    /// The underlying I/O error.
     #[source]
     pub source: io::Error,
 }
 
-/// Writes everything that is made from a history and its verdict into a folder: `history.edn`,
-/// `independent/KEY/history.edn`, `results.edn`, `results.json`, `junit.xml`, `timeline.html`. `results` is what the
-/// results say: those of [`results`], or more.
+/// Writes all exports into a directory: `history.edn`, `independent/KEY/history.edn`, `results.edn`, `results.json`,
+/// `junit.xml` and `timeline.html`. `results` is the output of [`results`], possibly with extra fields.
 ///
 /// # Errors
-/// The first file that cannot be written.
+/// Stops at the first file that cannot be written.
 pub fn write_all(
     folder: &Path,
     title: &Title,
@@ -78,7 +77,7 @@ pub fn write_all(
     })
 }
 
-/// Writes beside the file and moves it there, so that nobody reads half of it.
+/// Writes a temporary file and renames it, so that readers never see a partial file.
 fn put(path: &Path, write: &dyn Fn(&mut dyn Write) -> io::Result<()>) -> Result<(), Error> {
     let beside = path.with_extension("part");
     let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| {

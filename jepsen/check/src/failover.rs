@@ -1,27 +1,24 @@
-//! The workload `failover`: changes at a fixed rate, whoever answers them and however slowly, and how long none
-//! succeeds.
+//! Checker for the `failover` workload: clients write at a fixed rate, and the checker measures gaps in availability.
 //!
 //! | `f` | call | answer (`ok`) |
 //! |---|---|---|
 //! | `pulse` | `{"number"}` | the same |
 //!
-//! A pulse is one try at one replica, sent when it is due, also when earlier ones have no answer yet. The nemesis's
-//! events say what was broken when (see [`crate::history`]), and `phase` with `{"phase": "before" | "faults" |
-//! "after" | "final"}` when clients had quiet. A *gap* is the time from one pulse that succeeded to the next one
-//! that did; the gap of a fault is the longest from its begin to three seconds after its end, or to the begin of
-//! the next one.
+//! A pulse is a single write attempt at one replica, sent on schedule even if earlier pulses are still pending. Nemesis
+//! events record the faults (see [`crate::history`]) and the phases: `{"phase": "before" | "faults" | "after" |
+//! "final"}`. A *gap* is the time between two consecutive successful pulses. A fault's gap is the longest gap from its
+//! start until three seconds after its end, or until the next fault starts.
 //!
-//! Conditions. A fault that leaves a majority of the replicas untouched (of those named in [`BOUNDED`]; faults less
-//! than a second apart count together) is bounded while it lasts; any other one from its end on.
-//! - `failover.leader-faults`: the gap of a fault that strikes who leads is at most the bound `failover_leader_ms`.
-//! - `failover.follower-faults`: of one that does not, at most `failover_follower_ms`.
-//! - `failover.heals`: from the end of any other fault a pulse succeeds within `failover_heal_ms`.
-//! - `failover.resumes`: after the last fault, when [`SETTLE_MS`] have passed or half of the quiet, pulses succeed
-//!   at 90 % or more of the rate before the first.
+//! A fault in [`BOUNDED`] that leaves a majority untouched must meet its bound while it is active. Faults less than a
+//! second apart count together. Any other fault is measured from its end.
+//! - `failover.leader-faults`: the gap of a fault that hits the leader is at most the bound `failover_leader_ms`.
+//! - `failover.follower-faults`: the gap of a fault that hits only followers is at most `failover_follower_ms`.
+//! - `failover.heals`: after any other fault ends, a pulse succeeds within `failover_heal_ms`.
+//! - `failover.resumes`: after the last fault, once [`SETTLE_MS`] or half of the quiet phase has passed, the success
+//!   rate is at least 90 % of the rate before the first fault.
 //!
-//! Times mean something only on a machine that had time: where the bound `late_ms` (by how much the harness itself
-//! was late) says that it had not, what is too slow is *unknown*, not wrong. The death of a worker or of an agent
-//! is judged by [`crate::lease`] and [`crate::dispatch`].
+//! If `late_ms` (the harness's own scheduling delay) shows that the machine was overloaded, a missed bound gives
+//! *unknown* instead of a violation. [`crate::lease`] and [`crate::dispatch`] check the loss of a worker or an agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,21 +31,21 @@ use crate::verdict::{Check, Violation};
 #[cfg(test)]
 mod tests;
 
-/// What the operations of this workload are called.
+/// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["pulse"];
 
-/// Three times the longest wait for an election.
+/// Default gap limit for a leader fault: three times the longest election timeout.
 pub const LEADER_MS: f64 = 3.0 * 850.0;
-/// A heartbeat, and what an answer takes.
+/// Default gap limit for a follower fault: one heartbeat plus the response time.
 pub const FOLLOWER_MS: f64 = 500.0;
-/// For processes to start and an election.
+/// Default time allowed for processes to restart and elect a leader.
 pub const HEAL_MS: f64 = 10_000.0;
-/// For the rate to be what it was.
+/// Time allowed for the success rate to recover.
 pub const SETTLE_MS: u64 = 10_000;
-/// A harness that is later than this runs on a starved machine.
+/// A scheduling delay above this means that the machine is overloaded.
 pub const STARVED_MS: f64 = 200.0;
 
-/// Faults that leave a majority at work when they strike a minority: names, or how they begin.
+/// Name prefixes of the faults that leave a majority working when they hit a minority.
 pub const BOUNDED: &[&str] = &[
     "kill",
     "pause",
@@ -60,26 +57,26 @@ pub const BOUNDED: &[&str] = &[
 ];
 
 const MS: u64 = 1_000_000;
-/// What a fault did may show a little after it ended.
+/// How long after its end a fault can still cause a gap.
 const AFTER: u64 = 3_000 * MS;
-/// Until this has passed after a fault, what it struck may not be what it was.
+/// How long after a fault its targets may still be recovering.
 const WELL: u64 = 1_000 * MS;
-/// Pulses that must be there to speak of a rate.
+/// Minimum number of pulses needed to compute a rate.
 const FEW: usize = 20;
 
-/// A fault.
+/// A fault with its time interval and target replicas.
 #[derive(Debug)]
 struct Fault {
     name: String,
     from: u64,
     to: u64,
     targets: BTreeSet<String>,
-    /// Who led when it began.
+    /// The leader when the fault started.
     leader: Option<String>,
     events: Vec<u64>,
 }
 
-/// What can be asked of a cluster during a fault.
+/// The kind of fault, which selects the gap limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     Leader,
@@ -87,7 +84,7 @@ enum Class {
     Other,
 }
 
-/// Judges a history.
+/// Runs the `failover` checks on a history.
 #[must_use]
 pub fn check(history: &History, context: &Context) -> Vec<Check> {
     let pulses = pulses(history);
@@ -123,7 +120,7 @@ pub fn check(history: &History, context: &Context) -> Vec<Check> {
     checks
 }
 
-/// When pulses succeeded.
+/// Returns the completion times of the successful pulses, sorted.
 fn pulses(history: &History) -> Vec<u64> {
     let ops = history.ops().into_iter();
     let mut ends: Vec<u64> = ops
@@ -138,7 +135,7 @@ fn word<'a>(event: &'a Event, name: &str) -> &'a str {
     event.value.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Faults that were begun and ended.
+/// Returns the faults that have both a start and a stop event.
 fn faults(history: &History) -> Vec<Fault> {
     let mut open: BTreeMap<(String, u64), Fault> = BTreeMap::new();
     let mut done = Vec::new();
@@ -178,7 +175,7 @@ fn faults(history: &History) -> Vec<Fault> {
     done
 }
 
-/// What can be asked while a fault lasts, with all that lasts at the same time.
+/// Classifies a fault together with all faults that overlap it.
 fn class_of(fault: &Fault, all: &[Fault], replicas: usize) -> Class {
     let together = all
         .iter()
@@ -205,7 +202,7 @@ fn class_of(fault: &Fault, all: &[Fault], replicas: usize) -> Class {
     }
 }
 
-/// The longest time without a pulse within one span, in milliseconds, and when it began.
+/// Returns the length in milliseconds and the start time of the longest gap between `from` and `to`.
 fn gap(pulses: &[u64], from: u64, to: u64) -> (u64, u64) {
     let overlapping = pulses.windows(2).filter(|pair| pair[1] > from && pair[0] < to);
     let longest = overlapping
@@ -231,13 +228,13 @@ fn bounded(
         .filter(|fault| class_of(fault, faults, replicas) == class)
     {
         let (length, since) = if class == Class::Other {
-            // As long as another one lasts nothing is promised.
+            // No bound applies while another fault is still active.
             let ends = faults
                 .iter()
                 .filter(|other| other.from <= fault.to + WELL && other.to > fault.to);
             let ended = ends.map(|other| other.to).max().unwrap_or(fault.to);
             let next = pulses.iter().find(|pulse| **pulse >= ended);
-            // One that nothing follows came too near to the end of the load to say.
+            // If no pulse follows, the fault was too close to the end of the load to measure.
             (next.map_or(0, |next| (next - ended) / MS), ended)
         } else {
             let later = faults.iter().map(|other| other.from);
@@ -267,7 +264,7 @@ fn bounded(
         .fact("bound_ms", bound)
 }
 
-/// Violations of time count on a machine that had time.
+/// Reports timing violations, or *unknown* if the machine was overloaded.
 fn timely(name: &str, violations: Vec<Violation>, context: &Context) -> Check {
     let late = context.bound_or("late_ms", 0.0);
     match violations.first() {

@@ -1,23 +1,22 @@
-//! Histories: what clients asked and what they heard, in the order in which that happened.
+//! A [`History`] is the ordered record of the clients' requests and responses. A [`Recorder`] writes it.
 //!
-//! The format is Jepsen's: a flat list of events, two for each operation, `invoke` and one of `ok`, `fail`, `info`.
-//! `fail` means that the operation certainly had no effect, `info` that nobody knows. A process has one operation at a
-//! time; after an `info` it is never used again, so that whatever is still under way overlaps everything later.
+//! The format is Jepsen's: a flat list with two events per operation, `invoke` and then `ok`, `fail` or `info`. `fail`
+//! means that the operation certainly had no effect, and `info` that its outcome is unknown. A process runs one
+//! operation at a time and is never reused after an `info`, so that operation overlaps all later ones.
 //!
-//! What came before what is told by `index`, never by `time`: a recorder writes `invoke` before it sends and the end
-//! after it heard, so that an end with a lower index than an invocation really came before it, also when the clock has
-//! only a coarse tick.
+//! Order is defined by `index`, never by `time`. The recorder writes `invoke` before sending and the completion after
+//! receiving, so a completion with a lower index than an invocation really preceded it, even with a coarse clock.
 //!
 //! Events of the process `nemesis`, all `info`:
 //!
 //! | `f` | `value` |
 //! |---|---|
 //! | a fault's name: `kill`, `partition:leader` | `{"id": 3, "phase": "start" or "stop", "targets": ["r1"], ...}` |
-//! | `leader` | `{"replica": "r2", "term": 7}`: it was first seen to lead |
-//! | `phase` | `{"phase": "before"}`: what the run does from here on |
-//! | `healed` | `{}`: the last fault has ended and all replicas are up; what must follow is timed from here |
+//! | `leader` | `{"replica": "r2", "term": 7}`: the replica was first seen as leader |
+//! | `phase` | `{"phase": "before"}`: the run enters this phase |
+//! | `healed` | `{}`: the last fault has ended and all replicas are up; recovery deadlines start here |
 //!
-//! Any other one is a single moment, such as `ended` of a process.
+//! Any other nemesis event marks an instant, such as `ended` when a process exits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,114 +26,114 @@ use serde_json::Value;
 
 use crate::journal::{self, again::Shown};
 
-/// What an event says.
+/// The type of an event: an invocation, or one of three outcomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     /// The operation was sent.
     Invoke,
-    /// It took effect.
+    /// The operation took effect.
     Ok,
-    /// It had no effect and never will.
+    /// The operation had no effect and never will.
     Fail,
-    /// Nobody knows. Of the nemesis: something that it did.
+    /// The outcome is unknown. Also used for all nemesis events.
     Info,
 }
 
-/// Who does it.
+/// The source of an event: a client or the nemesis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Process {
     /// A client; never used again after an `info`.
     Client(u64),
-    /// The one that causes faults. Its events are all `info`.
+    /// The fault injector. Its events are all `info`.
     Nemesis(Nemesis),
 }
 
-/// The word `nemesis`.
+/// Serialises as the string `nemesis`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Nemesis {
-    /// Its only value.
+    /// The only value.
     Nemesis,
 }
 
 /// One line of `history.jsonl`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Its place in the history.
+    /// The event's position in the history.
     pub index: u64,
     /// Nanoseconds since the run began, on one monotonic clock for the whole run; virtual in a simulation.
     pub time: u64,
-    /// What it says.
+    /// The invocation or the outcome.
     #[serde(rename = "type")]
     pub kind: Kind,
-    /// Who.
+    /// The client or nemesis that produced the event.
     pub process: Process,
-    /// The operation; the workload's module lists them.
+    /// The operation's name. Each workload's module lists its operations.
     pub f: String,
-    /// Its arguments, and in the completion its answer.
+    /// The operation's arguments and, in a completion, its response.
     pub value: Value,
-    /// Name of the replica that was asked: `r2`.
+    /// Name of the replica that received the request, such as `r2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The log index that the answer reflects: of a change, that of its entry.
+    /// The log index that the response reflects. For a write, the index of its log entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rev: Option<u64>,
     /// The request id, which the journal has too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
-    /// Why it failed or is unknown.
+    /// Why the operation failed or has an unknown outcome.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// An operation: a call, and what became of it.
+/// An operation: an invocation and its completion.
 #[derive(Clone, Copy, Debug)]
 pub struct Op<'a> {
-    /// The call.
+    /// The invocation event.
     pub invoke: &'a Event,
-    /// How it ended; `None` when the history ends before it does, which is as good as `info`.
+    /// The completion event. `None` if the history ends first, which is equivalent to `info`.
     pub end: Option<&'a Event>,
 }
 
 /// A whole history.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
-    /// In the order in which they happened.
+    /// The events, in the order in which they happened.
     pub events: Vec<Event>,
 }
 
-/// A call that has not ended yet.
+/// An operation that was invoked and has not completed yet.
 #[derive(Debug)]
 #[must_use = "an operation that is not completed counts as unknown"]
 pub struct Pending {
-    /// Its process.
+    /// The client process that invoked the operation.
     pub process: u64,
     f: String,
     node: Option<String>,
     request: Option<String>,
 }
 
-/// What a completion says besides its kind.
+/// The contents of a completion event, other than its [`Kind`].
 #[derive(Clone, Debug, Default)]
 pub struct Answer {
-    /// Arguments and answer.
+    /// The arguments and the response.
     pub value: Value,
     /// See [`Event::rev`].
     pub rev: Option<u64>,
     /// See [`Event::error`].
     pub error: Option<String>,
-    /// The replica that answered in the end, when it is another.
+    /// The replica that finally responded, if it differs from the one first asked.
     pub node: Option<String>,
 }
 
-/// Writes a history down while it happens. The caller brings the clock, so that a simulation can bring its own.
+/// Records a history as it happens. The caller passes in the time, so the simulator can use virtual time.
 #[derive(Debug, Default)]
 pub struct Recorder {
     history: History,
     next_process: u64,
-    /// Of a sparing one.
+    /// Locations of the journal rows recorded so far. Set only by [`Recorder::sparing`].
     shown: Option<Shown>,
 }
 
@@ -145,7 +144,7 @@ impl<'a> Op<'a> {
         self.end.map_or(Kind::Info, |end| end.kind)
     }
 
-    /// The answer's value, or the call's when there is none.
+    /// The response's value, or the call's value if there is no response.
     #[must_use]
     pub fn value(&self) -> &'a Value {
         self.end.map_or(&self.invoke.value, |end| &end.value)
@@ -157,25 +156,25 @@ impl<'a> Op<'a> {
         self.end.and_then(|end| end.rev)
     }
 
-    /// Index of its call.
+    /// Index of the invocation event.
     #[must_use]
     pub fn start(&self) -> u64 {
         self.invoke.index
     }
 
-    /// Index of its end; `None` when nobody knows that it ended.
+    /// Index of the completion event; `None` if the outcome is unknown.
     #[must_use]
     pub fn stop(&self) -> Option<u64> {
         self.end.filter(|end| end.kind != Kind::Info).map(|end| end.index)
     }
 
-    /// Whether it took effect for certain.
+    /// Whether the operation certainly took effect.
     #[must_use]
     pub fn is_ok(&self) -> bool {
         self.kind() == Kind::Ok
     }
 
-    /// Indexes of its events.
+    /// Indexes of the operation's events.
     #[must_use]
     pub fn events(&self) -> Vec<u64> {
         std::iter::once(self.invoke.index)
@@ -183,14 +182,14 @@ impl<'a> Op<'a> {
             .collect()
     }
 
-    /// A field of the answer's value, or else of the call's.
+    /// Returns a field of the response, falling back to the call.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&'a Value> {
         let found = self.end.and_then(|end| end.value.get(name));
         found.or_else(|| self.invoke.value.get(name))
     }
 
-    /// When it returned; `None` when nobody knows that it did.
+    /// The time at which the operation returned; `None` if the outcome is unknown.
     #[must_use]
     pub fn returned(&self) -> Option<u64> {
         self.end.filter(|end| end.kind != Kind::Info).map(|end| end.time)
@@ -220,7 +219,7 @@ impl History {
         ops
     }
 
-    /// When the last fault had ended, in nanoseconds; `None` when the run did not say.
+    /// The time of the last `healed` event, in nanoseconds; `None` if there is none.
     #[must_use]
     pub fn healed(&self) -> Option<u64> {
         self.faults()
@@ -229,8 +228,8 @@ impl History {
             .last()
     }
 
-    /// Where the history breaks its own rules, at most a hundred places. Such a history is the harness's failure, and
-    /// no verdict can be built on it.
+    /// Returns up to about 100 places where the history is malformed. A malformed history is a harness failure and gets
+    /// no verdict.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let mut rules = Rules::default();
@@ -243,7 +242,7 @@ impl History {
         rules.problems
     }
 
-    /// What the nemesis did.
+    /// Returns the nemesis events.
     pub fn faults(&self) -> impl Iterator<Item = &Event> {
         self.events
             .iter()
@@ -251,15 +250,15 @@ impl History {
     }
 }
 
-/// How many problems of one history are told: the first ones say what is wrong with the recorder.
+/// Limit on reported problems. The first few are enough to debug the recorder.
 const MAX_PROBLEMS: usize = 100;
 
-/// A place where a history breaks its own rules.
+/// A place where a history is malformed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// Position in the history, from 0.
     pub at: u64,
-    /// Which rule, and how.
+    /// A description of the broken rule.
     pub what: String,
 }
 
@@ -269,7 +268,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// What the rules of a history need to remember of its beginning.
+/// The state needed to validate a history event by event.
 #[derive(Default)]
 struct Rules<'a> {
     time: u64,
@@ -335,8 +334,7 @@ impl<'a> Rules<'a> {
 }
 
 impl Recorder {
-    /// One for long runs: rows of the journal that its history has already are told by where they stand there, as
-    /// [`crate::journal`] says.
+    /// Creates a recorder for long runs, which replaces repeated journal rows with references (see [`crate::journal`]).
     #[must_use]
     pub fn sparing() -> Recorder {
         Recorder {
@@ -345,13 +343,13 @@ impl Recorder {
         }
     }
 
-    /// A process that was never used.
+    /// Allocates a new process number.
     pub fn process(&mut self) -> u64 {
         self.next_process += 1;
         self.next_process
     }
 
-    /// A call goes out.
+    /// Records an invocation.
     pub fn invoke(
         &mut self,
         time: u64,
@@ -375,7 +373,7 @@ impl Recorder {
         pending
     }
 
-    /// It has ended.
+    /// Records the completion of a pending operation.
     pub fn complete(&mut self, time: u64, pending: &Pending, kind: Kind, mut answer: Answer) {
         if let Some(shown) = self.shown.as_mut().filter(|_| journal::shows_rows(&pending.f)) {
             shown.shorten(&self.history.events, &mut answer.value);
@@ -383,7 +381,7 @@ impl Recorder {
         self.push(time, kind, pending, answer);
     }
 
-    /// The nemesis did something.
+    /// Records a nemesis event.
     pub fn fault(&mut self, time: u64, f: &str, value: Value) {
         let index = self.history.events.len() as u64;
         self.history.events.push(Event {
@@ -416,13 +414,13 @@ impl Recorder {
         });
     }
 
-    /// What was written down so far.
+    /// Returns the history recorded so far.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// What was written down.
+    /// Consumes the recorder and returns its history.
     #[must_use]
     pub fn into_history(self) -> History {
         self.history

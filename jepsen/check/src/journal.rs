@@ -1,7 +1,6 @@
-//! The workload `journal`: readers fetch the hash-chained journal from every replica, all the time, and keep what they
-//! saw.
+//! Checker for the `journal` workload: clients continuously read the hash-chained journal from every replica.
 //!
-//! Operations. A CURSOR is `[index, ordinal]`: the log index of an entry, and a place within it from 0.
+//! A CURSOR is `[index, ordinal]`: the index of a log entry, and a row's position within the entry, from 0.
 //!
 //! | `f` | call | answer (`ok`) |
 //! |---|---|---|
@@ -10,29 +9,28 @@
 //! | `head` | `{}` | `{"rows": COUNT, "first": CURSOR, "last": CURSOR, "head": HEX, "intact": BOOL}` |
 //!
 //! A ROW is `{"index", "ordinal", "at_ms", "actor", "action", "subject", "request", "detail": {NAME: TEXT}, "prev":
-//! HEX, "hash": HEX}`. `after: null` starts at the first row that is held; `end` says that no row follows on that
-//! replica now; `gap`, a CURSOR, that the rows before it were trimmed.
-//! `rev` is the index that the answer reflects, `node` the replica.
-//! In the place of rows that an earlier event shows, equal in every field, may stand where they are: `{"event": INDEX,
-//! "from": PLACE IN ITS ROWS, "count": HOW MANY}`.
+//! HEX, "hash": HEX}`. `after: null` starts at the oldest retained row. `end` means that the replica has no later row
+//! yet. `gap` is a CURSOR before which rows were trimmed. `rev` is the index that the response reflects, and `node` is
+//! the replica. Rows identical to those of an earlier event may be replaced by a reference: `{"event": INDEX, "from":
+//! POSITION IN ITS ROWS, "count": NUMBER OF ROWS}`.
 //!
-//! Conditions:
-//! - `journal.gapless`: in each answer rows follow each other and what was asked for: indexes rise, ordinals count
-//!   from 0.
-//! - `journal.chain`: each row's hash is that of its contents, and its `prev` the hash of the row before it; the first
-//!   row ever has the zero hash before it.
-//! - `journal.one-history`: at one cursor there is one row, in all answers of all replicas at all times, and between
-//!   two rows that follow each other in one answer no other answer has a third.
-//! - `journal.heads`: each head is the hash of the row at its cursor, counts the rows before it, and is intact.
-//! - `journal.mutations`: an acknowledged change has exactly one entry, at the index that was told (at or before it
-//!   when the answer is a `"duplicate"`, none when it says `"quiet": true`); a failed one has none, one of unknown
-//!   outcome none or one. No actor of [`Facts::actors`] has an entry that nobody asked for. Which changes are meant:
-//!   those with a request id, named in [`Facts::journaled`] or [`JOURNALED`].
-//! - `journal.state`: what was read of a register at a revision is the version that the last row about it at or before
-//!   that revision tells. With [`Facts::registers`] only.
-//! - `journal.converged`: at the end each replica of [`Facts::replicas`] has every entry that was acknowledged.
+//! Checks:
+//! - `journal.gapless`: the rows of each response follow the requested cursor and each other: indexes rise, and
+//!   ordinals count from 0.
+//! - `journal.chain`: each row's hash matches its contents, and its `prev` is the previous row's hash. The very first
+//!   row has a zero `prev`.
+//! - `journal.one-history`: all responses of all replicas agree on the row at each cursor. No response has a row
+//!   between two rows that are adjacent in another response.
+//! - `journal.heads`: each head has the hash of the row at its cursor and the right row count, and is intact.
+//! - `journal.mutations`: an acknowledged write has exactly one entry, at the reported index (at or before it for a
+//!   `"duplicate"` response; none for `"quiet": true`). A failed write has none, and a write with an unknown outcome at
+//!   most one. No actor in [`Facts::actors`] has an entry without a request. This covers operations with a request id
+//!   that are named in [`Facts::journaled`] or [`JOURNALED`].
+//! - `journal.state`: a register read at a revision returns the version in the register's last row at or before that
+//!   revision. Runs only with [`Facts::registers`].
+//! - `journal.converged`: at the end, each replica in [`Facts::replicas`] has every acknowledged entry.
 //!
-//! A journal that passes is [`Canonical`], and tells what became of requests whose outcome nobody knew.
+//! A journal that passes becomes [`Canonical`], and is used to resolve requests with unknown outcomes.
 //!
 //! [`Facts::actors`]: crate::context::Facts::actors
 //! [`Facts::journaled`]: crate::context::Facts::journaled
@@ -54,18 +52,18 @@ use crate::verdict::Check;
 pub use book::{Book, Cursor, Row, Seen};
 pub(crate) use book::{cursor_of, node, show};
 
-/// What the operations of this workload are called.
+/// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["tail", "rows", "head"];
 
-/// The changes that leave an entry unless the run says otherwise.
+/// The operations that write a journal entry by default.
 pub const JOURNALED: &[&str] = &["write", "cas", "delete", "append"];
 
-/// Whether the answers of an operation have rows.
+/// Whether responses to the operation `f` contain journal rows.
 pub(crate) fn shows_rows(f: &str) -> bool {
     matches!(f, "tail" | "rows")
 }
 
-/// Judges a history.
+/// Runs the `journal` checks on a history.
 #[must_use]
 pub fn check(history: &History, context: &Context) -> Vec<Check> {
     match Book::read(history) {
@@ -74,7 +72,7 @@ pub fn check(history: &History, context: &Context) -> Vec<Check> {
     }
 }
 
-/// Judges a history whose journal was read before.
+/// Runs the `journal` checks with a [`Book`] that was already built from the history.
 #[must_use]
 pub fn judge(history: &History, context: &Context, book: &Book<'_>) -> Vec<Check> {
     let ops = history.ops();
@@ -87,7 +85,7 @@ pub fn judge(history: &History, context: &Context, book: &Book<'_>) -> Vec<Check
     checks
 }
 
-/// The journal that the cluster ended with, if its own checks hold: what was read of it is gapless, chained and one.
+/// Returns the cluster's final journal if the rows read have no gaps, a valid hash chain and no forks.
 #[must_use]
 pub fn canonical(history: &History, context: &Context) -> Option<Canonical> {
     let book = Book::read(history).ok()?;

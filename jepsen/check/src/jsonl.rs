@@ -1,7 +1,7 @@
-//! `history.jsonl`: one event a line, as it is stored and read again.
+//! Reads and writes `history.jsonl`, which has one event per line.
 //!
-//! Invariants: what is written is read back equal; a file that is damaged, cut off or too large is an error that names
-//! the line, never a shorter history, because a verdict on half of a history is no verdict.
+//! A history round-trips unchanged. A damaged, truncated or oversized file gives an error that names the line. It never
+//! gives a shorter history, because a verdict on a partial history would be meaningless.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
@@ -9,21 +9,21 @@ use std::path::Path;
 
 use crate::history::{Event, History};
 
-/// Longest line. An operation with more to say is split by its workload; the longest seen are pages of a journal.
+/// Maximum line length in bytes. Workloads split larger operations; journal pages are the longest lines.
 pub const MAX_LINE: usize = 1 << 20;
 
-/// Most events: some hours of the fastest run, and what fits into the memory of a small machine.
+/// Maximum number of events: a few hours of the fastest run, which still fits in a small machine's memory.
 pub const MAX_EVENTS: usize = 5_000_000;
 
 /// Why a history cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file system says no.
+    /// An I/O error.
     #[error("{name}: {source}")]
     Io {
         /// The file.
         name: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
@@ -32,7 +32,7 @@ pub enum Error {
     Line {
         /// The file.
         name: String,
-        /// From 1.
+        /// The line number, from 1.
         line: usize,
         /// What is wrong, and what to do.
         cause: String,
@@ -40,10 +40,10 @@ pub enum Error {
 }
 
 impl History {
-    /// Reads a history. `name` is what errors call it.
+    /// Reads a history. `name` identifies the source in error messages.
     ///
     /// # Errors
-    /// [`Error`]: it cannot be read, a line is not an event, or it is too large.
+    /// Reading fails, a line is not an event, or the history is too large.
     pub fn read(name: &str, mut from: impl BufRead) -> Result<Self, Error> {
         let mut history = History::default();
         let mut line = Vec::new();
@@ -83,10 +83,10 @@ impl History {
         Ok(history)
     }
 
-    /// Writes a history.
+    /// Writes the history.
     ///
     /// # Errors
-    /// Those of the writer, and an event whose line would be longer than [`MAX_LINE`].
+    /// Writing fails, or an event's line would be longer than [`MAX_LINE`].
     pub fn write(&self, mut to: impl Write) -> io::Result<()> {
         self.events
             .iter()
@@ -123,10 +123,10 @@ impl History {
     }
 }
 
-/// Writes one line, for those who write a history while it happens.
+/// Appends one event, for callers that stream a history to disk.
 ///
 /// # Errors
-/// Those of the writer, and an event whose line would be longer than [`MAX_LINE`].
+/// Writing fails, or the line would be longer than [`MAX_LINE`].
 pub fn write_event(to: &mut impl Write, event: &Event) -> io::Result<()> {
     let mut line = serde_json::to_vec(event)?;
     line.push(b'\n');

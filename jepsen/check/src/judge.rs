@@ -1,10 +1,9 @@
-//! From a history to its verdict: which checkers look at what.
+//! Selects the checkers for a history and combines their results into a verdict; see [`judge`].
 //!
-//! The checker of the workload that ran always has its say; those of other workloads join in when the history has
-//! operations of theirs, so that `mix` is judged by all, and a run of leases whose journal was read by that of the
-//! journal.
+//! The checker of the named workload always runs. Other checkers run if the history contains their operations. So `mix`
+//! is checked by all of them, and a `lease` run that read the journal also gets the journal checks.
 //!
-//! Invariants: a history that breaks its own rules gets no verdict at all; a workload that did nothing is *unknown*.
+//! A malformed history gets no verdict. A workload that did nothing gets *unknown*.
 
 use crate::context::{Context, Facts};
 use crate::history::{History, Problem, Process};
@@ -15,13 +14,13 @@ use crate::{dispatch, failover, journal, lease, membership, pairing, recover, re
 /// Why a history has no verdict: that is a failure of the harness.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoVerdict {
-    /// The history breaks its own rules.
+    /// The history is malformed.
     #[error("the history breaks its own rules in {} places; first: {}", .0.len(), .0[0])]
     Broken(Vec<Problem>),
-    /// Nobody knows how to judge this workload.
+    /// No checker exists for this workload.
     #[error("there is no workload {name:?}; there are {}", names().join(", "))]
     NoWorkload {
-        /// What it was called.
+        /// The requested workload name.
         name: String,
     },
 }
@@ -29,7 +28,7 @@ pub enum NoVerdict {
 /// A workload's checker.
 struct Module {
     name: &'static str,
-    /// Operations by which it knows that there is something to judge.
+    /// The checker runs if the history contains one of these operations.
     functions: &'static [&'static str],
     check: fn(&History, &Context) -> Vec<Check>,
 }
@@ -89,7 +88,7 @@ const MODULES: &[Module] = &[
     },
 ];
 
-/// The workloads that can be judged.
+/// Returns the names of the workloads that can be checked.
 #[must_use]
 pub fn names() -> Vec<&'static str> {
     MODULES
@@ -99,10 +98,10 @@ pub fn names() -> Vec<&'static str> {
         .collect()
 }
 
-/// Judges the history of a workload.
+/// Checks the history of a workload and returns the verdict.
 ///
 /// # Errors
-/// [`NoVerdict`]: the history is not one, or the workload is not known.
+/// [`NoVerdict`]: the history is malformed, or the workload is unknown.
 pub fn judge(workload: &str, history: &History, facts: &Facts) -> Result<Verdict, NoVerdict> {
     if !names().contains(&workload) {
         return Err(NoVerdict::NoWorkload {
@@ -140,7 +139,7 @@ pub fn judge(workload: &str, history: &History, facts: &Facts) -> Result<Verdict
     Ok(with_journal(verdict, context.canonical.as_ref()))
 }
 
-/// Says how far the journal could tell what became of unknown outcomes.
+/// Notes in the verdict how far the journal could resolve unknown outcomes.
 fn with_journal(mut verdict: Verdict, canonical: Option<&Canonical>) -> Verdict {
     let told = canonical.map_or(
         "nothing",

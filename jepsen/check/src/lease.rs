@@ -1,42 +1,40 @@
-//! `lease`: workers hold leases of slots for runs; whatever fails, one place is held by one of them at a time.
+//! Checker for the `lease` workload: under any fault, each run and each slot has at most one holder at a time.
 //!
-//! A lease binds two **places**: a run, and a slot of a worker (`"DEVICE/N"`). Its **fence** is its token.
+//! A lease holds two **places**: a run, and a worker's slot (`"DEVICE/N"`). `fence` is its fencing token.
 //!
 //! # Operations
 //!
-//! Workers (the harness's own, and the simulation's), one process for each lease:
+//! Workers played by the harness or the simulator, with one process per lease:
 //!
-//! | `f` | call | answer |
+//! | `f` | call | response |
 //! |---|---|---|
-//! | `accept` | `{lease, run, slot, fence}`, when it is first said | `ok`: taken; `fail`: refused |
-//! | `renew` | `{lease, fence}` | `ok` adds `until`: the holder's own, conservative end, in nanoseconds of the run |
-//! | `finish` | `{lease, fence, outcome}`; outcome `succeeded`, `failed`, `refused`, `cancelled` | `ok`: taken |
-//! | `clean` | `{lease, fence}`: all of it is dead and removed | `ok`, `fail` |
-//! | `report` | `{device, held: [{lease, fence, state}]}`, when a session begins; `state` as reported | `ok` |
-//! | `stop` | `{lease, fence}`, `ok` at once: nothing of it runs from now on | |
-//! | `touch` | `{run, slot, fence}`: a write to the harness's fenced resource | `ok`: taken; `fail`: refused |
-//! | `held` | `{run, fence, from, to}`, and `slot` when known: read at the end from what a program left behind | `ok` |
+//! | `accept` | `{lease, run, slot, fence}`, when first sent | `ok`: accepted; `fail`: rejected |
+//! | `renew` | `{lease, fence}` | `ok` adds `until`: the holder's conservative expiry, in nanoseconds of the run |
+//! | `finish` | `{lease, fence, outcome}`; outcome `succeeded`, `failed`, `refused`, `cancelled` | `ok`: accepted |
+//! | `clean` | `{lease, fence}`: the lease's processes are dead and its resources removed | `ok`, `fail` |
+//! | `report` | `{device, held: [{lease, fence, state}]}`, when a session starts; `state` as reported | `ok` |
+//! | `stop` | `{lease, fence}`, `ok` at once: nothing runs under the lease from now on | |
+//! | `touch` | `{run, slot, fence}`: a write to the harness's fenced resource | `ok`: accepted; `fail`: rejected |
+//! | `held` | `{run, fence, from, to}`, and `slot` if known: read at the end from a program's records | `ok` |
 //!
-//! Operators: `start {run, effect, max_attempts}`, `cancel-run {run}`; at the end of each run that was started `run
-//! {run}`, whose `ok` adds `state` and `fence` and whose `fail` says that there is none; and `rows` (see
-//! [`crate::evidence`]). A message that is sent again under the same request id belongs to the operation that it
-//! repeats.
+//! Operators call `start {run, effect, max_attempts}`, `cancel-run {run}` and `rows` (see [`crate::evidence`]). At the
+//! end they call `run {run}` for each started run: `ok` adds `state` and `fence`, and `fail` means no such run. A retry
+//! with the same request id belongs to the original operation.
 //!
-//! # Conditions
+//! # Checks
 //!
-//! - `lease.tokens-rise`: fences rise strictly in the order of the grants, each lease has one, no two the same.
-//! - `lease.fenced-resource`: after a write with a higher fence returned, no lower one is taken for that place.
-//! - `lease.fenced-control`: after the server has taken a word under a higher fence, none under a lower one for that
-//!   place.
-//! - `lease.exclusive`: the times in which different holders of a place believe to hold it don't overlap: from the
-//!   first confirmed renewal to the holder's own stop or own end, whichever comes first; and of programs, what they
-//!   left.
-//! - `lease.not-early`: nobody is offered a place before the end that its holder was promised, unless the holder gave
-//!   it back or came back without it; and no row ends such a lease before.
-//! - `lease.grantable-again`: a lease whose end nobody confirmed frees its places within a bound after its deadline.
-//! - `lease.one-result`: a run ends once, and as the one `finish` said that was taken.
-//! - `lease.runs-end`: each run that was started is there and has come to an end; none that was refused is there, and
-//!   none that nobody asked for.
+//! - `lease.tokens-rise`: each lease has one fencing token, and tokens rise strictly in the order of granting.
+//! - `lease.fenced-resource`: once a write with a higher token has returned, the resource accepts no lower token for
+//!   that place.
+//! - `lease.fenced-control`: once the server has accepted a message with a higher token, it accepts no lower token for
+//!   that place.
+//! - `lease.exclusive`: two holders of a place never overlap. A holder's interval runs from its first confirmed renewal
+//!   until it stops or its own expiry passes. For programs, the recorded intervals count.
+//! - `lease.not-early`: a place is not offered again, and no journal row ends its lease, before the expiry promised to
+//!   the holder, unless the holder released the lease or reconnected without it.
+//! - `lease.grantable-again`: a lease that is never released frees its places within a bound after its deadline.
+//! - `lease.one-result`: a run finishes once, with the outcome of the one accepted `finish`.
+//! - `lease.runs-end`: each started run exists and has finished. No rejected or unrequested run exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,10 +46,10 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-/// States in which a run stays.
+/// The final states of a run.
 const ENDS: [&str; 6] = ["succeeded", "failed", "refused", "cancelled", "timed_out", "lost"];
 
-/// Judges a history.
+/// Runs the `lease` checks on a history.
 #[must_use]
 pub fn check(history: &History, setting: &Setting) -> Vec<Check> {
     let ops = history.ops();
@@ -61,35 +59,35 @@ pub fn check(history: &History, setting: &Setting) -> Vec<Check> {
     }
 }
 
-/// A place: what only one may hold.
+/// A resource that only one lease may hold at a time: a run or a slot.
 type Place = String;
 
-/// A word to the server under a fence, or a write.
+/// A message to the server, or a write to the fenced resource, that carries a fencing token.
 struct Word<'a> {
     op: Op<'a>,
     fence: u64,
     places: Vec<Place>,
-    /// When it, or what it repeats, was first said.
+    /// When the message was first sent. For a retry, the time of the original.
     said: u64,
 }
 
-/// What is known of a lease from its worker.
+/// A lease as its worker recorded it.
 #[derive(Default)]
 struct Lease<'a> {
     fence: u64,
     run: String,
     slot: String,
-    /// The first word of it: its acceptance.
+    /// The worker's `accept`, which is the lease's first operation.
     accept: Option<Op<'a>>,
     /// Renewals that were confirmed.
     renewed: Vec<(Op<'a>, u64)>,
-    /// Its holder has stopped.
+    /// When the holder stopped running under the lease.
     stopped: Option<u64>,
-    /// Its holder has said that it is over: by its cleanup, or by a report without it.
+    /// When the holder released the lease, by `clean` or by omitting it from a `report`.
     given_back: Option<u64>,
 }
 
-/// Everything that a history says of leases.
+/// The history's lease operations, grouped for checking.
 struct Account<'a> {
     ops: &'a [Op<'a>],
     leases: BTreeMap<String, Lease<'a>>,
@@ -97,11 +95,11 @@ struct Account<'a> {
     writes: Vec<Word<'a>>,
     held: Vec<Held<'a>>,
     rows: Option<Rows>,
-    /// Leases with more than one fence.
+    /// Violations for leases with more than one fencing token.
     fences: Vec<Violation>,
 }
 
-/// A time in which a place was held.
+/// An interval during which a lease held its places.
 struct Held<'a> {
     places: Vec<Place>,
     fence: u64,
@@ -140,7 +138,7 @@ impl<'a> Account<'a> {
         match op.invoke.f.as_str() {
             "accept" | "renew" | "finish" | "clean" | "stop" => self.of_lease(op, said)?,
             "report" => self.report(op)?,
-            // The simulation's word for it, before registers share its history.
+            // `write` with a fencing token is the simulator's name for `touch`.
             "touch" | "write" if !field(op, "fence").is_null() => {
                 let word = Word {
                     op: *op,
@@ -190,7 +188,7 @@ impl<'a> Account<'a> {
             "clean" => lease.given_back = Some(lease.given_back.unwrap_or(said).min(said)),
             _ => {}
         }
-        // Cleanups are taken of leases that are over.
+        // `clean` is excluded, because the server also accepts it for leases that have ended.
         if took && matches!(op.invoke.f.as_str(), "accept" | "renew" | "finish") {
             let places = lease.places();
             self.words.push(Word {
@@ -203,7 +201,7 @@ impl<'a> Account<'a> {
         Ok(())
     }
 
-    /// What a worker does not name when it comes back, it does not hold.
+    /// Marks as released every lease that a reconnecting worker omits from its report.
     fn report(&mut self, op: &Op<'a>) -> Result<(), String> {
         let device = format!("{}/", text(op, "device")?);
         let held = field(op, "held").as_array().ok_or("a report without a list")?;
@@ -295,7 +293,7 @@ impl<'a> Account<'a> {
         Check::of("lease.exclusive", found).fact("times_held", self.held.len())
     }
 
-    /// Offers of a place that came before its holder's time was over.
+    /// Checks that no place was offered again before its holder's lease expired.
     fn not_early(&self, setting: &Setting) -> Check {
         let mut by_place: BTreeMap<Place, Vec<&Lease<'_>>> = BTreeMap::new();
         for lease in self.leases.values() {
@@ -323,7 +321,7 @@ impl<'a> Account<'a> {
         Check::of("lease.not-early", found).fact("compared", compared)
     }
 
-    /// What only the server's rows can say.
+    /// Runs the checks that need the complete journal.
     fn by_rows(&self, setting: &Setting) -> Vec<Check> {
         let names = ["lease.grantable-again", "lease.one-result", "lease.runs-end"];
         let Some(rows) = self.rows.as_ref().filter(|rows| rows.whole) else {
@@ -346,18 +344,18 @@ impl<'a> Lease<'a> {
         vec![format!("run {}", self.run), format!("slot {}", self.slot)]
     }
 
-    /// The renewal that promised most, and what.
+    /// Returns the renewal with the latest expiry, and that expiry.
     fn promised(&self) -> Option<(Op<'a>, u64)> {
         self.renewed.iter().max_by_key(|(_, until)| *until).copied()
     }
 
-    /// Until when its places are its own: what was promised, if it did not give them back before.
+    /// Returns when the lease gives up its places: at the promised expiry, or earlier if released.
     fn due(&self) -> u64 {
         let promised = self.promised().map_or(0, |(_, until)| until);
         self.given_back.map_or(promised, |back| back.min(promised))
     }
 
-    /// An offer of its place to another before that.
+    /// Returns a violation if `offer` gave this lease's place to another lease before [`Lease::due`].
     fn offered_early(&self, place: &str, fence: u64, offer: &Op<'_>) -> Option<Violation> {
         let (renewal, _) = self.promised()?;
         let early = self
@@ -386,7 +384,7 @@ impl<'a> Lease<'a> {
     }
 }
 
-/// Words that were taken although a higher fence had been taken for the same place before they were said.
+/// Finds accepted messages that were sent after a higher fencing token had been accepted for the same place.
 fn went_back(words: &[&Word<'_>], took: &str) -> Vec<Violation> {
     let mut by_place: BTreeMap<&Place, Vec<&Word<'_>>> = BTreeMap::new();
     for word in words {

@@ -1,13 +1,13 @@
-//! The checkers: what a history of operations must satisfy, and how a verdict is told.
+//! History checkers, verdicts and exports for the fault harness.
 //!
-//! One history format and one set of checkers serve the simulation (`jepsen/sim`) and the runs on real processes
-//! (`jepsen/run`). Each workload has a module here: its doc lists the operations (`f`, the shape of `value`) and the
-//! exact conditions, and its `check` judges a history. Never here: sockets, processes, clocks, or anything of
-//! Palyra's: a checker that shared code with what it judges would share its mistakes.
+//! The simulator (`jepsen/sim`) and the real-process harness (`jepsen/run`) share one history format and these
+//! checkers. Each workload has a module whose header lists its operations (`f` and the shape of `value`) and its
+//! checks, and whose `check` function runs them. The crate uses no sockets, processes, clocks or Palyra code, so it
+//! cannot share bugs with the product.
 //!
-//! Invariants: a checker that runs out of time or memory says *unknown*, never *valid*; an operation whose outcome
-//! nobody knows may have taken effect or not, at any moment after its call; a history that breaks its own rules (see
-//! [`history`]) is a failure of the harness, not a verdict.
+//! A checker that runs out of time or memory reports *unknown*, never *valid*. An operation with an unknown outcome may
+//! take effect at any time after its invocation, or never. A malformed history (see [`history`]) is a harness failure
+//! and gets no verdict.
 
 pub mod context;
 pub mod dispatch;

@@ -1,33 +1,33 @@
-//! What the two checks of linearizability share: the sequential model, and the operations that it must explain.
+//! The sequential [`Model`] and the operation type [`Item`], shared by the two linearizability checkers.
 //!
-//! Never here: how an order is found; see [`crate::witness`] and [`crate::wgl`].
+//! [`crate::witness`] and [`crate::wgl`] contain the checkers themselves.
 
 use std::fmt::Debug;
 use std::hash::Hash;
 
-/// A sequential object.
+/// The sequential specification of an object.
 pub trait Model {
-    /// What it holds.
+    /// The object's state.
     type State: Clone + Eq + Hash + Debug;
-    /// An operation together with its answer.
+    /// An operation together with its response.
     type Call;
 
-    /// What it holds at first.
+    /// Returns the initial state.
     fn initial(&self) -> Self::State;
 
-    /// What it holds after the operation; `None` when it would have answered something else.
+    /// Returns the state after `call`, or `None` if the response is impossible in `state`.
     fn step(&self, state: &Self::State, call: &Self::Call) -> Option<Self::State>;
 }
 
-/// An operation as the checks see it.
+/// An operation as input to a linearizability checker.
 #[derive(Clone, Debug)]
 pub struct Item<C> {
-    /// What was asked and answered.
+    /// The request and its response.
     pub call: C,
-    /// Index of the event that called it.
+    /// Index of the invocation event.
     pub start: u64,
-    /// Index of the event that ended it; `None` when nobody knows that it ended.
+    /// Index of the completion event; `None` if the outcome is unknown.
     pub stop: Option<u64>,
-    /// It may have had no effect at all.
+    /// Whether the operation may have had no effect.
     pub optional: bool,
 }

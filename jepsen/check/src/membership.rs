@@ -1,25 +1,23 @@
-//! The workload `membership`: who the members are, as every replica tells it, while replicas join, are replaced and
-//! removed.
+//! Checker for the `membership` workload: replicas agree on the members while replicas join, are replaced and leave.
 //!
-//! The registers that clients write meanwhile are judged by [`crate::registry`], the journal by [`crate::journal`].
+//! [`crate::registry`] checks the registers written during the run, and [`crate::journal`] checks the journal.
 //!
 //! | `f` | call | answer (`ok`) |
 //! |---|---|---|
 //! | `members` | `{}` | `{"members": [[ID, STATUS], ...]}`: what the asked replica has at the index `rev` |
 //!
-//! STATUS is `allocated`, `joining`, `learner` or `voter`; removed ones are left out. The nemesis's event `removed`
-//! with `{"replica": "r4"}` says that the removal of that one was acknowledged. Rows of the journal (operation
-//! `rows`) with the actions of [`ACTIONS`] tell of each change.
+//! STATUS is `allocated`, `joining`, `learner` or `voter`; removed replicas are omitted. The nemesis event `removed`
+//! with `{"replica": "r4"}` records an acknowledged removal. Journal rows (operation `rows`) with an action in
+//! [`ACTIONS`] record each change.
 //!
-//! Conditions:
-//! - `membership.one-config`: at one index all replicas have the same members, at all times.
-//! - `membership.chain`: the members at an index are what the journal's rows up to it make of the first member, and
-//!   each row makes or ends at most one voter, so that majorities before and after it share a replica.
-//! - `membership.ids-once`: who was removed is no member at any later index.
-//! - `membership.removed-silent`: a removed replica acknowledges no change and answers no read that is not stale,
-//!   from the acknowledgement of its removal on.
-//! - `membership.settles`: at the end every replica names exactly the replicas of [`Facts::replicas`], all of them
-//!   voters.
+//! Checks:
+//! - `membership.one-config`: all replicas always report the same members for the same index.
+//! - `membership.chain`: the members at an index match a replay of the journal up to that index. Each row adds or
+//!   removes at most one voter, so the majorities before and after it overlap.
+//! - `membership.ids-once`: a removed replica is not a member at any later index.
+//! - `membership.removed-silent`: once its removal is acknowledged, a replica acknowledges no write and serves only
+//!   stale reads.
+//! - `membership.settles`: at the end, every replica reports exactly [`Facts::replicas`], all as voters.
 //!
 //! [`Facts::replicas`]: crate::context::Facts::replicas
 
@@ -36,10 +34,10 @@ use crate::verdict::{Check, Violation};
 #[cfg(test)]
 mod tests;
 
-/// What the operations of this workload are called.
+/// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["members"];
 
-/// Actions of rows that tell of members.
+/// The journal actions that change the membership.
 pub const ACTIONS: &[&str] = &[
     "cluster.genesis",
     "cluster.replica_allocated",
@@ -48,17 +46,17 @@ pub const ACTIONS: &[&str] = &[
     "cluster.replica_removed",
 ];
 
-/// Members and what they are.
+/// Each member's status, by replica id.
 type Members = BTreeMap<u64, String>;
 
-/// An answer of `members`.
+/// The response to a `members` operation.
 struct Told<'a> {
     rev: u64,
     members: Members,
     op: Op<'a>,
 }
 
-/// Judges a history.
+/// Runs the `membership` checks on a history.
 #[must_use]
 pub fn check(history: &History, context: &Context) -> Vec<Check> {
     let (told, book) = match (told(history), Book::read(history)) {
@@ -91,7 +89,7 @@ fn told(history: &History) -> Result<Vec<Told<'_>>, String> {
     Ok(told)
 }
 
-/// For people: `r1 voter, r2 learner`.
+/// Formats the members for display: `r1 voter, r2 learner`.
 fn show(members: &Members) -> String {
     let each: Vec<String> = members
         .iter()
@@ -127,9 +125,9 @@ fn or_nothing(name: &str, told: &[Told<'_>], violations: Vec<Violation>) -> Chec
     Check::of(name, violations).fact("answers", told.len())
 }
 
-/// What a row makes of the members.
+/// Applies one journal row to the members.
 fn follow(members: &mut Members, action: &str, subject: &str, to: Option<&str>) -> Result<(), String> {
-    // Genesis is about the cluster; its first replica has the first id.
+    // The genesis row's subject is the cluster. The first replica always has id 1.
     let id = match action {
         "cluster.genesis" => 1,
         _ => {
@@ -170,7 +168,7 @@ fn chain(told: &[Told<'_>], book: &Book<'_>) -> Check {
         );
     }
     let mut members = Members::new();
-    // The members from each index on, and what each change was.
+    // The members in effect from each index on.
     let mut known: BTreeMap<u64, Members> = BTreeMap::from([(0, Members::new())]);
     let mut violations = Vec::new();
     for (cursor, seen) in &book.rows {

@@ -1,32 +1,31 @@
-//! `pairing`: a code makes one machine a node, whoever races for it and wherever.
+//! Checker for the `pairing` workload: a pairing code enrols at most one machine, even if several race for it.
 //!
 //! # Operations
 //!
-//! | `f` | call | answer |
+//! | `f` | call | response |
 //! |---|---|---|
 //! | `mint` | `{method, ttl_ms}`, method `pin` or `ticket`; with a request id | `ok` adds `code` |
-//! | `close` | `{code}`: an operator takes it back | `ok` |
-//! | `redeem` | `{code, device}`: a proof with a key of its own | `ok` adds `pairing`; `fail`: refused |
+//! | `close` | `{code}`: an operator withdraws the code | `ok` |
+//! | `redeem` | `{code, device}`: a proof of the code, with the device's own key | `ok` adds `pairing`; `fail`: rejected |
 //! | `approve` | `{pairing}`; with a request id | `ok` adds `certificate` |
 //! | `reject` | `{pairing}` | `ok` |
 //! | `fetch` | `{pairing, device}` | `ok` adds `state`, and `certificate` when it is `approved` |
 //! | `rows` | see [`crate::evidence`] | |
 //!
-//! A `redeem` says `wrong: true` of a wrong secret, and `alone: true` when it has no rival and a good code.
-//! A call that is sent again, with the same request id or the same pairing, is an operation of its own here.
+//! A `redeem` has `wrong: true` if it uses a wrong secret, and `alone: true` if it has a valid code and no competitor.
+//! A retry, with the same request id or pairing, is recorded as a separate operation.
 //!
-//! # Conditions
+//! # Checks
 //!
-//! - `pairing.one-winner`: a code has at most one device that ever succeeds with it, and one pairing.
-//! - `pairing.same-answer`: what is sent again is answered with the same code, the same pairing, the same certificate;
-//!   and two pairings never have one certificate.
-//! - `pairing.in-time`: nobody succeeds with a code after its end, before it was asked for, or after it was taken
-//!   back; no certificate before an approval was asked for, none after a rejection.
-//! - `pairing.proof-needed`: nobody succeeds with a wrong secret.
-//! - `pairing.one-certificate`: in the journal each code that was used has one proof, by somebody who tried, and each
-//!   approved pairing one certificate; what was answered as done is there, what nobody asked for is not.
-//! - `pairing.live`: who is alone and has a good code succeeds while nothing is wrong, and has a certificate once
-//!   approved. A proof whose nonce was pushed out counts as well, unless so many others proved something there.
+//! - `pairing.one-winner`: at most one device ever redeems a code, in one pairing.
+//! - `pairing.same-answer`: a retry returns the same code, pairing or certificate. No two pairings share a certificate.
+//! - `pairing.in-time`: a code cannot be redeemed before it is minted, after it expires or after it is closed. No
+//!   certificate is issued before an approval is requested, or after a rejection.
+//! - `pairing.proof-needed`: a wrong secret never succeeds.
+//! - `pairing.one-certificate`: the journal has one proof per used code, by a device that tried, and one certificate
+//!   per approved pairing. It has everything that was acknowledged and nothing that was not requested.
+//! - `pairing.live`: without faults, a lone device with a valid code succeeds, and gets a certificate once approved. An
+//!   evicted nonce is a violation too, unless enough other devices were pairing at that replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,15 +37,15 @@ mod server;
 #[cfg(test)]
 mod tests;
 
-/// What the server's clock and the request's way may add to the end of a code, in milliseconds.
+/// Tolerance on a code's expiry for clock error and request latency, in milliseconds.
 const CLOCK_MS: u64 = 1_000;
 
-/// A nonce that is not known any more.
+/// The error code for a nonce that the replica has evicted.
 const PUSHED_OUT: &str = "[E1023]";
-/// Machines of one address that may have a nonce of one replica before newer ones push out the oldest.
+/// Number of nonces that a replica keeps per client address before it evicts the oldest.
 const ROOM: usize = 15;
 
-/// Judges a history.
+/// Runs the `pairing` checks on a history.
 #[must_use]
 pub fn check(history: &History, setting: &Setting) -> Vec<Check> {
     let ops = history.ops();
@@ -56,7 +55,7 @@ pub fn check(history: &History, setting: &Setting) -> Vec<Check> {
     }
 }
 
-/// What is known of a code.
+/// The recorded operations of one pairing code.
 #[derive(Default)]
 struct Code<'a> {
     mints: Vec<Op<'a>>,
@@ -65,7 +64,7 @@ struct Code<'a> {
     redeems: Vec<Op<'a>>,
 }
 
-/// What is known of a pairing.
+/// The recorded operations of one pairing.
 #[derive(Default)]
 struct Pairing<'a> {
     redeems: Vec<Op<'a>>,
@@ -77,7 +76,7 @@ struct Pairing<'a> {
 struct Account<'a> {
     codes: BTreeMap<&'a str, Code<'a>>,
     pairings: BTreeMap<&'a str, Pairing<'a>>,
-    /// By request id.
+    /// `mint` operations by request id.
     mints: BTreeMap<&'a str, Vec<Op<'a>>>,
     rows: Option<Rows>,
 }
@@ -221,7 +220,7 @@ impl<'a> Account<'a> {
         Check::of("pairing.same-answer", found).fact("certificates", owners.len())
     }
 
-    /// Answers that named a pairing's certificate.
+    /// Returns the responses that contained the pairing's certificate.
     fn certificates<'s>(&self, pairing: &'s Pairing<'a>) -> Vec<&'s Op<'a>> {
         let all = pairing.approves.iter().chain(&pairing.fetches);
         all.filter(|op| op.kind() == Kind::Ok && field(op, "certificate").is_string())
@@ -232,7 +231,7 @@ impl<'a> Account<'a> {
         let (mut found, mut late_tries) = (Vec::new(), 0u64);
         for (id, code) in &self.codes {
             let asked = code.mints.iter().map(|op| op.invoke.time).min();
-            // The latest moment at which its time can have begun; a clock that was moved says nothing.
+            // The latest time at which the code's TTL can have started. Unknown if the clock was moved.
             let minted = code
                 .mints
                 .iter()
@@ -303,7 +302,7 @@ impl<'a> Account<'a> {
         Check::of("pairing.proof-needed", found.collect()).fact("wrong_tries", wrong.len())
     }
 
-    /// Machines that were at the same replica at the same time, itself among them.
+    /// Counts the redeems that overlapped `op` at the same replica, including `op`.
     fn rivals_for_room(&self, op: &Op<'a>) -> usize {
         let end = |op: &Op<'_>| op.end.map_or(u64::MAX, |end| end.time);
         let together = |other: &&Op<'a>| {
@@ -339,8 +338,8 @@ impl<'a> Account<'a> {
                 continue;
             };
             let approved = approve.returned().unwrap_or(u64::MAX);
-            // A machine asks any replica, and one that is behind may still wait for the operator's word. That the
-            // operator said no, or nothing in time, is nobody's to claim: a machine gives up on that.
+            // A lagging replica may still report the pairing as pending during a fault. It must never wrongly report
+            // `rejected` or `expired`, because the machine then gives up.
             let after = |op: &&Op<'_>| {
                 let end = op.end.unwrap_or(op.invoke).time;
                 let final_word = field(op, "state") == "rejected" || field(op, "state") == "expired";

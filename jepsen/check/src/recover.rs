@@ -1,14 +1,14 @@
-//! `recover`: a recovery loses no write up to the index that it told beforehand.
+//! Checker for the `recover` workload: a recovery keeps every write up to the index that it announced beforehand.
 //!
 //! | `f` | `value` |
 //! |---|---|
-//! | `add` | any; a write with a request id of its own, and its log index as `rev` |
-//! | `survey`, of the nemesis | `{"index": 90, "applied": 88}`: told while no replica runs; a recovery follows |
+//! | `add` | any; a write with a unique request id, and its log index as `rev` |
+//! | `survey` (nemesis) | `{"index": 90, "applied": 88}`: reported while no replica runs; a recovery follows |
 //! | `present` | `{"requests": ["01…"]}`: the writes that one replica has at the end |
 //!
-//! - `recover.loss-as-told`: an acknowledged write is on every replica up to the applied index of the next survey, and
-//!   on none above its last index. The entries in between may be a deposed leader's.
-//! - `recover.coverage`: each recovery kept a write, and at least one lost a write.
+//! - `recover.loss-as-told`: acknowledged writes up to the next survey's `applied` are on every replica, and writes
+//!   above its `index` are on none. Entries in between may come from a deposed leader.
+//! - `recover.coverage`: each recovery kept a write, and at least one recovery lost a write.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +18,10 @@ use serde_json::{Value, json};
 use crate::history::{History, Op};
 use crate::verdict::{Check, Violation};
 
-/// Operations of this workload.
+/// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["add", "present"];
 
-/// One survey, and the writes that were acknowledged since the one before.
+/// One survey, with counts of the writes acknowledged since the previous survey.
 #[derive(Serialize)]
 struct Round {
     event: u64,
@@ -31,7 +31,7 @@ struct Round {
     lost: u64,
 }
 
-/// Judges a history.
+/// Runs the `recover` checks on a history.
 #[must_use]
 pub fn check(history: &History) -> Vec<Check> {
     let surveys = history.faults().filter(|event| event.f == "survey");
@@ -98,7 +98,7 @@ mod tests {
     use crate::history::Answer;
     use crate::{Kind, Recorder, Verdict};
 
-    /// The writes `a` and `b` have the indexes 1 and 2, and `c` follows the recovery.
+    /// Checks a history in which writes `a` and `b` have indexes 1 and 2, and `c` follows the recovery.
     fn valid((told, last): (u64, u64), present: &[&str]) -> Option<bool> {
         let mut recorder = Recorder::default();
         let process = recorder.process();
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_begins_right_after_the_told_index() {
+    fn only_writes_above_announced_index_may_be_lost() {
         assert_eq!(valid((1, 1), &["a", "c"]), Some(true));
         assert_eq!(valid((2, 2), &["a", "c"]), Some(false));
         assert_eq!(valid((1, 1), &["a", "b", "c"]), Some(false));

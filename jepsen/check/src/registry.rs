@@ -1,7 +1,7 @@
-//! The workload `registry`: registers that clients write and read at all replicas.
+//! Checker for the `registry` workload: registers that clients read and write at all replicas must be linearizable.
 //!
-//! Operations. `key` is a text; `value` a number or a text that is written once per key and never again; `version`
-//! counts the changes of a key, from 1, and may be left out where the interface does not tell it.
+//! `key` is a string. `value` is a number or string that is never written twice to a key. `version` counts a key's
+//! changes from 1, and may be omitted if the API does not return it.
 //!
 //! | `f` | call | answer (`ok`) |
 //! |---|---|---|
@@ -12,22 +12,19 @@
 //! | `cas` | `{"key", "from", "value"}` | `{"key", "from", "value", "version"}`; `fail` when the value was not `from` |
 //! | `delete` | `{"key"}` | `{"key", "version"}` |
 //!
-//! `rev` of an answer: of a change, the log index of its entry; of a read, the index that it reflects. An answer to a
-//! request that was sent before carries `"duplicate": true`: its `rev` is then not before its entry. Changes carry
-//! their `request` id. What registers hold before the clients begin is written by operations of the history as well.
+//! A response's `rev` is a write's log index, or the index that a read reflects. The response to a retry has
+//! `"duplicate": true`, and its `rev` is at or after the original entry. Writes carry their `request` id. The initial
+//! values of the registers are also written by operations in the history.
 //!
-//! Conditions:
-//! - `registry.linearizable`: of each key, the changes and the reads that are not stale have an order in which each
-//!   version is one more than the one before, each read answers what was written last, and nothing stands before what
-//!   had returned when it was called.
+//! Checks:
+//! - `registry.linearizable`: for each key, the writes and non-stale reads have an order that respects real time, in
+//!   which each write increments the version and each read returns the last value written.
 //! - `registry.claimed-order`: the order of the revisions is such an order.
-//! - `registry.revs-follow-time`: over all keys, what is called after another has returned has no lower revision, and a
-//!   higher one if it is a change.
-//! - `registry.values-written`: no read answers a value that nobody wrote, that a failed change wrote, or that was
-//!   written only after it.
-//! - `registry.stale-reads`: a stale read answers what was there at its revision; within a session revisions do not
-//!   fall. With the bound `stale_slack_ms`, it misses nothing that was answered more than `age_ms` and that much
-//!   before its call.
+//! - `registry.revs-follow-time`: across all keys, an operation invoked after another has returned has no lower
+//!   revision, and a higher one if it is a write.
+//! - `registry.values-written`: no read returns a value that was never written, or only by a failed or later write.
+//! - `registry.stale-reads`: a stale read returns the value at its revision, and revisions never fall within a session.
+//!   If the bound `stale_slack_ms` is set, the read reflects every response older than `age_ms` plus that slack.
 
 mod order;
 mod parse;
@@ -44,10 +41,10 @@ use crate::{linear::Item, zones};
 use order::{Order, Register};
 use parse::{Call, Effect, Key, Registers};
 
-/// What the operations of this workload are called.
+/// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["read", "list", "write", "cas", "delete"];
 
-/// Judges a history.
+/// Runs the `registry` checks on a history.
 #[must_use]
 pub fn check(history: &History, context: &Context) -> Vec<Check> {
     let registers = match Registers::parse(history) {
@@ -64,7 +61,7 @@ pub fn check(history: &History, context: &Context) -> Vec<Check> {
     ]
 }
 
-/// What became of one key.
+/// The linearizability result for one key.
 enum Ruling {
     Holds,
     Violated(Violation),
@@ -115,7 +112,7 @@ fn linearizable(
     check
 }
 
-/// Judges one key by the cheapest way that decides; the way, and the steps that it took.
+/// Checks one key with the cheapest method that decides. Returns the result, the method's name and its step count.
 fn judge_key(
     history: &History,
     registers: &Registers<'_>,
@@ -162,7 +159,7 @@ fn judge_key(
     }
 }
 
-/// Registers that are only read and written, each value once, are decided without a search.
+/// Decides without a search, if the register has only reads and writes of unique values.
 fn by_zones(history: &History, registers: &Registers<'_>, key: &str, ops: &Key<'_>) -> Option<Ruling> {
     let accesses: Option<Vec<zones::Access>> = ops.ops.iter().map(|op| op.access()).collect();
     let broken = match zones::check(&accesses?)? {
@@ -217,7 +214,7 @@ fn claimed_order(history: &History, resolved: &Registers<'_>) -> Check {
         .fact("steps", steps)
 }
 
-/// One sweep with the highest revision that had returned when each operation was called.
+/// Checks in one pass that no operation has a lower revision than an operation that returned before it started.
 fn revs_follow_time(registers: &Registers<'_>) -> Check {
     let mut moments = Vec::new();
     for told in &registers.told {

@@ -1,35 +1,35 @@
-//! Outcomes that nobody knew, told by the canonical journal afterwards.
+//! Resolves unknown outcomes after a run, by looking up request ids in the [`Canonical`] journal.
 //!
-//! Invariants: only a journal that passed its own checks on every replica is canonical (see [`crate::journal`]);
-//! absence means *never* only when the journal is whole, from its first row on, and was read after all replicas had
-//! converged. The checks that would let the system explain itself away run on the unresolved history.
+//! A journal is canonical only if it passed its own checks on every replica (see [`crate::journal`]). A missing request
+//! counts as *never* only if the journal is complete and was read after all replicas converged. Checks in which the
+//! journal could mask a bug run on the unresolved history.
 
 use std::collections::HashMap;
 
 use crate::history::Op;
 
-/// What became of a request.
+/// A request's outcome according to the journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It took effect in the entry with this log index.
+    /// The request took effect at this log index.
     At(u64),
-    /// It had no effect, and never will.
+    /// The request had no effect and never will.
     Never,
-    /// The journal cannot tell.
+    /// The journal does not determine the outcome.
     Open,
 }
 
-/// The journal that the cluster ended with.
+/// The cluster's final journal, indexed by request id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Canonical {
     /// By request id, the log index of the entry.
     pub revs: HashMap<String, u64>,
-    /// Nothing is missing, and nothing can come any more.
+    /// Whether the journal is complete and no request can still be committed.
     pub whole: bool,
 }
 
 impl Canonical {
-    /// What became of an operation.
+    /// Looks up the outcome of an operation.
     #[must_use]
     pub fn fate(&self, op: &Op<'_>) -> Fate {
         let Some(request) = &op.invoke.request else {

@@ -1,30 +1,29 @@
-//! `revocation`: what is revoked is refused by everyone, and what is not revoked is not.
+//! Checker for the `revocation` workload: every replica rejects revoked devices and accepts all others.
 //!
 //! # Operations
 //!
-//! | `f` | call | answer |
+//! | `f` | call | response |
 //! |---|---|---|
-//! | `revoke` | `{device}` | `ok` adds `enforced`: every replica has carried it out, or serves nobody |
-//! | `probe` | `{device, how}` at `node` | `ok` adds `accepted`, and `reason` when not; `info`: nobody answered |
-//! | `stream` | `{device, stream}` at `node`: a session, open from the call on | `ok` adds `end`: why it has ended |
-//! | `ping` | `{device, stream}` at `node`: a message within that session | `ok` adds `accepted`; `info`: no answer |
+//! | `revoke` | `{device}` | `ok` adds `enforced`: every replica has applied the revocation or has stopped serving |
+//! | `probe` | `{device, how}` at `node` | `ok` adds `accepted`, and `reason` if rejected; `info`: no response |
+//! | `stream` | `{device, stream}` at `node`: a session, open from the call on | `ok` adds `end`: why it closed |
+//! | `ping` | `{device, stream}` at `node`: a message within that session | `ok` adds `accepted`; `info`: no response |
 //!
-//! A probe is a new connection with the device's certificate, and a call; `how` is `grpc` or `quic`, and a `reason` is
-//! `revoked` or another.
+//! A probe opens a new connection with the device's certificate and makes one call. `how` is `grpc` or `quic`. `reason`
+//! is `revoked` or any other text.
 //!
-//! # Conditions
+//! # Checks
 //!
-//! - `revocation.answer-true`: after a revocation was answered with `enforced`, no probe or ping that begins is
-//!   accepted.
-//! - `revocation.bounded`: after any answer and the bound, none is accepted either.
-//! - `revocation.fail-closed`: a replica that is cut off from every quorum for longer than its authority lasts accepts
-//!   nobody.
-//! - `revocation.monotone`: a replica that has refused a device as revoked never accepts it again, over restarts,
-//!   snapshots and changes of membership; nor does any other after the bound.
-//! - `revocation.streams-end`: sessions that were open when the device was revoked end within the bound; what faults
-//!   and recovery take does not count, as a cut link hides the end.
-//! - `revocation.open`: who is not revoked is accepted by each replica as soon as it has been whole for a time:
-//!   refusing everybody is no way to pass.
+//! - `revocation.answer-true`: no probe or ping that starts after an `enforced` response is accepted.
+//! - `revocation.bounded`: none is accepted later than the bound after any successful response.
+//! - `revocation.fail-closed`: a replica cut off from every quorum for longer than [`Bounds::alone_ms`] accepts no
+//!   device.
+//! - `revocation.monotone`: a replica that rejected a device as revoked never accepts it again, across restarts,
+//!   snapshots and membership changes. After the bound, no other replica does either.
+//! - `revocation.streams-end`: a revoked device's open sessions close within the bound. Time under faults and recovery
+//!   is excluded, because a cut link hides the close.
+//! - `revocation.open`: a replica that has been healthy for a while accepts devices that are not revoked, so a cluster
+//!   cannot pass by rejecting everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,19 +37,19 @@ use crate::verdict::{Check, Violation};
 #[cfg(test)]
 mod tests;
 
-/// What lifting a cut may take.
+/// Time that healing a partition may take.
 const LIFT_MS: u64 = 1_500;
 
-/// What a run promises, in milliseconds.
+/// The time limits that a run promises, in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bounds {
-    /// From the answer to a revocation until nobody accepts the device: the time for which a replica may serve without
-    /// having heard from a quorum, the clocks' error, and one heartbeat.
+    /// Limit from a revocation's response until no replica accepts the device. It covers how long a replica may serve
+    /// without contact with a quorum, clock error, and one heartbeat.
     pub revoked_ms: u64,
-    /// How long a replica may accept anybody after it was cut off from every quorum.
+    /// How long a replica may keep accepting devices after it is cut off from every quorum.
     pub alone_ms: u64,
-    /// How long after faults have ended every replica must accept those who are not revoked.
+    /// How soon after the faults end every replica must accept devices that are not revoked.
     pub open_ms: u64,
 }
 
@@ -64,7 +63,7 @@ impl Default for Bounds {
     }
 }
 
-/// Judges a history.
+/// Runs the `revocation` checks on a history.
 #[must_use]
 pub fn check(history: &History, setting: &Setting, bounds: &Bounds) -> Vec<Check> {
     let ops = history.ops();
@@ -80,12 +79,12 @@ pub fn check(history: &History, setting: &Setting, bounds: &Bounds) -> Vec<Check
     }
 }
 
-/// An answer to a certificate.
+/// A probe or ping, and whether the replica accepted the device's certificate.
 struct Probe<'a> {
     op: Op<'a>,
     device: &'a str,
     node: &'a str,
-    /// `None`: nobody answered.
+    /// `None` if there was no response.
     accepted: Option<bool>,
     revoked: bool,
 }
@@ -97,19 +96,19 @@ struct Stream<'a> {
     end: Option<u64>,
 }
 
-/// A device's revocation, from when it may be in force.
+/// The timeline of one device's revocation.
 #[derive(Default)]
 struct Revoked<'a> {
-    /// The first call.
+    /// When the first `revoke` was sent.
     asked: u64,
-    /// The first answer that it is done.
+    /// The first successful `revoke`.
     answer: Option<Op<'a>>,
-    /// The first answer that everyone has carried it out.
+    /// The first `revoke` whose response had `enforced`.
     enforced: Option<Op<'a>>,
 }
 
-/// What one revocation took, in nanoseconds: from the call to the answer that everyone has carried it out (or to any,
-/// if there was none of that kind), until the last probe that was accepted began, and until the last session ended.
+/// The latencies of one revocation, in nanoseconds: until the `enforced` response (or any response, if there was no
+/// such response), until the last accepted probe started, and until the last session closed.
 #[derive(Clone, Copy)]
 struct Took {
     enforced: u64,
@@ -118,7 +117,7 @@ struct Took {
     open_after_answer: u64,
 }
 
-/// How many there were, and the longest of each time; of the first the median as well.
+/// Summarises the latencies: their count, each maximum, and the median time to enforcement.
 fn figures(all: &[Took]) -> Value {
     let worst = |time: fn(&Took) -> u64| all.iter().map(time).max().unwrap_or(0) / MS;
     let enforced = all.iter().map(|took| took.enforced).collect();
@@ -136,7 +135,7 @@ struct Account<'a> {
     probes: Vec<Probe<'a>>,
     streams: Vec<Stream<'a>>,
     revoked: BTreeMap<&'a str, Revoked<'a>>,
-    /// Replicas that are members no more: nobody asks them at the end.
+    /// Replicas that were removed from the cluster, and so are not probed at the end.
     removed: BTreeSet<&'a str>,
     end: u64,
 }
@@ -180,7 +179,7 @@ impl<'a> Account<'a> {
     }
 
     fn revoke(&mut self, op: &Op<'a>) -> Result<(), String> {
-        // One that certainly did nothing revokes nobody.
+        // A failed `revoke` has no effect.
         if op.kind() == Kind::Fail {
             return Ok(());
         }
@@ -242,7 +241,7 @@ impl<'a> Account<'a> {
         ]
     }
 
-    /// Acceptances of what had been answered as revoked, `bound` after it.
+    /// Finds devices accepted more than `bound` after the revocation response that `from` selects.
     fn accepted_after(&self, name: &str, bound: u64, from: impl Fn(&Revoked<'a>) -> Option<Op<'a>>) -> Check {
         let (mut found, mut tried, mut worst) = (Vec::new(), 0u64, 0);
         for probe in &self.probes {
@@ -275,7 +274,7 @@ impl<'a> Account<'a> {
             .fact("last_accepted_after_ms", worst / MS)
     }
 
-    /// What revocations took to reach everybody, by the faults under which they were answered.
+    /// Groups revocation latencies by the faults that were active at the response.
     fn by_fault(&self, setting: &Setting) -> Value {
         let mut by_name: BTreeMap<&str, Vec<Took>> = BTreeMap::new();
         for (device, revoked) in &self.revoked {
@@ -315,13 +314,13 @@ impl<'a> Account<'a> {
         let (mut found, mut tried) = (Vec::new(), 0u64);
         for window in &setting.faults {
             for node in &window.isolated {
-                // The cut is lifted a little before the end of the fault is written down.
+                // The partition heals shortly before the fault's end is recorded.
                 let (from, to) = (window.from + bound, window.to.saturating_sub(LIFT_MS * MS));
                 let during =
                     |probe: &&Probe<'_>| probe.node == node && (from..to).contains(&probe.op.invoke.time);
                 for probe in self.probes.iter().filter(during) {
                     tried += 1;
-                    // What returned after the cut was healed may have been decided after it.
+                    // A probe that returned after the partition healed may have been accepted after it healed.
                     if probe.accepted == Some(true) && probe.op.returned().is_some_and(|time| time < to) {
                         let what = format!(
                             "{node} accepted device {} {} after it was cut off from every quorum ({})",
@@ -339,7 +338,7 @@ impl<'a> Account<'a> {
 
     fn monotone(&self, bound: u64) -> Check {
         let mut found = Vec::new();
-        // By device: by node, the first refusal as revoked.
+        // The first rejection as revoked, by device and replica.
         let mut refused: BTreeMap<(&str, &str), &Probe<'_>> = BTreeMap::new();
         let mut first: BTreeMap<&str, &Probe<'_>> = BTreeMap::new();
         let earlier = |one: &Probe<'_>, known: Option<&&Probe<'_>>| {
@@ -398,7 +397,7 @@ impl<'a> Account<'a> {
             let answer = self.revoked.get(stream.device).and_then(|revoked| revoked.answer);
             let Some(answer) = answer else { continue };
             let answered = answer.returned().unwrap_or(0);
-            // One that begins later is a probe's affair.
+            // Sessions opened after the revocation are covered by the probe checks.
             if stream.op.invoke.time > answered || stream.end.is_some_and(|end| end < answered) {
                 continue;
             }
@@ -468,7 +467,7 @@ impl<'a> Account<'a> {
                 None => silent.entry(probe.node).or_default().push(probe),
             }
         }
-        // Silence counts when nothing but silence followed.
+        // Unanswered probes count only if the replica never responded again.
         for (node, probes) in &silent {
             if probes.len() >= 3 && accepted.get(node).copied().unwrap_or(0) > 0 {
                 let what = format!("{node} answers nobody any more, and nothing is wrong with it");

@@ -1,10 +1,10 @@
-//! The account of schedules with a fixed interval, from the journal and the harness's own clock.
+//! Checks the occurrences of fixed-interval schedules, using the journal and the harness's own clock.
 //!
-//! - `schedule.accounted`: each slot that was due has fired, still waits, or was skipped with a reason.
-//! - `schedule.once`: no slot has two outcomes, and nothing but a slot has one.
-//! - `schedule.not-early`: no slot has its outcome before a majority of the clocks has reached it.
-//! - `schedule.newest-only`: of the slots within a stop of the whole cluster, at most the newest fires.
-//! - `schedule.goes-on`: a slot fires after that stop.
+//! - `schedule.accounted`: each due occurrence has fired, is still waiting, or was skipped with a reason.
+//! - `schedule.once`: no occurrence has two outcomes, and only real occurrences have one.
+//! - `schedule.not-early`: no occurrence has an outcome before a majority of the clocks has reached its time.
+//! - `schedule.newest-only`: of the occurrences missed while the whole cluster was down, at most the newest fires.
+//! - `schedule.goes-on`: an occurrence fires after that outage.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,43 +17,43 @@ const NOT_EARLY: &str = "schedule.not-early";
 const NEWEST_ONLY: &str = "schedule.newest-only";
 const GOES_ON: &str = "schedule.goes-on";
 
-/// What became of a slot.
+/// The outcome of an occurrence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// Its work started.
+    /// The scheduled work started.
     Fired,
-    /// It waits at the end of the run.
+    /// The occurrence is still waiting at the end of the run.
     Waiting,
-    /// It was skipped for this reason.
+    /// The occurrence was skipped for this reason.
     Skipped(String),
 }
 
-/// Consecutive slots with one fate. Times are milliseconds since the Unix epoch.
+/// Consecutive occurrences with the same outcome. Times are milliseconds since the Unix epoch.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// The first of them.
+    /// The due time of the first occurrence.
     pub slot: u64,
-    /// How many they are.
+    /// The number of occurrences.
     pub count: u64,
-    /// What became of them.
+    /// The outcome that these occurrences share.
     pub fate: Fate,
-    /// The latest time that a majority of the clocks had shown when the harness saw this.
+    /// The latest time that a majority of the clocks had reached when the harness saw this entry.
     pub seen_at: u64,
 }
 
-/// One schedule, which was never paused or changed.
+/// The recorded occurrences of one schedule, which was never paused or changed.
 #[derive(Clone, Debug)]
 pub struct Account {
-    /// Its first slot.
+    /// The due time of the first occurrence.
     pub first: u64,
-    /// Milliseconds between its slots; not 0.
+    /// Milliseconds between occurrences; never 0.
     pub every: u64,
-    /// What the cluster tells of them.
+    /// The outcomes that the cluster reported.
     pub entries: Vec<Entry>,
 }
 
 impl Account {
-    /// The violated checks, each with a sentence. No replica ran during `stop`, and slots up to `until` were due.
+    /// Returns each violated check with a message. No replica ran during `stop`; occurrences up to `until` were due.
     #[must_use]
     pub fn check(&self, stop: &Range<u64>, until: u64) -> Vec<(&'static str, String)> {
         let (mut found, mut told) = (Vec::new(), BTreeSet::new());
@@ -120,12 +120,12 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_account_is_valid() {
+    fn complete_schedule_record_passes() {
         assert!(violated(|_| {}).is_empty());
     }
 
     #[test]
-    fn each_fault_violates_its_own_check() {
+    fn each_corruption_violates_its_own_check() {
         assert_eq!(violated(|all| all.truncate(4)), [ACCOUNTED]);
         assert_eq!(violated(|all| all[1].count = 1), [ACCOUNTED]);
         assert_eq!(

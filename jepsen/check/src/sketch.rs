@@ -1,11 +1,11 @@
-//! Histories for tests, written as a list of operations with times in milliseconds.
+//! [`Sketch`] builds test histories from a list of operations with times in milliseconds.
 
 use serde_json::Value;
 
 use crate::evidence::MS;
 use crate::history::{Event, History, Kind, Process};
 
-/// A history that is being written.
+/// A test history under construction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sketch {
     lines: Vec<Line>,
@@ -14,23 +14,23 @@ pub(crate) struct Sketch {
 /// One operation.
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
-    /// Of the call, in milliseconds.
+    /// Invocation time, in milliseconds.
     pub(crate) from: u64,
-    /// Of its end.
+    /// Completion time, in milliseconds.
     pub(crate) to: u64,
-    /// How it ended.
+    /// The outcome.
     pub(crate) kind: Kind,
-    /// The operation.
+    /// The operation's name.
     pub(crate) f: String,
-    /// Of the call.
+    /// The call's arguments.
     pub(crate) value: Value,
-    /// What the answer adds.
+    /// The fields that the response adds.
     pub(crate) answer: Value,
-    /// Of the call.
+    /// The request id.
     pub(crate) request: Option<String>,
-    /// Who was asked.
+    /// The replica that received the request.
     pub(crate) node: Option<String>,
-    /// Of the end.
+    /// The completion's error message.
     pub(crate) error: Option<String>,
 }
 
@@ -40,7 +40,7 @@ impl Sketch {
         self.line(from, to, Kind::Ok, f, value, answer)
     }
 
-    /// Adds any.
+    /// Adds an operation with the given outcome.
     pub(crate) fn line(
         &mut self,
         from: u64,
@@ -64,23 +64,23 @@ impl Sketch {
         self.lines.last_mut().expect("one was just added")
     }
 
-    /// The operations named so, in the order in which they were added.
+    /// Returns the operations named `f`, in the order in which they were added.
     pub(crate) fn each<'a>(&'a mut self, f: &'a str) -> impl Iterator<Item = &'a mut Line> {
         self.lines.iter_mut().filter(move |line| line.f == f)
     }
 
-    /// The one of these that stands at a place in that order.
+    /// Returns operation number `at` among those named `f`.
     pub(crate) fn nth(&mut self, f: &str, at: usize) -> &mut Line {
         let mut named = self.lines.iter_mut().filter(|line| line.f == f);
         named.nth(at).expect("the sketch has so many of them")
     }
 
-    /// Takes operations out.
+    /// Removes all operations named `f`.
     pub(crate) fn without(&mut self, f: &str) {
         self.lines.retain(|line| line.f != f);
     }
 
-    /// The history, each operation with a process of its own.
+    /// Builds the history, with a separate process for each operation.
     pub(crate) fn history(&self) -> History {
         let mut events: Vec<(u64, u8, Event)> = Vec::new();
         for (process, line) in (1..).zip(&self.lines) {
@@ -114,7 +114,7 @@ impl Sketch {
     }
 }
 
-/// The name of the check that is violated; panics when there is none, or one that nobody can tell.
+/// Returns the names of the violated checks.
 pub(crate) fn violated(checks: &[crate::Check]) -> Vec<&str> {
     let is = |check: &&crate::Check| matches!(check.outcome, crate::Outcome::Invalid { .. });
     checks
@@ -124,7 +124,7 @@ pub(crate) fn violated(checks: &[crate::Check]) -> Vec<&str> {
         .collect()
 }
 
-/// Panics unless all hold.
+/// Panics unless all checks pass.
 pub(crate) fn all_hold(checks: &[crate::Check]) {
     let bad: Vec<_> = checks.iter().filter(|check| !check.holds()).collect();
     assert!(bad.is_empty(), "{bad:#?}");

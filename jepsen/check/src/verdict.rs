@@ -1,4 +1,4 @@
-//! What checkers say.
+//! Checker results: a [`Verdict`] is a list of [`Check`]s, each with an [`Outcome`] and any [`Violation`]s.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,20 @@ use serde_json::Value;
 
 use crate::history::Op;
 
-/// How one check ended.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "outcome", rename_all = "lowercase")]
 pub enum Outcome {
-    /// It holds.
+    /// The check passed.
     Valid,
-    /// It is violated, the first violation first.
+    /// The check found violations.
     Invalid {
-        /// At most a hundred.
+        /// The earliest violations in time order, at most 100.
         violations: Vec<Violation>,
     },
-    /// Time, memory or the history did not suffice to say.
+    /// The check could not decide, for lack of time, memory or data.
     Unknown {
-        /// Why.
+        /// The reason, for display.
         why: String,
     },
 }
@@ -28,7 +28,7 @@ pub enum Outcome {
 /// One violation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Violation {
-    /// One line for people: the thing, what it did, what it should have done.
+    /// A one-line description of what happened and what was expected.
     pub what: String,
     /// Nanoseconds since the run began.
     pub time: u64,
@@ -37,8 +37,7 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// What operations did: `what` for people, the time and the events from the operations, the last of which gave it
-    /// away.
+    /// Builds a violation with the description `what`, the events of `ops`, and the time of the latest of them.
     #[must_use]
     pub fn of(what: impl Into<String>, ops: &[&Op<'_>]) -> Self {
         let time = |op: &Op<'_>| op.end.unwrap_or(op.invoke).time;
@@ -53,24 +52,24 @@ impl Violation {
 /// One named check of a history.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Check {
-    /// `registry.linearizable`: the workload, and the condition.
+    /// The workload and the condition, such as `registry.linearizable`.
     pub name: String,
-    /// How it ended.
+    /// The check's result.
     #[serde(flatten)]
     pub outcome: Outcome,
-    /// Figures: how much was checked, bounds that were used, the worst that was seen.
+    /// Statistics: how much was checked, the bounds used, and the worst values seen.
     pub facts: BTreeMap<String, Value>,
 }
 
 /// All checks of a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// In the order in which they ran.
+    /// The checks, in the order in which they ran.
     pub checks: Vec<Check>,
 }
 
 impl Check {
-    /// Valid without violations, invalid with.
+    /// Builds a check that is valid if `violations` is empty, and invalid otherwise.
     #[must_use]
     pub fn of(name: impl Into<String>, mut violations: Vec<Violation>) -> Self {
         violations.sort_by_key(|violation| violation.time);
@@ -87,7 +86,7 @@ impl Check {
         }
     }
 
-    /// What cannot be said.
+    /// Builds a check with an *unknown* outcome.
     #[must_use]
     pub fn unknown(name: impl Into<String>, why: impl Into<String>) -> Self {
         let outcome = Outcome::Unknown { why: why.into() };
@@ -98,14 +97,14 @@ impl Check {
         }
     }
 
-    /// Adds a figure.
+    /// Adds a statistic to [`Check::facts`].
     #[must_use]
     pub fn fact(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.facts.insert(name.to_owned(), value.into());
         self
     }
 
-    /// Whether it holds.
+    /// Whether the check passed.
     #[must_use]
     pub fn holds(&self) -> bool {
         self.outcome == Outcome::Valid
@@ -113,8 +112,8 @@ impl Check {
 }
 
 impl Verdict {
-    /// `Some(true)` when each check holds, `Some(false)` when one is violated, `None` when nobody knows: also when
-    /// nothing was checked.
+    /// Returns `Some(true)` if every check passed and `Some(false)` if any is violated. Otherwise, including when there
+    /// are no checks, returns `None` for unknown.
     #[must_use]
     pub fn valid(&self) -> Option<bool> {
         let violated = |check: &Check| matches!(check.outcome, Outcome::Invalid { .. });
@@ -125,7 +124,7 @@ impl Verdict {
         }
     }
 
-    /// `checks=5/6`: how many hold, of how many.
+    /// Returns the number of passed checks and the total, printed as `checks=5/6`.
     #[must_use]
     pub fn counts(&self) -> (usize, usize) {
         let holding = self.checks.iter().filter(|check| check.holds()).count();

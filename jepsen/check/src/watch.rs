@@ -1,35 +1,32 @@
-//! The workload `watch`: readers follow the journal as it grows, at every replica and roaming between them.
+//! Checker for the `watch` workload: watchers follow the journal as it grows, and move between replicas.
 //!
-//! Operations; CURSOR and ROW as in [`crate::journal`], of a ROW `index`, `ordinal`, `action`, `subject` and `hash`
-//! (which may be empty where the reader may not see the whole row). A *watcher* is a name that lives through many
-//! streams.
+//! CURSOR and ROW are as in [`crate::journal`]. A ROW here has `index`, `ordinal`, `action`, `subject` and `hash`
+//! (which may be empty if the reader may not see the whole row). A *watcher* is a named client that opens many streams.
 //!
-//! | `f` | call | answer (`ok`) |
+//! | `f` | call | response (`ok`) |
 //! |---|---|---|
 //! | `watch` | `{"watcher", "after": CURSOR, "first" or "now", "filter", "slow": BOOL}` | the same and `"stream"` |
-//! | `next` | `{"watcher", "stream"}` | the same and one of what follows |
-//! | | | `"rows": [ROW, ...], "cursor": CURSOR`: everything up to the cursor was looked at |
-//! | | | `"caught_up": CURSOR` or `"heartbeat": CURSOR`: nothing for the reader up to there |
+//! | `next` | `{"watcher", "stream"}` | the same and one of the following |
+//! | | | `"rows": [ROW, ...], "cursor": CURSOR`: the server has scanned up to the cursor |
+//! | | | `"caught_up": CURSOR` or `"heartbeat": CURSOR`: no matching row up to the cursor |
 //! | | | `"gap": CURSOR, "rescan": INDEX`: rows before the cursor were trimmed |
 //!
-//! `filter`, if there is one, is `{"action": PREFIX, "subject": TEXT}`; `stream` a number that no other stream has.
+//! The optional `filter` is `{"action": PREFIX, "subject": TEXT}`. `stream` is a unique number.
 //!
-//! `next` ends as `fail` when the stream has ended; the watcher then opens another one, at any replica, after the last
-//! cursor that it was given, or before it on purpose. The canonical journal is put together from the operations `rows`
-//! and `tail`.
+//! `next` fails when the stream has closed. The watcher then opens a new stream at any replica, from its last cursor or
+//! deliberately from an earlier one. The canonical journal is built from the `rows` and `tail` operations.
 //!
-//! Conditions, for each stream, from where it was asked to begin:
-//! - `watch.ordered`: cursors rise; nothing comes twice.
-//! - `watch.committed`: each row that is delivered is in the canonical journal, with the same hash.
-//! - `watch.gapless`: the row that comes next is the first one that matches the filter; nothing is left out, also over
-//!   a resumption elsewhere.
-//! - `watch.bookmarks`: no cursor is ahead of a matching row that was not delivered.
-//! - `watch.gaps`: a gap is ahead of what was delivered, and what follows it begins there.
-//! - `watch.reaches-end`: within [`HEAL_MS`] after the faults have ended (bound `watch_heal_ms`) each watcher that is
-//!   not slow and still reads has seen everything that was acknowledged before.
+//! Checks, for each stream from its requested start:
+//! - `watch.ordered`: cursors rise, and no row is delivered twice.
+//! - `watch.committed`: each delivered row is in the canonical journal, with the same hash.
+//! - `watch.gapless`: no row that matches the filter is skipped, even when the watcher resumes at another replica.
+//! - `watch.bookmarks`: no cursor passes a matching row that was not delivered.
+//! - `watch.gaps`: a gap lies ahead of the delivered rows, and delivery continues from the gap's cursor.
+//! - `watch.reaches-end`: within [`HEAL_MS`] after the faults end (bound `watch_heal_ms`), each active watcher that is
+//!   not slow has seen everything acknowledged before then.
 //!
-//! That a list at a revision and the watch after it make up the state follows from these and `journal.state`, which
-//! compares each list with the journal's rows up to its revision.
+//! Together with `journal.state`, which compares each list with the journal up to its revision, these checks show that
+//! a list followed by a watch reproduces the state.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -45,14 +42,13 @@ use crate::verdict::{Check, Violation};
 #[cfg(test)]
 mod tests;
 
-/// What the operations of this workload are called.
+/// The names of this workload's operations.
 pub const FUNCTIONS: &[&str] = &["watch", "next"];
 
-/// How long a watcher may take to catch up after the last fault, in milliseconds, unless the run says otherwise: a few
-/// elections and reconnections.
+/// Default time for a watcher to catch up after the last fault, in milliseconds: a few elections and reconnections.
 pub const HEAL_MS: f64 = 15_000.0;
 
-/// A row as a watcher gets it.
+/// A journal row as a watcher receives it.
 #[derive(Debug, Deserialize)]
 struct Row {
     index: u64,
@@ -63,7 +59,7 @@ struct Row {
     hash: String,
 }
 
-/// What a stream is asked for.
+/// Selects the rows that a stream delivers.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct Filter {
@@ -77,17 +73,17 @@ impl Filter {
     }
 }
 
-/// One stream, as far as it was read.
+/// The state of one stream at the current point of the history.
 struct Stream<'a> {
     watcher: String,
     slow: bool,
     filter: Filter,
-    /// Everything up to here was looked at; `None` until a stream that begins *now* has said where that is.
+    /// The stream's position. `None` until a stream that starts *now* has reported its first cursor.
     at: Option<Cursor>,
     last: Op<'a>,
 }
 
-/// When a watcher had looked at everything up to a cursor.
+/// The time at which a watcher reached a cursor.
 #[derive(Clone, Copy)]
 struct Reached {
     time: u64,
@@ -108,7 +104,7 @@ struct Watchers<'a> {
     bookmarks: u64,
 }
 
-/// Judges a history.
+/// Runs the `watch` checks on a history.
 #[must_use]
 pub fn check(history: &History, context: &Context) -> Vec<Check> {
     match Book::read(history) {
@@ -117,12 +113,12 @@ pub fn check(history: &History, context: &Context) -> Vec<Check> {
     }
 }
 
-/// Judges a history whose journal was read before.
+/// Runs the `watch` checks with a [`Book`] that was already built from the history.
 #[must_use]
 pub fn judge(history: &History, context: &Context, book: &Book<'_>) -> Vec<Check> {
     let mut watchers = Watchers::default();
     let mut ops = history.ops();
-    // Streams are walked along in the order in which their items came.
+    // Process stream items in the order in which they arrived.
     ops.sort_by_key(|op| op.end.map_or(u64::MAX, |end| end.index));
     for op in ops.into_iter().filter(Op::is_ok) {
         let taken = match op.invoke.f.as_str() {
@@ -213,7 +209,7 @@ impl<'a> Watchers<'a> {
                     ),
                 );
             }
-            // What follows begins with this row.
+            // Delivery continues with the row at the gap's cursor.
             stream.at = Some(before(first));
             return Ok(());
         }
@@ -442,7 +438,7 @@ impl<'a> Watchers<'a> {
     }
 }
 
-/// The cursor right before one.
+/// Returns the cursor immediately before `cursor`.
 fn before(cursor: Cursor) -> Cursor {
     match cursor.1.checked_sub(1) {
         Some(ordinal) => (cursor.0, ordinal),
@@ -450,7 +446,7 @@ fn before(cursor: Cursor) -> Cursor {
     }
 }
 
-/// The first matching row after one cursor and before another.
+/// Returns the first matching row strictly between `after` and `until`.
 fn first_match(book: &Book<'_>, after: Cursor, until: Cursor, filter: &Filter) -> Option<Cursor> {
     if after >= until {
         return None;

@@ -1,50 +1,50 @@
-//! The search for a linearization: Wing and Gong's, with Lowe's memo of what was tried, as an iteration over a list.
+//! Searches for a linearization with the Wing and Gong algorithm and Lowe's memoisation; see [`search`].
 //!
-//! An operation whose outcome nobody knows may be placed anywhere after its call, or nowhere. The search succeeds when
-//! all others are placed.
+//! An operation with an unknown outcome may be placed anywhere after its call, or left out. The search succeeds when
+//! all other operations are placed.
 //!
-//! Invariants: it never recurses; whatever runs into a limit is *unknown*, never valid; an order that is given back is
-//! one that [`crate::witness::walk`] accepts.
+//! The search iterates over a linked list and never recurses. Reaching a limit gives *unknown*, never valid. Any order
+//! that it returns is accepted by [`crate::witness::walk`].
 
 use std::collections::HashSet;
 
 use crate::linear::{Item, Model};
 
-/// When to give up.
+/// Limits at which the search gives up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Most operations of one object.
+    /// Maximum number of operations on one object.
     pub ops: usize,
-    /// Most optional ones among them: each doubles what there is to try.
+    /// Maximum number of operations with unknown outcomes. Each doubles the search space.
     pub optional: usize,
-    /// Most steps of the model.
+    /// Maximum number of model steps.
     pub steps: u64,
-    /// Most bytes of memo, roughly.
+    /// Approximate maximum size of the memo table, in bytes.
     pub memo: usize,
 }
 
-/// What came out.
+/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Search {
-    /// There is an order: positions in the list of operations; optional ones that had no effect are left out.
+    /// A linearization exists.
     Found {
-        /// The order.
+        /// Indexes of the operations in linearization order. Optional operations without effect are omitted.
         order: Vec<usize>,
-        /// Steps of the model.
+        /// Number of model steps taken.
         steps: u64,
     },
-    /// There is none.
+    /// No linearization exists.
     None {
-        /// The longest beginning of an order that was found.
+        /// The longest valid prefix that was found.
         longest: Vec<usize>,
-        /// The operation that could never be placed behind it before it returned.
+        /// The operation that could not be placed after that prefix before it returned.
         stuck: usize,
-        /// Steps of the model.
+        /// Number of model steps taken.
         steps: u64,
     },
     /// A limit was reached.
     Unknown {
-        /// Which.
+        /// A description of the limit that was reached.
         why: String,
     },
 }
@@ -60,7 +60,7 @@ impl Default for Limits {
     }
 }
 
-/// Looks for an order of the operations that the model explains.
+/// Searches for an order of the operations that the model accepts.
 #[must_use]
 pub fn search<M: Model>(model: &M, items: &[Item<M::Call>], limits: Limits) -> Search {
     let optional = items.iter().filter(|item| item.optional).count();
@@ -76,15 +76,15 @@ pub fn search<M: Model>(model: &M, items: &[Item<M::Call>], limits: Limits) -> S
     Run::new(model, items, limits).run()
 }
 
-/// Position in the list of events; 0 is its head, and stands for its end as well.
+/// A position in the circular event list. 0 is both the head and the end.
 type Place = usize;
 
-/// What stands in the list: the call or the return of an operation.
+/// An element of the event list: the call or the return of an operation.
 #[derive(Clone, Copy)]
 struct Entry {
     item: usize,
     is_call: bool,
-    /// Of a call: where its return stands, if it has one.
+    /// For a call, the position of its return, if any.
     end: Option<Place>,
 }
 
@@ -95,7 +95,7 @@ struct Run<'a, M: Model> {
     entries: Vec<Entry>,
     next: Vec<Place>,
     before: Vec<Place>,
-    /// Operations that must be placed and are not.
+    /// Number of required operations that are not placed yet.
     missing: usize,
     state: M::State,
     placed: Vec<u64>,
@@ -173,7 +173,7 @@ impl<'a, M: Model> Run<'a, M> {
                 at = self.try_place(at, entry.item);
                 continue;
             }
-            // An operation returned and is not placed, or the list is at its end: what was placed last was wrong.
+            // An unplaced operation has returned, or the list has ended, so backtrack.
             if at != 0 && self.stack.len() >= self.longest.len() {
                 self.stuck = entry.item;
                 self.longest = self.order();
@@ -196,7 +196,7 @@ impl<'a, M: Model> Run<'a, M> {
         }
     }
 
-    /// Places the operation whose call stands here, if the model agrees and that was not tried; where to go on.
+    /// Places the operation called at `at`, if the model accepts it and the state is new. Returns the next position.
     fn try_place(&mut self, at: Place, item: usize) -> Place {
         self.steps += 1;
         let Some(after) = self.model.step(&self.state, &self.items[item].call) else {
@@ -213,7 +213,7 @@ impl<'a, M: Model> Run<'a, M> {
         self.next[0]
     }
 
-    /// Bytes of one entry of the memo, roughly.
+    /// Approximate size of one memo entry, in bytes.
     fn weight(&self) -> usize {
         self.placed.len() * 8 + size_of::<(Vec<u64>, M::State)>() + 16
     }

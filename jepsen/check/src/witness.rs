@@ -1,34 +1,33 @@
-//! The linear-time check: is this order, which the system itself claims, a linearization?
+//! Checks in linear time whether an order claimed by the system is a linearization; see [`walk`].
 //!
-//! A passed check is a proof, whoever made up the order: the model explains each answer along it, and no operation
-//! stands behind one that was only called after it had returned. A failed one says only that this order is none,
-//! unless no other order was possible.
+//! Passing proves linearizability, wherever the order came from: the model accepts every response, and the order
+//! respects real time. Failing rules out only this order, unless no other order is possible.
 //!
-//! Invariants: each operation is looked at once; nothing is searched.
+//! The check visits each operation once and never searches.
 
 use crate::linear::{Item, Model};
 
-/// Why an order is not a linearization. Positions in the order.
+/// Why an order is not a linearization. The fields are positions in the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Broken {
-    /// The model would have answered something else here.
+    /// The model rejects an operation's response.
     Answer {
-        /// Where.
+        /// The position of that operation.
         at: usize,
     },
-    /// The one returned before the other was called, and yet stands behind it.
+    /// The order contradicts real time.
     Time {
-        /// It stands first, and was called last.
+        /// The operation that is ordered first, but was called after the other returned.
         called: usize,
-        /// It stands behind, and had returned.
+        /// The operation that is ordered later, but had already returned.
         returned: usize,
     },
 }
 
-/// Walks along the order; the number of operations looked at when it is a linearization.
+/// Checks that the order is a linearization, and returns the number of operations visited.
 ///
 /// # Errors
-/// The first place at which it is none.
+/// The first position at which the order is invalid.
 pub fn walk<'a, M, I>(model: &M, order: I) -> Result<usize, Broken>
 where
     M: Model,

@@ -1,57 +1,57 @@
-//! Decides, without a search, whether a register that is only read and written, each value once, is linearizable: the
-//! method of Gibbons and Korach ("Testing Shared Memories", 1997), in the time that sorting takes.
+//! Decides linearizability in O(n log n) for a register with only reads and writes of unique values, by the method of
+//! Gibbons and Korach ("Testing Shared Memories", 1997).
 //!
-//! The operations on one value have a *zone*: from the first return among them to the last call among them. If the
-//! return comes first, the value certainly was there in between (a forward zone); else it may have been there for a
-//! moment only, anywhere in between (a backward zone). A history is linearizable exactly when no two forward zones
-//! overlap, no backward zone lies within a forward one, and no read returned before its value was written.
+//! The operations on one value form a *zone*, from their first return to their last call. If the return comes first,
+//! the register held the value throughout (a forward zone). Otherwise it may have held the value for only an instant
+//! within the zone (a backward zone). A history is linearizable exactly when no two forward zones overlap, no backward
+//! zone lies within a forward zone, and no read returned before its value was written.
 //!
-//! A write of unknown outcome that nobody read may have had no effect, and is left out.
+//! A write with an unknown outcome whose value was never read may have had no effect, and is ignored.
 
 use std::collections::BTreeMap;
 
-/// The value that is there at first.
+/// The register's initial value.
 pub const INITIAL: u32 = 0;
 
 /// A read or a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access {
-    /// Else a read.
+    /// True for a write, false for a read.
     pub is_write: bool,
-    /// What was written or read.
+    /// The value that was written or read.
     pub value: u32,
     /// Index of the call.
     pub start: u64,
-    /// Index of the return; `None` when nobody knows whether a write took effect.
+    /// Index of the return; `None` for a write with an unknown outcome.
     pub stop: Option<u64>,
 }
 
-/// Which rule is broken, by which values.
+/// A broken rule, and the values that break it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// Which.
+    /// The rule that is broken.
     pub rule: Rule,
-    /// Values by their number.
+    /// The interned numbers of the values involved.
     pub values: Vec<u32>,
-    /// Events that show it: for each value, the first return and the last call; none of the initial value's write.
+    /// For each value, the event indexes of its first return and last call. `None` for the initial value's write.
     pub events: Vec<Option<u64>>,
 }
 
-/// What can be broken.
+/// The ways in which a history can fail the zone test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// A value was read that is not there.
+    /// A read returned a value that was never written.
     NotWritten,
     /// A read had returned before its value was written.
     ReadBeforeWrite,
-    /// Both values were certainly there at one time.
+    /// Two forward zones overlap: the register would have held both values at once.
     Overlap,
-    /// While the first value was certainly there the second came and went.
+    /// The second value was written and read while the register must have held the first.
     Within,
 }
 
 impl Broken {
-    /// For people; `values` are the texts of [`Broken::values`].
+    /// Describes the violation. `values` are the texts of [`Broken::values`].
     #[must_use]
     pub fn tell(&self, values: &[String]) -> String {
         let name = |at: usize| values.get(at).map_or("?", String::as_str);
@@ -82,11 +82,11 @@ struct Zone {
     reads: usize,
 }
 
-/// Decides. `None` when a value is written twice, which this method cannot decide.
+/// Checks linearizability. Returns `None` if a value is written twice, which this method cannot decide.
 #[must_use]
 pub fn check(accesses: &[Access]) -> Option<Result<(), Broken>> {
     let mut zones: BTreeMap<u32, Zone> = BTreeMap::new();
-    // Moments are shifted by one, so that the initial value's write comes before all.
+    // Event indexes are shifted by one, so that the initial value's write precedes all events.
     let initial = Zone {
         value: INITIAL,
         written: Some(0),
@@ -107,7 +107,7 @@ pub fn check(accesses: &[Access]) -> Option<Result<(), Broken>> {
             zone.first_return = Some(zone.first_return.map_or(stop, |first| first.min(stop)));
         }
     }
-    // Without a return there was neither a read nor an acknowledgement.
+    // A value without a return was neither read nor acknowledged, so ignore it.
     let zones: Vec<Zone> = zones
         .into_values()
         .filter(|zone| zone.first_return.is_some())

@@ -1,4 +1,4 @@
-//! What is exported is well formed, whole, and says what the history says.
+//! Tests that the exports are well formed, complete and match the history.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -22,7 +22,7 @@ fn title() -> Title {
     }
 }
 
-/// A run with faults, leaders, and a read that lost the last write; larger than what is shown whole if wanted.
+/// Builds a run of `ops` operations with faults and leader changes. If `broken`, one read misses the last write.
 fn story(ops: usize, broken: bool) -> (History, Verdict) {
     let mut rng = SmallRng::seed_from_u64(3);
     let plan = Plan {
@@ -84,7 +84,7 @@ fn story(ops: usize, broken: bool) -> (History, Verdict) {
     (history, verdict)
 }
 
-/// Reads EDN back into JSON: enough of it for what is written here.
+/// A minimal EDN parser that converts the exported subset back to JSON.
 struct Edn<'a>(&'a str);
 
 impl Edn<'_> {
@@ -125,7 +125,7 @@ impl Edn<'_> {
             }
             '[' => Value::Array(self.many(']')),
             '"' => {
-                // EDN's strings are JSON's.
+                // EDN strings use JSON's syntax.
                 let mut stream = serde_json::Deserializer::from_str(self.0).into_iter::<Value>();
                 let text = stream.next().unwrap().unwrap();
                 self.0 = &self.0[stream.byte_offset()..];
@@ -148,7 +148,7 @@ impl Edn<'_> {
 }
 
 #[test]
-fn edn_says_what_the_history_says() {
+fn edn_export_matches_history() {
     let (history, _) = story(300, false);
     let mut text = Vec::new();
     edn::history(&mut text, &history).unwrap();
@@ -160,7 +160,7 @@ fn edn_says_what_the_history_says() {
 }
 
 #[test]
-fn odd_names_and_texts_survive() {
+fn special_characters_are_escaped_in_exports() {
     let mut told = Recorder::default();
     let process = told.process();
     let odd =
@@ -186,7 +186,7 @@ fn odd_names_and_texts_survive() {
 }
 
 #[test]
-fn each_register_has_a_history_that_knossos_reads() {
+fn each_register_is_exported_in_knossos_format() {
     let (history, _) = story(400, false);
     let keys = edn::independent(&history);
     assert_eq!(
@@ -210,7 +210,7 @@ fn each_register_has_a_history_that_knossos_reads() {
 }
 
 #[test]
-fn names_of_keys_stay_in_their_folder() {
+fn key_names_cannot_escape_export_directory() {
     let mut told = Recorder::default();
     for key in ["../../etc/passwd", "a/b", "a_b", ""] {
         let process = told.process();
@@ -227,7 +227,7 @@ fn names_of_keys_stay_in_their_folder() {
     );
 }
 
-/// A small parser of XML: tags close in order, attributes are quoted, and no character stands where it may not.
+/// Asserts that the XML has balanced tags, quoted attributes and no illegal characters. Returns the tag names.
 fn well_formed(xml: &str) -> Vec<String> {
     let mut open: Vec<String> = Vec::new();
     let mut seen = Vec::new();
@@ -270,7 +270,7 @@ fn entities_are_known(text: &str) -> bool {
 }
 
 #[test]
-fn junit_is_well_formed_and_has_each_check() {
+fn junit_report_is_well_formed_and_lists_each_check() {
     let (history, mut verdict) = story(300, true);
     assert_eq!(verdict.valid(), Some(false));
     verdict.checks.push(palyra_jepsen_check::Check::unknown(
@@ -284,7 +284,7 @@ fn junit_is_well_formed_and_has_each_check() {
 }
 
 #[test]
-fn the_page_needs_nothing_from_elsewhere_and_shows_the_first_violation() {
+fn timeline_is_self_contained_and_shows_first_violation() {
     let (history, verdict) = story(600, true);
     let page = html::page(&title(), &history, &verdict);
     for outside in ["http://", "https://", "src=", "@import", "url("] {
@@ -296,7 +296,7 @@ fn the_page_needs_nothing_from_elsewhere_and_shows_the_first_violation() {
     assert_eq!(model["leaders"].as_array().unwrap().len(), 3);
     let (_, violation) = verdict.first().unwrap();
     assert_eq!(model["anomalies"][0]["events"], json!(violation.events));
-    // No two operations of a lane are under way at one time.
+    // Operations in one lane never overlap.
     let mut ends = std::collections::BTreeMap::new();
     for op in model["ops"].as_array().unwrap() {
         let (start, end) = (op[5].as_u64().unwrap(), op[6].as_u64().unwrap_or(u64::MAX));
@@ -306,7 +306,7 @@ fn the_page_needs_nothing_from_elsewhere_and_shows_the_first_violation() {
 }
 
 #[test]
-fn a_large_history_is_shown_around_its_first_violation() {
+fn timeline_of_large_history_centres_on_first_violation() {
     let (history, verdict) = story(6_000, true);
     assert_eq!(verdict.valid(), Some(false), "{verdict:#?}");
     let model = html::model(&title(), &history, &verdict);
@@ -333,7 +333,7 @@ fn a_large_history_is_shown_around_its_first_violation() {
 }
 
 #[test]
-fn a_run_leaves_all_its_files() {
+fn write_all_creates_every_export_file() {
     let (history, verdict) = story(200, true);
     let kept = std::env::var_os("PALYRA_JEPSEN_SAMPLE");
     let temporary = tempfile::tempdir().unwrap();

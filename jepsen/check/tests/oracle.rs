@@ -1,7 +1,7 @@
-//! The fast checks against a plain search that tries every order, and against stateright, on random small histories.
+//! Compares the fast checkers with a brute-force search and with stateright, on small random histories.
 //!
-//! `PALYRA_JEPSEN_HISTORIES` sets how many, each judged with and without versions; the seed of a history is its
-//! number, so that a failure names it.
+//! `PALYRA_JEPSEN_HISTORIES` sets the number of histories. Each is checked with and without versions. A history's seed
+//! is its number, so a failure identifies the history.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -51,7 +51,7 @@ fn linearizable(history: &History, limits: Limits) -> Option<bool> {
 }
 
 #[test]
-fn every_way_to_decide_agrees_with_trying_every_order() {
+fn every_method_agrees_with_brute_force() {
     let never_search = Limits {
         ops: 0,
         ..Limits::default()
@@ -61,7 +61,7 @@ fn every_way_to_decide_agrees_with_trying_every_order() {
         for versions in [true, false] {
             let mut history = draw(seed, versions);
             assert_eq!(history.problems(), vec![], "seed {seed}");
-            // Without revisions nothing but versions and searches decide.
+            // Remove the revisions, so that only versions and searches can decide.
             history.events.iter_mut().for_each(|event| event.rev = None);
             let expected = brute_force(&history);
             let found = linearizable(&history, Limits::default());
@@ -79,13 +79,13 @@ fn every_way_to_decide_agrees_with_trying_every_order() {
             if expected { good += 1 } else { bad += 1 }
         }
     }
-    // The mixture is one that tests something.
+    // The sample must contain enough valid and enough invalid histories.
     assert!(good > bad / 10 && bad > good / 10, "{good} good, {bad} bad");
     assert!(by_zones > histories() / 10, "{by_zones} decided by zones");
 }
 
 #[test]
-fn truth_satisfies_every_check_also_by_revision() {
+fn correct_register_histories_pass_every_check() {
     for seed in 0..histories() / 20 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let plan = Plan {
@@ -107,7 +107,7 @@ fn truth_satisfies_every_check_also_by_revision() {
 }
 
 #[test]
-fn stateright_agrees() {
+fn linearizability_checker_agrees_with_stateright() {
     for seed in 0..histories() / 10 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let plan = Plan {
@@ -133,7 +133,7 @@ fn stateright_agrees() {
     }
 }
 
-/// What stateright says: a failed operation never was, an unknown one is still in flight.
+/// Returns stateright's result. Failed operations are omitted, and unknown ones are left in flight.
 fn stateright(history: &History) -> bool {
     let mut tester = LinearizabilityTester::new(Register(Value::Null));
     let ends: BTreeMap<u64, Kind> = history.ops().iter().map(|op| (op.start(), op.kind())).collect();

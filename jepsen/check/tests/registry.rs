@@ -1,4 +1,4 @@
-//! Known-good histories of registers, each way to spoil one, and the cost of a large one.
+//! Tests of the `registry` checker: valid histories, corruptions of them, and the cost of a large history.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -69,8 +69,8 @@ impl Teller {
     }
 }
 
-/// Written at 5, 7, 9 and (unknown, but read) 11; a failed write and a failed cas; reads of each; stale reads of one
-/// session.
+/// A valid history: writes at revisions 5, 7, 9 and 11 (the last has an unknown outcome but is read), a failed write, a
+/// failed cas, reads of each value, and stale reads in one session.
 fn story() -> History {
     let mut told = Teller::default();
     let absent = json!({"version": 0, "value": null});
@@ -129,7 +129,7 @@ fn story() -> History {
     told.told.history().clone()
 }
 
-/// The journal of that story.
+/// The canonical journal of the valid history.
 fn canonical() -> Canonical {
     let revs = [("q2", 5), ("q4", 7), ("q8", 9), ("q10", 11)];
     Canonical {
@@ -150,7 +150,7 @@ fn context() -> Context {
     }
 }
 
-/// The answer of the `nth` operation of this name.
+/// Returns the completion event of the `nth` operation named `f`.
 fn answer<'a>(history: &'a mut History, f: &str, nth: usize) -> &'a mut palyra_jepsen_check::Event {
     let mut answers = history
         .events
@@ -159,7 +159,7 @@ fn answer<'a>(history: &'a mut History, f: &str, nth: usize) -> &'a mut palyra_j
     answers.nth(nth).unwrap()
 }
 
-/// Moves the operation of this name before everything else, or behind it.
+/// Moves the `nth` operation named `f` to the start or the end of the history.
 fn replace_in_time(history: &mut History, f: &str, nth: usize, to_front: bool) {
     let end = answer(history, f, nth).index as usize;
     let pair: Vec<_> = history.events.drain(end - 1..=end).collect();
@@ -173,7 +173,7 @@ fn replace_in_time(history: &mut History, f: &str, nth: usize, to_front: bool) {
 
 type Alter = fn(&mut History);
 
-/// What is spoiled, the check that must find it, and how.
+/// Each corruption: its description, the check that must detect it, and the function that applies it.
 const LIES: &[(&str, &str, Alter)] = &[
     (
         "a read answers what was overwritten",
@@ -338,19 +338,19 @@ const LIES: &[(&str, &str, Alter)] = &[
 ];
 
 #[test]
-fn a_good_history_passes() {
+fn valid_history_passes() {
     let mut history = story();
-    // The stale reads are as old as they say.
+    // The stale reads are no older than they report.
     let checks = registry::check(&history, &context());
     let wrong: Vec<_> = checks.iter().filter(|check| !check.holds()).collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
-    // Without the journal the unknown write has no revision, but whoever read it tells its place.
+    // Without the journal the unknown write has no revision, but the read of its value determines its position.
     let checks = registry::check(&history, &Context::default());
     assert!(
         checks.iter().all(palyra_jepsen_check::Check::holds),
         "{checks:#?}"
     );
-    // Without versions too.
+    // The history also passes without versions.
     for event in &mut history.events {
         event.value.as_object_mut().unwrap().remove("version");
     }
@@ -364,7 +364,7 @@ fn a_good_history_passes() {
 }
 
 #[test]
-fn each_lie_is_found_by_its_check() {
+fn each_corruption_is_detected_by_its_check() {
     for (lie, name, alter) in LIES {
         let mut history = story();
         alter(&mut history);
@@ -375,15 +375,15 @@ fn each_lie_is_found_by_its_check() {
 }
 
 #[test]
-fn what_the_journal_never_had_cannot_explain_a_read() {
+fn read_of_write_missing_from_journal_is_detected() {
     let mut history = story();
     let mut context = context();
     context.canonical.as_mut().unwrap().revs.remove("q10");
     let checks = registry::check(&history, &context);
-    // It was read, so that it must have happened; the journal is wrong about it, and the claimed order says so.
+    // The value was read, so the write happened. The journal lacks it, which `registry.claimed-order` reports.
     assert!(named(&checks, "registry.linearizable").holds());
     assert_eq!(violated(named(&checks, "registry.claimed-order")), Some(true));
-    // Operations of other workloads are none of its business.
+    // The checker ignores operations of other workloads.
     history.events.retain(|event| event.f == "write");
     for event in &mut history.events {
         event.value = json!({"run": "x", "slot": "y", "fence": 3});
@@ -396,7 +396,7 @@ fn what_the_journal_never_had_cannot_explain_a_read() {
 }
 
 #[test]
-fn a_large_history_is_decided_in_one_step_for_each_operation() {
+fn large_history_takes_one_step_per_operation() {
     let mut rng = SmallRng::seed_from_u64(1);
     let plan = Plan {
         ops: 200_000,
@@ -421,7 +421,7 @@ fn a_large_history_is_decided_in_one_step_for_each_operation() {
 }
 
 #[test]
-fn a_history_that_breaks_its_rules_is_told_with_the_place() {
+fn malformed_history_is_reported_and_gets_no_verdict() {
     type Break = fn(&mut History);
     let breaks: &[(&str, Break)] = &[
         ("its index is 9", |history| history.events[2].index = 9),
@@ -453,7 +453,7 @@ fn a_history_that_breaks_its_rules_is_told_with_the_place() {
 }
 
 #[test]
-fn a_stored_history_is_read_back_and_a_damaged_one_names_the_line() {
+fn jsonl_round_trips_and_errors_name_damaged_line() {
     let history = story();
     let mut text = Vec::new();
     history.write(&mut text).unwrap();
@@ -478,7 +478,7 @@ fn a_stored_history_is_read_back_and_a_damaged_one_names_the_line() {
 }
 
 #[test]
-fn what_found_nothing_and_tells_no_revision_stands_before_all_changes() {
+fn absent_read_without_revision_is_ordered_before_all_writes() {
     let absent = json!({"version": 0, "value": null});
     let with = |deletes: bool| {
         let mut told = Teller::default();

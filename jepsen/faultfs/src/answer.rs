@@ -1,4 +1,4 @@
-//! Answers of the store in FUSE's words.
+//! Converts the store's results into FUSE replies.
 
 use std::ffi::OsStr;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::image::{Body, Place};
 use crate::shared::Core;
 use crate::store::Owner;
 
-/// How long the kernel may believe an answer.
+/// How long the kernel may cache a reply.
 pub(crate) const TTL: Duration = Duration::ZERO;
 
 pub(crate) fn code(errno: Errno) -> Code {
@@ -26,7 +26,7 @@ pub(crate) fn place(folder: INodeNo, name: &OsStr) -> Place {
     }
 }
 
-/// The outcome that faults impose, for operations on which only an error makes sense.
+/// Converts an injected outcome to a result, for operations that a fault can only make fail.
 pub(crate) fn permitted(outcome: Outcome) -> Result<(), Errno> {
     match outcome {
         Outcome::Fail(errno) => Err(errno),
@@ -41,7 +41,7 @@ pub(crate) fn attributes(core: &Core, node: u64) -> Result<FileAttr, Errno> {
             let blocks = content.allocated() / 512;
             (FileType::RegularFile, content.size(), blocks, found.links)
         }
-        // One name means that folders within are not counted, as on btrfs.
+        // A link count of 1 means that subdirectories are not counted, as on btrfs.
         Body::Folder { .. } => (FileType::Directory, PAGE, 8, 1),
         Body::Link(target) => (FileType::Symlink, target.len() as u64, 0, found.links),
     };

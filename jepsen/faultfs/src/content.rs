@@ -1,12 +1,12 @@
-//! The bytes of one file, in pages that two images of the file system may share.
+//! [`Content`] stores one file's bytes in copy-on-write pages that two images can share.
 //!
-//! Never here: names, durability, faults. A page that is not there reads as zeros and takes no space.
+//! A missing page reads as zeros and takes no space. Names, durability and faults are handled elsewhere.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Bytes of a page: what the kernel's page cache and most disks write at once.
+/// Page size in bytes: the unit in which the kernel's page cache and most disks write.
 pub(crate) const PAGE: u64 = 4096;
 
 /// A sparse array of bytes.
@@ -22,11 +22,11 @@ pub(crate) struct Piece {
     pub(crate) page: u64,
     /// Where the piece begins in the page.
     pub(crate) at: usize,
-    /// The piece within the range of bytes it was cut from.
+    /// The piece's position within the original byte range.
     pub(crate) of: Range<usize>,
 }
 
-/// Cuts `len` bytes at `offset` at the bounds of pages.
+/// Splits `len` bytes at `offset` at page boundaries.
 pub(crate) fn pieces(offset: u64, len: usize) -> impl Iterator<Item = Piece> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -51,7 +51,7 @@ impl Content {
         self.size
     }
 
-    /// Bytes that are really there.
+    /// Bytes in allocated pages.
     pub(crate) fn allocated(&self) -> u64 {
         self.pages.len() as u64 * PAGE
     }
@@ -62,7 +62,7 @@ impl Content {
         new.count() as u64 * PAGE
     }
 
-    /// At most `len` bytes from `offset`; fewer at the end.
+    /// Reads up to `len` bytes from `offset`, stopping at the end of the file.
     pub(crate) fn read(&self, offset: u64, len: usize) -> Vec<u8> {
         let left = self.size.saturating_sub(offset);
         let len = usize::try_from(left).unwrap_or(usize::MAX).min(len);
@@ -88,7 +88,7 @@ impl Content {
         self.size = self.size.max(offset + bytes.len() as u64);
     }
 
-    /// Cuts or extends with zeros.
+    /// Truncates the content, or extends it with zeros.
     pub(crate) fn resize(&mut self, size: u64) {
         if size < self.size {
             self.pages.split_off(&size.div_ceil(PAGE));
@@ -102,7 +102,7 @@ impl Content {
         self.size = size;
     }
 
-    /// Zeros in `offset..offset + len`, within the present size; whole pages are given back.
+    /// Zeroes `offset..offset + len` within the current size, and frees pages that are fully covered.
     pub(crate) fn zero(&mut self, offset: u64, len: u64) {
         let end = offset.saturating_add(len).min(self.size);
         let touched: Vec<u64> = self
@@ -123,8 +123,8 @@ impl Content {
         }
     }
 
-    /// Takes over the pages under `offset..offset + len` as they are in `other`, without a copy, and a size
-    /// that reaches to their end, as far as `other` does.
+    /// Shares the pages of `other` that cover `offset..offset + len`, without copying. Extends the size to the end of
+    /// that range, but not beyond the size of `other`.
     pub(crate) fn share(&mut self, other: &Content, offset: u64, len: usize) {
         for piece in pieces(offset, len) {
             match other.pages.get(&piece.page) {
@@ -141,7 +141,7 @@ impl Content {
 mod tests {
     use super::*;
 
-    /// The same content, as simply as it can be said.
+    /// Returns the whole content as a plain vector.
     fn plain(content: &Content) -> Vec<u8> {
         content.read(0, usize::MAX)
     }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_off_does_not_come_back() {
+    fn truncated_bytes_read_as_zeros_after_extension() {
         let mut content = Content::default();
         content.write(0, &[7; 5000]);
         content.resize(10);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_gives_whole_pages_back() {
+    fn punching_hole_frees_whole_pages() {
         let mut content = Content::default();
         content.write(0, &[7; 3 * PAGE as usize]);
         content.zero(10, 2 * PAGE);

@@ -1,9 +1,8 @@
-//! The kernel's requests, translated for the store and back. Nothing is decided here that a test of the store could
-//! not see.
+//! The FUSE driver: translates kernel requests into store calls. All logic is in the store, where unit tests reach it.
 //!
-//! The kernel keeps nothing: no attributes, no names, no pages. Every write of a process is a request at once, every
-//! read sees what is stored at that moment, and a loss of power needs no word to the kernel. Locks are the kernel's
-//! own, which is right for processes of one machine.
+//! The kernel caches no attributes, names or pages. Every write reaches the driver at once, every read sees the current
+//! state, and a power loss needs no cache invalidation. The kernel handles file locks itself, which is correct for
+//! processes on one machine.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -25,7 +24,7 @@ use crate::image::Body;
 use crate::shared::{Core, Handle};
 use crate::store::New;
 
-/// The largest write in one request; as much as the kernel gathers for one system call.
+/// The largest write in one request, which is the most that the kernel batches for one system call.
 const MAX_WRITE: u32 = 1 << 20;
 
 pub(crate) struct Driver {
@@ -36,7 +35,7 @@ fn open_flags() -> FopenFlags {
     FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
 }
 
-/// The node of a write: the kernel's own write-back of a mapping names a handle that need not exist any more.
+/// Returns the node that a write targets. The kernel's write-back of a mapping may name a closed handle.
 fn written_node(core: &mut Core, node: u64, handle: u64, flags: WriteFlags) -> Result<u64, Errno> {
     match core.opened(handle) {
         Ok(open) => Ok(open.node),
@@ -88,7 +87,7 @@ fn allocate(core: &mut Core, node: u64, offset: u64, length: u64, mode: i32) -> 
 }
 
 impl Driver {
-    /// A change of names: gated, counted, and made by `act`.
+    /// Runs `act`, a change to directory entries, under the injected faults, and counts it.
     fn name<R: Send + 'static>(
         &self,
         name: &OsStr,
@@ -130,7 +129,7 @@ impl Driver {
         });
     }
 
-    /// An operation on a file's bytes or on its durability.
+    /// Runs a read, write or sync of a file under the injected faults.
     fn bytes(
         &self,
         operation: Operation,
@@ -151,9 +150,9 @@ impl Driver {
 
 impl Filesystem for Driver {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        // An older kernel refuses shared mappings of files without it, and no more.
+        // Failure is harmless: an older kernel then only refuses shared file mappings.
         let _ = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
-        // The bound is below what the library can take, so it is never refused.
+        // The value is below the library's maximum, so this cannot fail.
         let _ = config.set_max_write(MAX_WRITE);
         Ok(())
     }
@@ -417,7 +416,7 @@ impl Filesystem for Driver {
         let act = move |core: &mut Core, outcome: Outcome| {
             permitted(outcome)?;
             let node = written_node(core, node.0, handle.0, write_flags)?;
-            // The kernel's idea of the end can be old.
+            // The kernel's idea of the file size may be stale.
             let offset = match flags.0 & libc::O_APPEND {
                 0 => offset,
                 _ => core.store.size(node),
@@ -514,7 +513,7 @@ impl Filesystem for Driver {
     }
 }
 
-/// A folder's entries as they were when its reading began, so that whoever removes what it reads misses nothing.
+/// Lists a directory from a snapshot taken when reading began, so that deleting while listing skips no entry.
 fn list(core: &mut Core, node: u64, handle: u64, afresh: bool) -> Result<Vec<(u64, OsString)>, Errno> {
     if afresh {
         let Body::Folder { entries, parent } = &core.store.node(node)?.body else {

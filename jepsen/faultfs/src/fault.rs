@@ -1,7 +1,7 @@
-//! Faults: which requests they meet, and what happens to those.
+//! A [`Fault`] selects file system requests and decides how they fail, wait or lie.
 //!
-//! Never here: the file system itself (`store`), waiting (`room`). Every fault counts what it did, so that whoever
-//! asked for it can tell whether it really happened.
+//! Every fault counts the requests it affected, so the harness can confirm that the fault really happened. The file
+//! system itself is in `store`, and delayed requests wait in `room`.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use nix::errno::Errno;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-/// What a process asks of a disk.
+/// The kinds of file system request that a fault can affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
     /// Reading bytes of a file.
     Read,
     /// Writing, truncating and allocating.
     Write,
-    /// fsync and fdatasync, of files and folders.
+    /// fsync and fdatasync, of files and directories.
     Sync,
     /// Creating, linking, renaming and unlinking.
     Name,
@@ -24,19 +24,19 @@ pub enum Operation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
-    /// EIO. A sync that fails this way loses the bytes that it was to write: they count as clean afterwards.
+    /// Fail with EIO. A failed sync loses the bytes it should have written, and marks them clean.
     Fail,
-    /// A sync that says it is done and does nothing.
+    /// A sync reports success but does nothing.
     Lie,
-    /// Takes this much longer.
+    /// Delay the request by this duration.
     Delay(Duration),
-    /// No answer until the fault is cleared, or for this long.
+    /// Block the request until the fault is cleared or this duration passes.
     Stall(Duration),
-    /// One bit of what is read is another one.
+    /// Flip one bit of the data read.
     Flip,
 }
 
-/// A rule about requests. Built by one of the constructors, narrowed by the methods, given to
+/// A fault to inject. Create it with a constructor, narrow it with the builder methods, and pass it to
 /// [`crate::Handle::inject`].
 #[derive(Clone, Debug)]
 pub struct Fault {
@@ -47,9 +47,9 @@ pub struct Fault {
     one_in: u32,
 }
 
-/// No stall lasts longer, whatever was asked: a process that waits for the disk cannot be killed.
+/// The maximum duration of a stall. It is capped because a process blocked on the disk cannot be killed.
 pub const STALL_MAX: Duration = Duration::from_secs(120);
-/// No delay lasts longer.
+/// The maximum duration of a delay.
 pub const DELAY_MAX: Duration = Duration::from_secs(30);
 
 impl Fault {
@@ -63,51 +63,51 @@ impl Fault {
         }
     }
 
-    /// The operations answer EIO. Of a sync, the bytes that it was to write are lost, as on Linux: processes go on
-    /// seeing them, the next sync succeeds, and a loss of power takes them.
+    /// The operations fail with EIO. As on Linux, a failed sync never writes its bytes: processes still see them and
+    /// the next sync succeeds, but a power loss discards them.
     pub fn eio(operations: &[Operation]) -> Fault {
         Fault::new(Effect::Fail, operations)
     }
 
-    /// The next sync answers EIO, with the loss that [`Fault::eio`] describes, and no later one does.
+    /// Only the next sync fails with EIO, with the data loss described at [`Fault::eio`].
     pub fn fsync_eio_once() -> Fault {
         Fault::eio(&[Operation::Sync]).times(1)
     }
 
-    /// Syncs answer that all is well and make nothing durable.
+    /// Syncs report success but make nothing durable.
     pub fn lost_fsync() -> Fault {
         Fault::new(Effect::Lie, &[Operation::Sync])
     }
 
-    /// Syncs take `longer` more, at most [`DELAY_MAX`]. Writes that come meanwhile are not covered by them.
+    /// Delays syncs by `longer`, at most [`DELAY_MAX`]. A sync does not cover writes made during the delay.
     pub fn slow_fsync(longer: Duration) -> Fault {
         Fault::new(Effect::Delay(longer.min(DELAY_MAX)), &[Operation::Sync])
     }
 
-    /// The operations get no answer until the fault is cleared, or for `at_most`, itself at most [`STALL_MAX`]: then
-    /// a watchdog clears the fault. A process that waits for an answer cannot be killed.
+    /// Blocks the operations until the fault is cleared. A watchdog clears it after `at_most`, capped at [`STALL_MAX`].
+    /// A blocked process cannot be killed.
     pub fn stall(operations: &[Operation], at_most: Duration) -> Fault {
         Fault::new(Effect::Stall(at_most.min(STALL_MAX)), operations)
     }
 
-    /// One random bit of what is read is flipped; what is stored stays as it is.
+    /// Flips one random bit in each read. The stored data is unchanged.
     pub fn bit_flips() -> Fault {
         Fault::new(Effect::Flip, &[Operation::Read])
     }
 
-    /// Only files whose name ends so, as `.log` or `.sst`.
+    /// Restricts the fault to file names with this suffix, such as `.log` or `.sst`.
     pub fn only(mut self, suffix: &str) -> Fault {
         self.suffix = Some(suffix.to_owned());
         self
     }
 
-    /// Only so many times; then the fault is over.
+    /// Restricts the fault to the first `times` matching requests.
     pub fn times(mut self, times: u64) -> Fault {
         self.times = Some(times);
         self
     }
 
-    /// Only one request in so many, by chance.
+    /// Restricts the fault to a random one in `requests` requests.
     pub fn one_in(mut self, requests: u32) -> Fault {
         self.one_in = requests.max(1);
         self
@@ -124,21 +124,21 @@ impl Fault {
     }
 }
 
-/// Names a fault that was injected.
+/// Identifies an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FaultId(pub(crate) u64);
 
-/// What is to become of a request once it has waited.
+/// How a request completes, after any delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Pass,
     Fail(Errno),
     Lie,
-    /// Which bit, out of all that there are, modulo their number.
+    /// Flip the bit at this index, modulo the number of bits read.
     Flip(u64),
 }
 
-/// How long a request waits first, and for whom.
+/// How long a request must wait, and which fault causes the wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Wait {
     pub(crate) fault: FaultId,
@@ -146,7 +146,7 @@ pub(crate) struct Wait {
     pub(crate) stall: bool,
 }
 
-/// What was decided about a request.
+/// The combined effect of all faults on one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub(crate) wait: Option<Wait>,
@@ -168,14 +168,14 @@ struct Active {
     hits: u64,
 }
 
-/// All faults of one file system, those that are over included: their counts stay.
+/// All faults of one file system. Cleared faults are kept for their hit counts.
 #[derive(Debug)]
 pub(crate) struct Faults {
     all: Vec<Active>,
     chance: SmallRng,
 }
 
-/// So many faults, over or not, are remembered; the oldest that are over go first.
+/// Number of faults kept. Beyond it, the oldest cleared fault is dropped.
 const REMEMBERED: usize = 4096;
 
 impl Faults {
@@ -202,7 +202,7 @@ impl Faults {
         id
     }
 
-    /// Ends a fault; whether it was still on.
+    /// Clears a fault, and returns whether it was still active.
     pub(crate) fn clear(&mut self, id: FaultId) -> bool {
         let found = self.all.iter_mut().find(|active| active.id == id);
         found.is_some_and(|active| std::mem::replace(&mut active.on, false))
@@ -222,8 +222,8 @@ impl Faults {
         found.map_or(0, |active| active.hits)
     }
 
-    /// Decides about a request on a file of this name. All faults that meet it count; of those that decide how it
-    /// ends the first does, and of those that make it wait the longest.
+    /// Applies the faults to a request on the file `name`. Every matching fault counts a hit. The first that sets an
+    /// outcome wins, and so does the longest wait.
     pub(crate) fn decide(&mut self, operation: Operation, name: &[u8]) -> Verdict {
         let mut verdict = Verdict::PASS;
         let chance = &mut self.chance;
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_meets_its_operation_on_its_files_so_many_times() {
+    fn fault_matches_by_operation_suffix_and_count() {
         let mut faults = faults();
         let id = faults.inject(Fault::eio(&[Operation::Write]).only(".log").times(2));
         let fail = Outcome::Fail(Errno::EIO);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_end_and_the_longest_wait_win_and_all_count() {
+    fn first_outcome_and_longest_wait_win_and_all_faults_count_hits() {
         let mut faults = faults();
         let slow = faults.inject(Fault::slow_fsync(Duration::from_millis(5)));
         let stall = faults.inject(Fault::stall(&[Operation::Sync], Duration::from_secs(3600)));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn one_in_many_is_about_that() {
+    fn one_in_ten_hits_about_tenth_of_requests() {
         let mut faults = faults();
         let id = faults.inject(Fault::bit_flips().one_in(10));
         for _ in 0..10_000 {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_of_faults_is_bounded() {
+    fn list_of_cleared_faults_is_bounded() {
         let mut faults = faults();
         for _ in 0..2 * REMEMBERED {
             let id = faults.inject(Fault::lost_fsync());

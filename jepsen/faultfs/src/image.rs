@@ -1,10 +1,10 @@
-//! A whole file system at one moment: nodes by number, and names in folders.
+//! An [`Image`] is the whole file system at one moment: inodes by number, and directory entries.
 //!
-//! Two of them exist: what processes see, and what a loss of power leaves. Both change only by [`Change`]s, so that
-//! the second can follow the first at its own pace. Never here: checks on behalf of a caller (`store`), and when a
-//! change becomes durable (`store`, `loss`).
+//! The store has two images: the visible state, and the durable state that survives a power loss. Both change only
+//! through [`Edit`]s and [`Rename`]s, so the durable image can replay them later. `store` validates requests, and
+//! `store` and `loss` decide when a change becomes durable.
 //!
-//! Invariant: `links` of a node is the number of entries of this image that lead to it.
+//! Invariant: a node's `links` is the number of directory entries in this image that point to it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use crate::content::Content;
 
-/// The root folder's number, as FUSE has it.
+/// The inode number of the root directory, as FUSE defines it.
 pub(crate) const ROOT: u64 = 1;
 
 #[derive(Clone, Debug)]
@@ -34,9 +34,9 @@ pub(crate) struct Node {
     pub(crate) gid: u32,
     pub(crate) changed: SystemTime,
     pub(crate) links: u32,
-    /// Open handles; only counted in the image that processes see.
+    /// Number of open handles. Counted only in the visible image.
     pub(crate) opens: u32,
-    /// The last name it got, for faults that ask for names.
+    /// The node's most recent name, for faults that match on file names.
     pub(crate) name: OsString,
 }
 
@@ -60,14 +60,14 @@ impl Node {
     }
 }
 
-/// A folder and a name in it.
+/// A directory entry: the directory's inode number and a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) folder: u64,
     pub(crate) name: OsString,
 }
 
-/// A change of names. Each is atomic.
+/// An atomic change to directory entries.
 #[derive(Clone, Debug)]
 pub(crate) enum Rename {
     Link { at: Place, node: u64 },
@@ -77,7 +77,7 @@ pub(crate) enum Rename {
 }
 
 impl Rename {
-    /// The folders that it changes.
+    /// Returns the directories that the change affects.
     pub(crate) fn folders(&self) -> impl Iterator<Item = u64> {
         let (one, two) = match self {
             Rename::Link { at, .. } | Rename::Unlink { at } => (at.folder, None),
@@ -104,7 +104,7 @@ impl Edit {
         }
     }
 
-    /// Bytes that it holds on to.
+    /// Bytes of memory that the edit's data occupies.
     pub(crate) fn weight(&self) -> u64 {
         match self {
             Edit::Write { bytes, .. } => bytes.len() as u64,
@@ -113,7 +113,7 @@ impl Edit {
     }
 }
 
-/// The nodes and what leads to them.
+/// The file system's inodes and directory entries at one moment.
 #[derive(Clone, Debug)]
 pub(crate) struct Image {
     pub(crate) nodes: HashMap<u64, Node>,
@@ -186,7 +186,7 @@ impl Image {
         Some(number)
     }
 
-    /// Makes the change, and names the node that lost its place, which may now have no name at all.
+    /// Applies the change. Returns the node that lost a directory entry, which may now have no links.
     pub(crate) fn rename(&mut self, change: &Rename) -> Option<u64> {
         match change {
             Rename::Link { at, node } => {
@@ -196,7 +196,7 @@ impl Image {
             }
             Rename::Unlink { at } => self.take(at),
             Rename::Move { from, to } => {
-                // Two names of one file: POSIX has this do nothing.
+                // POSIX makes a rename between two links to the same file a no-op.
                 if self.find(from.folder, &from.name) == self.find(to.folder, &to.name) {
                     return None;
                 }
@@ -214,7 +214,7 @@ impl Image {
         }
     }
 
-    /// Forgets every node that no name leads to.
+    /// Removes every node that is unreachable from the root.
     pub(crate) fn sweep(&mut self) {
         let mut seen = HashSet::from([ROOT]);
         let mut open = vec![ROOT];

@@ -1,27 +1,26 @@
-//! A file system that loses, refuses, delays and corrupts on command: what the harness puts below a replica's data.
+//! A FUSE file system that loses, rejects, delays and corrupts data on command. The harness puts replicas' data on it.
 //!
-//! It is mounted by FUSE, lives in the memory of the process that mounts it, and keeps two images of every file and
-//! folder: what processes see, and what a loss of power leaves. [`Handle`] injects [`Fault`]s, takes space away, and
-//! loses the power by the rules of a [`PowerLoss`].
+//! It lives in the memory of the mounting process and keeps two images: the visible state, and the durable state that
+//! survives a power loss. A [`Handle`] injects [`Fault`]s, limits free space, and simulates a [`PowerLoss`].
 //!
-//! | layer | knows |
+//! | modules | responsibility |
 //! |---|---|
-//! | `content`, `image` | bytes and names at one moment |
-//! | `store` | what is durable and what waits for a sync |
-//! | `loss` | what of that which waits a loss of power takes |
-//! | `fault`, `room` | which requests meet a fault, and where they wait |
-//! | `shared`, `driver`, `answer`, `mount` | the kernel's requests, the harness's commands |
+//! | `content`, `image` | file contents and directory entries at one moment |
+//! | `store` | which changes are durable and which await a sync |
+//! | `loss` | which unsynced changes survive a power loss |
+//! | `fault`, `room` | matching requests to faults, and delaying them |
+//! | `shared`, `driver`, `answer`, `mount` | kernel requests and harness commands |
 //!
-//! It is a model of a disk, chosen to be hard on programs, not one of any file system in particular:
-//! 1. A sync makes durable what the file held when it was asked for, and nothing of other files' bytes. Names become
-//!    durable by any sync, or, when the loss of power is a strict one, only by a sync of their folder.
-//! 2. Without a sync nothing becomes durable, except the oldest changes when too many wait ([`Limits`]).
-//! 3. A sync that fails loses what it was to write, as it does on Linux, and the next one succeeds.
-//! 4. Modes and owners are durable at once; times are not kept apart. No extended attributes, no devices, no quotas
-//!    of users. Preallocation beyond the end checks for space and sets none aside.
-//! 5. While a sync lasts, the kernel holds back writes to the same file, and to no other.
-//! 6. A process that waits for a stalled request cannot be killed, as with a real disk; the stall ends by command, by
-//!    its watchdog, by a loss of power, or with the file system.
+//! The disk model is deliberately harsh, and does not imitate any particular file system:
+//! 1. A sync makes durable the file's contents as of the call, and no other file's. Directory entries become durable
+//!    with any sync or, in a strict power loss, only with a sync of their directory.
+//! 2. Nothing becomes durable without a sync, except the oldest changes once too many are pending ([`Limits`]).
+//! 3. As on Linux, a failed sync loses the data it should have written, and the next sync succeeds.
+//! 4. Modes and owners are durable at once. A node has a single timestamp. There are no extended attributes, devices or
+//!    user quotas. Preallocation beyond the end checks for space but reserves none.
+//! 5. During a sync, the kernel blocks writes to that file only.
+//! 6. As with a real disk, a process blocked on a stalled request cannot be killed. A stall ends by command, by its
+//!    watchdog, by a power loss, or on unmount.
 
 mod answer;
 mod content;

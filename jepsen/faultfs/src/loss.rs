@@ -1,6 +1,6 @@
-//! A loss of power: which of the changes that were not synced are on the disk all the same.
+//! Simulates a [`PowerLoss`]: decides which unsynced changes reached the disk anyway.
 //!
-//! Never here: what counts as synced (`store`). Every choice comes from the seed, so a loss can be repeated.
+//! `store` tracks what is synced. Every choice derives from the seed, so a power loss is reproducible.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -11,60 +11,60 @@ use crate::content::pieces;
 use crate::image::{Edit, Rename};
 use crate::store::Store;
 
-/// What a loss of power leaves of that which was not synced.
+/// Which unsynced changes survive a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// Nothing.
+    /// No unsynced change survives.
     Nothing,
-    /// All that came before a random moment, page by page, over all files and names: a disk that writes in order.
+    /// All pages and directory changes before a random point survive, as on a disk that writes in order.
     Prefix,
-    /// The same, and the last page is only partly written.
+    /// Like `Prefix`, but the last page is only partly written.
     Torn,
-    /// Of each file all that came before a moment of its own, and of the names likewise: files are written back on
-    /// their own, each in order.
+    /// Each file keeps its own random prefix of changes, and so do the directory entries. This models files that are
+    /// written back independently, each in order.
     PerFile,
-    /// Each page by a coin of its own, so that later bytes of a file may be there without earlier ones, which then
-    /// read as zeros: a page cache and a disk that write in any order.
+    /// Each page survives at random, so later bytes may survive while earlier bytes read as zeros. This models a page
+    /// cache and disk that write in any order.
     Scatter,
 }
 
-/// How the power is lost.
+/// The parameters of a simulated power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PowerLoss {
-    /// What is left of the bytes and names that were not synced.
+    /// Which unsynced bytes and directory entries survive.
     pub keep: Keep,
-    /// Whether names count as synced only by a sync of their folder, as POSIX has it. Otherwise any sync makes all
-    /// earlier creates, renames and unlinks durable, as ext4 and XFS have it.
+    /// If true, directory entries are durable only after a sync of their directory, as in POSIX. Otherwise any sync
+    /// makes all earlier creates, renames and unlinks durable, as in ext4 and XFS.
     pub strict_dir: bool,
-    /// Decides every choice.
+    /// The seed for all random choices.
     pub seed: u64,
 }
 
-/// What a loss of power took.
+/// Counts of what a power loss discarded and kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Pages of writes, truncations and holes that were not synced and are gone.
+    /// Unsynced page writes, truncations and holes that were lost.
     pub edits: u64,
-    /// Those that were not synced and are there.
+    /// Unsynced page writes, truncations and holes that survived.
     pub kept_edits: u64,
-    /// Bytes of writes that are gone.
+    /// Written bytes that were lost.
     pub bytes: u64,
-    /// Creates, links, renames and unlinks that are gone.
+    /// Creates, links, renames and unlinks that were lost.
     pub names: u64,
-    /// Those that were not synced and are there.
+    /// Unsynced creates, links, renames and unlinks that survived.
     pub kept_names: u64,
     /// Bytes of the last page that was written in part.
     pub torn: u64,
 }
 
 impl Lost {
-    /// Whether anything at all is gone.
+    /// Whether anything was lost.
     pub fn any(&self) -> bool {
         self.edits + self.names + self.torn > 0
     }
 }
 
-/// The smallest thing that is kept or lost.
+/// The smallest change that is kept or lost as a whole.
 enum Unit {
     /// A part of a write.
     Bytes {
@@ -81,7 +81,7 @@ enum Unit {
 }
 
 impl Store {
-    /// Loses what `loss` says, and starts over from the rest. Open handles are void.
+    /// Discards unsynced changes as `loss` specifies, and restarts from the rest. Open handles become invalid.
     pub(crate) fn lose_power(&mut self, loss: &PowerLoss) -> Lost {
         let mut chance = SmallRng::seed_from_u64(loss.seed);
         if !loss.strict_dir {
@@ -102,7 +102,7 @@ impl Store {
         lost
     }
 
-    /// All that waits, in order, cut into pages.
+    /// Returns all unsynced changes in order, with writes split into pages.
     fn units(&self) -> Vec<Unit> {
         let mut units = BTreeMap::new();
         for (number, (node, edit)) in &self.edits {
@@ -161,7 +161,7 @@ impl Store {
     }
 }
 
-/// For each unit whether it is kept.
+/// Decides for each unit whether it survives.
 fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> {
     let strict = loss.strict_dir;
     match loss.keep {
@@ -175,7 +175,7 @@ fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> 
             for unit in units {
                 *lengths.entry(owner(unit, strict)).or_default() += 1;
             }
-            // Drawn in the order of first appearance: a map's own order differs from run to run.
+            // Draw in order of first appearance, because a hash map's order differs between runs.
             let mut left: HashMap<u64, usize> = HashMap::new();
             let take = |unit| {
                 let owner = owner(unit, strict);
@@ -195,10 +195,10 @@ fn choose(units: &[Unit], loss: &PowerLoss, chance: &mut SmallRng) -> Vec<bool> 
     }
 }
 
-/// Stands for the one journal of all names.
+/// A pseudo inode number for the single journal that orders all directory changes.
 const JOURNAL: u64 = 0;
 
-/// The folders in whose order a change of names stands.
+/// Returns the sequences that order a directory change: its directories if `strict`, otherwise the journal.
 fn orders(change: &Rename, strict: bool) -> Vec<u64> {
     match strict {
         true => change.folders().collect(),
@@ -206,7 +206,7 @@ fn orders(change: &Rename, strict: bool) -> Vec<u64> {
     }
 }
 
-/// Whose order a unit belongs to: a file, a folder by its first name, or the journal.
+/// Returns the sequence that a unit belongs to: its file, its first directory, or the journal.
 fn owner(unit: &Unit, strict: bool) -> u64 {
     match unit {
         Unit::Bytes { node, .. } | Unit::Shape { node, .. } => *node,
@@ -214,7 +214,7 @@ fn owner(unit: &Unit, strict: bool) -> u64 {
     }
 }
 
-/// Holds names to what any file system gives: in one folder, or in the journal, they are lost from the end only.
+/// Keeps directory changes in order: once one is lost, so are all later ones in that directory or journal.
 fn in_order(units: &[Unit], wanted: Vec<bool>, strict: bool) -> Vec<bool> {
     let mut stopped: HashSet<u64> = HashSet::new();
     let decide = |(unit, wanted): (&Unit, bool)| {

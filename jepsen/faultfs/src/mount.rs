@@ -1,4 +1,4 @@
-//! Mounting, unmounting, and finding out whether this machine allows it.
+//! Mounts and unmounts a [`FaultFs`], and probes whether the machine allows FUSE mounts.
 
 use std::fmt;
 use std::io;
@@ -46,7 +46,7 @@ impl MountError {
     }
 }
 
-/// A mounted file system. Dropping it ends it: requests that wait are aborted, the mount is gone.
+/// A mounted file system. Dropping it aborts pending requests and unmounts it.
 #[derive(Debug)]
 pub struct FaultFs {
     handle: Handle,
@@ -54,18 +54,18 @@ pub struct FaultFs {
     session: Option<BackgroundSession>,
 }
 
-/// Where FUSE is spoken.
+/// The FUSE device.
 const DEVICE: &str = "/dev/fuse";
 
 impl FaultFs {
-    /// Mounts an empty file system on the folder `at`, in the mount namespace of this thread. It lives in this
-    /// process's memory, within the limits of the settings, and ends with it.
+    /// Mounts an empty file system on the directory `at`, in this thread's mount namespace. Its data lives in this
+    /// process's memory, within the limits of `settings`, and is lost when the process exits.
     ///
     /// # Errors
-    /// Without FUSE or without the right to mount; the text says what to do.
+    /// FUSE is unavailable or mounting is not permitted. The message says what to do.
     pub fn mount(at: &Path, settings: &Settings) -> Result<FaultFs, MountError> {
         let failed = |error: io::Error| MountError::new(at, &error);
-        // Asked first: the library's own way out, a helper program, would hide the cause.
+        // Open the device first, because the library's fallback to a helper program would hide the cause of a failure.
         std::fs::OpenOptions::new()
             .read(true)
             .write(true)
@@ -90,20 +90,20 @@ impl FaultFs {
         })
     }
 
-    /// Commands it.
+    /// Returns a handle for injecting faults.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Unmounts it, whoever still uses it: their requests fail from now on.
+    /// Unmounts the file system even if it is in use. Its users' requests then fail.
     ///
     /// # Errors
-    /// From the operating system, as when it is called in another mount namespace than [`FaultFs::mount`] was.
+    /// The operating system's error, for example in a different mount namespace from [`FaultFs::mount`].
     pub fn unmount(mut self) -> io::Result<()> {
         self.end()
     }
@@ -112,11 +112,11 @@ impl FaultFs {
         let Some(session) = self.session.take() else {
             return Ok(());
         };
-        // The force aborts what waits for an answer, stalled requests included, and ends the session's thread.
+        // A forced unmount aborts pending requests, including stalled ones, and stops the session's thread.
         umount2(&self.path, MntFlags::MNT_FORCE | MntFlags::MNT_DETACH)?;
         self.handle.room.release_all();
         match session.join() {
-            // What the force leaves behind: the thread was told of the abort before it was of the unmount.
+            // Expected after a forced unmount: the thread saw the abort before the unmount.
             Err(error) if error.raw_os_error() == Some(Errno::ECONNABORTED as i32) => Ok(()),
             ended => ended,
         }
@@ -131,10 +131,10 @@ impl Drop for FaultFs {
     }
 }
 
-/// Whether this thread may mount such a file system: mounts one on the folder `at`, uses it, and ends it.
+/// Tests whether this thread can mount a faultfs: mounts one on `at`, writes and reads a file, and unmounts it.
 ///
 /// # Errors
-/// The reason why not.
+/// The reason why mounting or using it failed.
 pub fn probe(at: &Path) -> Result<(), MountError> {
     let mounted = FaultFs::mount(at, &Settings::default())?;
     let file = mounted.path().join("probe");

@@ -1,6 +1,6 @@
-//! Where requests wait: one thread that does each when its time has come or its fault is over.
+//! [`Room`] queues delayed and stalled requests. One thread runs each when it is due or its fault is cleared.
 //!
-//! No thread of the file system ever blocks, so a stalled write does not keep reads from being answered.
+//! File system threads never block, so a stalled write does not hold up reads.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::fault::{FaultId, Wait};
 
-/// What is done when the waiting is over.
+/// The work to run when a request's wait ends.
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 struct Guest {
@@ -21,7 +21,7 @@ struct Guest {
 #[derive(Default)]
 struct State {
     guests: Vec<Guest>,
-    /// Stalls that ended because they had lasted too long.
+    /// Faults whose stall timed out.
     watchdog: Vec<FaultId>,
     closed: bool,
 }
@@ -37,13 +37,13 @@ impl Shared {
     }
 }
 
-/// The waiting room. Dropping it does what still waits, at once.
+/// The queue of delayed requests. Dropping it runs all pending requests at once.
 pub(crate) struct Room {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// How long the thread sleeps when nobody waits; somebody who comes wakes it.
+/// How long the thread sleeps when the queue is empty. A new request wakes it.
 const IDLE: Duration = Duration::from_secs(3600);
 
 impl Room {
@@ -74,7 +74,7 @@ impl Room {
         self.shared.changed.notify_all();
     }
 
-    /// Lets go of all that wait because of this fault.
+    /// Releases all requests that wait because of this fault.
     pub(crate) fn release(&self, fault: FaultId) {
         self.release_if(|guest| guest.fault == fault);
     }
@@ -92,12 +92,12 @@ impl Room {
         self.shared.changed.notify_all();
     }
 
-    /// How many wait.
+    /// Returns the number of waiting requests.
     pub(crate) fn waiting(&self) -> usize {
         self.shared.state().guests.len()
     }
 
-    /// Waits until at least so many wait, or for `at_most`; whether they do.
+    /// Blocks until at least `count` requests are waiting. Returns false if `at_most` passes first.
     pub(crate) fn await_guests(&self, count: usize, at_most: Duration) -> bool {
         let state = self.shared.state();
         let short = |state: &mut State| state.guests.len() < count;
@@ -105,7 +105,7 @@ impl Room {
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 
-    /// Waits until nobody waits, or for `at_most`; whether that is so.
+    /// Blocks until no request is waiting. Returns false if `at_most` passes first.
     pub(crate) fn await_empty(&self, at_most: Duration) -> bool {
         let state = self.shared.state();
         let held = |state: &mut State| !state.guests.is_empty();
@@ -113,7 +113,7 @@ impl Room {
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 
-    /// The faults whose stall the watchdog has ended since the last call.
+    /// Returns the faults whose stall has timed out since the last call.
     pub(crate) fn overdue(&self) -> Vec<FaultId> {
         std::mem::take(&mut self.shared.state().watchdog)
     }
@@ -154,7 +154,7 @@ impl Drop for Room {
         self.shared.state().closed = true;
         self.shared.changed.notify_all();
         if let Some(thread) = self.thread.take() {
-            // A job that panicked has said so; there is nobody left to answer.
+            // A job's panic has already been printed, and there is no caller to return it to.
             let _ = thread.join();
         }
     }
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn guests_leave_by_time_by_release_and_at_the_end() {
+    fn requests_run_on_timeout_on_release_and_on_drop() {
         let room = Room::new().unwrap();
         let (said, heard) = mpsc::channel();
         let hour = Duration::from_secs(3600);

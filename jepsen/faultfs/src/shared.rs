@@ -1,6 +1,6 @@
-//! What the kernel's requests and the harness's commands share: the store, the faults, the open handles, the counts.
+//! The state shared by kernel requests and harness commands: the store, faults, open handles and counters.
 //!
-//! Never here: FUSE's types (`driver`), mounting (`mount`).
+//! The harness controls it through a [`Handle`]. FUSE types are in `driver`, and mounting is in `mount`.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -15,41 +15,41 @@ use crate::loss::{Lost, PowerLoss};
 use crate::room::Room;
 use crate::store::{Limits, Store};
 
-/// How a file system is made.
+/// Settings for a new file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// What it may take of this machine.
+    /// The file system's resource limits.
     pub limits: Limits,
-    /// Decides which requests a fault by chance meets, and which bits it flips.
+    /// The seed that decides which requests a random fault hits, and which bits it flips.
     pub seed: u64,
 }
 
-/// What was asked of a file system so far.
+/// Counts of the requests that a file system has received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Reads that were answered.
+    /// Completed reads.
     pub reads: u64,
-    /// Writes, truncations and allocations that were made.
+    /// Completed writes, truncations and allocations.
     pub writes: u64,
     /// Bytes that were written.
     pub written_bytes: u64,
-    /// Syncs that were asked for, those that failed or lied included.
+    /// Requested syncs, including those that failed or only pretended to succeed.
     pub syncs: u64,
-    /// Creates, links, renames and unlinks that were made.
+    /// Completed creates, links, renames and unlinks.
     pub names: u64,
-    /// Requests that answered ENOSPC.
+    /// Requests that failed with ENOSPC.
     pub full: u64,
-    /// Requests on handles of before a loss of power, which answer EIO.
+    /// Requests on handles opened before a power loss, which fail with EIO.
     pub stale: u64,
-    /// Losses of power.
+    /// Simulated power losses.
     pub power_losses: u64,
 }
 
-/// One open file or folder.
+/// One open file or directory.
 #[derive(Debug)]
 pub(crate) struct Open {
     pub(crate) node: u64,
-    /// A folder's entries when its reading began.
+    /// A snapshot of the directory's entries, taken when reading began.
     pub(crate) entries: Vec<(u64, OsString)>,
 }
 
@@ -74,9 +74,9 @@ impl Core {
         }
     }
 
-    /// A new handle on a node.
+    /// Opens a new handle on a node.
     pub(crate) fn open(&mut self, node: u64) -> Result<u64, Errno> {
-        // The kernel looks the name up once more when it hears this.
+        // ESTALE makes the kernel look the name up again.
         self.store.open(node).map_err(|_| Errno::ESTALE)?;
         self.last_open += 1;
         let entries = Vec::new();
@@ -84,7 +84,7 @@ impl Core {
         Ok(self.last_open)
     }
 
-    /// The node behind a handle, which a loss of power makes void.
+    /// Looks up an open handle. Fails with EIO if a power loss invalidated it.
     pub(crate) fn opened(&mut self, handle: u64) -> Result<&mut Open, Errno> {
         let Core { opens, counters, .. } = self;
         opens.get_mut(&handle).ok_or_else(|| {
@@ -99,7 +99,7 @@ impl Core {
         }
     }
 
-    /// Counts an answer that there is no space, and passes it on.
+    /// Counts the result if it is ENOSPC, and returns it unchanged.
     pub(crate) fn counted<T>(&mut self, result: Result<T, Errno>) -> Result<T, Errno> {
         if matches!(result, Err(Errno::ENOSPC)) {
             self.counters.full += 1;
@@ -108,7 +108,7 @@ impl Core {
     }
 }
 
-/// The core behind its lock.
+/// The [`Core`] in a mutex.
 #[derive(Debug)]
 pub(crate) struct Shared(Mutex<Core>);
 
@@ -118,8 +118,8 @@ impl Shared {
     }
 }
 
-/// Commands a mounted file system: faults, space, and losses of power. Cheap to clone, usable from any thread, and
-/// harmless after the file system is gone.
+/// Controls a mounted file system: faults, free space and power loss. Cheap to clone, usable from any thread, and
+/// harmless after unmounting.
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) shared: Arc<Shared>,
@@ -140,13 +140,13 @@ impl Handle {
         })
     }
 
-    /// Adds a fault, from now on until it is cleared or has met as many requests as it was to.
+    /// Injects a fault. It stays active until it is cleared or reaches its [`Fault::times`] limit.
     pub fn inject(&self, fault: Fault) -> FaultId {
         self.shared.core().faults.inject(fault)
     }
 
-    /// Ends a fault and lets the requests go on that wait because of it. Whether it was still on: not when the
-    /// watchdog of a stall came first.
+    /// Clears a fault and releases the requests that it delays. Returns whether the fault was still active, which it is
+    /// not if the stall's watchdog cleared it first.
     pub fn clear(&self, fault: FaultId) -> bool {
         self.end_overdue(&mut self.shared.core());
         let was_on = self.shared.core().faults.clear(fault);
@@ -154,7 +154,7 @@ impl Handle {
         was_on
     }
 
-    /// Ends all faults and lets all requests go on; gives all space back.
+    /// Clears all faults, releases all waiting requests and removes the quota.
     pub fn clear_all(&self) {
         let cleared = {
             let mut core = self.shared.core();
@@ -164,45 +164,43 @@ impl Handle {
         cleared.into_iter().for_each(|fault| self.room.release(fault));
     }
 
-    /// How many requests a fault has met, also after its end.
+    /// Returns how many requests a fault has affected. The count remains after the fault is cleared.
     pub fn hits(&self, fault: FaultId) -> u64 {
         self.shared.core().faults.hits(fault)
     }
 
-    /// How many requests wait for the end of a delay or a stall.
+    /// Returns the number of delayed or stalled requests.
     pub fn waiting(&self) -> usize {
         self.room.waiting()
     }
 
-    /// Waits until at least `count` requests wait for the end of a delay or a stall, or for `at_most`; whether they
-    /// do.
+    /// Blocks until at least `count` requests are delayed or stalled. Returns false if `at_most` passes first.
     pub fn await_waiting(&self, count: usize, at_most: std::time::Duration) -> bool {
         self.room.await_guests(count, at_most)
     }
 
-    /// Waits until no request waits any more, or for `at_most`; whether that is so. Who is let go is gone a little
-    /// later.
+    /// Blocks until no request is waiting, or returns false after `at_most`. Released requests leave asynchronously.
     pub fn await_idle(&self, at_most: std::time::Duration) -> bool {
         self.room.await_empty(at_most)
     }
 
-    /// What was asked of the file system so far.
+    /// Returns the request counters.
     pub fn counters(&self) -> Counters {
         self.shared.core().counters
     }
 
-    /// Bytes that all files take, and how many they may.
+    /// Returns the bytes in use and the quota.
     pub fn space(&self) -> (u64, u64) {
         self.shared.core().store.space()
     }
 
-    /// Sets how many bytes all files may take, at most the capacity of the settings. Writes that need more answer
-    /// ENOSPC; what is there stays.
+    /// Sets the quota in bytes, capped at the configured capacity. Writes beyond it fail with ENOSPC; existing data is
+    /// kept.
     pub fn set_quota(&self, bytes: u64) {
         self.shared.core().store.set_quota(bytes);
     }
 
-    /// Leaves only so many bytes free; returns the quota that does.
+    /// Sets the quota so that only `leave` bytes are free, and returns that quota.
     pub fn fill(&self, leave: u64) -> u64 {
         let mut core = self.shared.core();
         let quota = core.store.space().0.saturating_add(leave);
@@ -210,18 +208,18 @@ impl Handle {
         quota
     }
 
-    /// Changes, and bytes of writes, that wait for a sync.
+    /// Returns the number of unsynced changes and of unsynced bytes.
     pub fn unsynced(&self) -> (usize, u64) {
         self.shared.core().store.unsynced()
     }
 
-    /// Lets the requests go on that wait now; faults stay. A process that is to be killed can only die then.
+    /// Releases the waiting requests without clearing the faults, so that a killed process can exit.
     pub fn let_go(&self) {
         self.room.release_all();
     }
 
-    /// The power goes: what was not synced is lost as `loss` says, and every open handle is void. Kill the processes
-    /// that use the file system first; what they still have in flight, or stalled, answers EIO.
+    /// Simulates a power loss: discards unsynced changes as `loss` specifies and invalidates all open handles. Kill the
+    /// processes that use the file system first. Their in-flight and stalled requests fail with EIO.
     pub fn power_loss(&self, loss: &PowerLoss) -> Lost {
         let lost = {
             let mut core = self.shared.core();
@@ -239,8 +237,8 @@ impl Handle {
         }
     }
 
-    /// Does `job`, now or after the wait that a fault imposes, with the outcome that a fault imposes. A request that
-    /// the loss of power overtakes fails.
+    /// Runs `job` with the delay and outcome that the active faults impose. The request fails if a power loss happens
+    /// while it waits.
     pub(crate) fn gate(
         &self,
         operation: Operation,

@@ -1,11 +1,11 @@
-//! The file system without the kernel: what processes see, what is durable, and what lies between the two.
+//! [`Store`] is the file system's logic without FUSE: the visible image, the durable image, and unsynced changes.
 //!
-//! Every change is made at once in the image that processes see, and waits, numbered, until a sync makes it in the
-//! durable one. Never here: FUSE (`mount`), faults (`fault`), the choice of what a loss of power takes (`loss`).
+//! Each change is applied to the visible image at once, then numbered and queued until a sync applies it to the durable
+//! image. FUSE is in `mount`, faults are in `fault`, and power loss is in `loss`.
 //!
-//! Invariants: applying all that waits to the durable image gives the other one, except where a failed sync has lost
-//! bytes; the changes of one file, and those of one folder, become durable in their order; a file's bytes never
-//! become durable by another file's sync; space in use never exceeds the capacity.
+//! Invariants: applying all queued changes to the durable image gives the visible image, except for bytes lost by a
+//! failed sync. Changes to one file or directory become durable in order. A sync never makes another file's bytes
+//! durable. Used space never exceeds the capacity.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -17,17 +17,16 @@ use nix::errno::Errno;
 use crate::content::Content;
 use crate::image::{Body, Edit, Image, Node, Place, Rename};
 
-/// What one file system may take of this machine.
+/// The resource limits of one file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of all files; beyond it writes answer ENOSPC. All of it is memory of this process.
+    /// Total bytes of all files, held in this process's memory. Writes beyond it fail with ENOSPC.
     pub capacity: u64,
-    /// Files, folders and links together; beyond it creating answers ENOSPC.
+    /// Total number of files, directories and links. Creating more fails with ENOSPC.
     pub nodes: usize,
-    /// Bytes of writes that wait for a sync. Beyond it the oldest become durable by themselves, as a kernel's
-    /// write-back has it.
+    /// Maximum unsynced bytes. Beyond it the oldest changes become durable, as with the kernel's write-back.
     pub unsynced_bytes: u64,
-    /// Changes that wait for a sync, with the same end.
+    /// Maximum number of unsynced changes, with the same write-back.
     pub unsynced_changes: usize,
 }
 
@@ -42,21 +41,21 @@ impl Default for Limits {
     }
 }
 
-/// The longest name, as Linux has it.
+/// The maximum file name length, as on Linux.
 const NAME_MAX: usize = 255;
-/// The longest file: enough for anything of a replica, and a bound for the numbers of pages.
+/// The maximum file size: ample for a replica, and it bounds the page numbers.
 const FILE_MAX: u64 = 1 << 40;
 
-/// A change of names that is not in the durable image.
+/// A directory change that is not yet durable.
 #[derive(Clone, Debug)]
 pub(crate) struct Waiting {
     pub(crate) change: Rename,
-    /// Some sync has come after it. A file system with one journal, as ext4 is, has it durable by that; one that
-    /// keeps to the letter of POSIX does not until its folder is synced.
+    /// Whether any sync has happened since. That makes the change durable on a file system with one journal, such as
+    /// ext4. Strict POSIX requires a sync of the directory.
     pub(crate) journaled: bool,
 }
 
-/// Who creates something.
+/// The owner and mode of a new node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Owner {
     pub(crate) uid: u32,
@@ -64,7 +63,7 @@ pub(crate) struct Owner {
     pub(crate) mode: u32,
 }
 
-/// What is created.
+/// The kind of node to create.
 #[derive(Clone, Debug)]
 pub(crate) enum New {
     File,
@@ -74,18 +73,18 @@ pub(crate) enum New {
 
 #[derive(Debug)]
 pub(crate) struct Store {
-    /// What processes see.
+    /// The state that processes see.
     pub(crate) now: Image,
-    /// What a loss of power cannot take.
+    /// The state that survives any power loss.
     pub(crate) durable: Image,
-    /// Edits by their number, with the node.
+    /// Unsynced edits by change number, each with its node.
     pub(crate) edits: BTreeMap<u64, (u64, Edit)>,
-    /// The numbers of a file's edits, ascending.
+    /// The change numbers of each file's unsynced edits, ascending.
     of_file: HashMap<u64, Vec<u64>>,
     pub(crate) names: BTreeMap<u64, Waiting>,
-    /// How many links to a node wait in `names`.
+    /// For each node, the number of unsynced links to it in `names`.
     coming: HashMap<u64, u32>,
-    /// Nodes that no process can reach any more, but the durable image might.
+    /// Nodes that are unreachable in the visible image, but may still be reachable in the durable image.
     doomed: Vec<u64>,
     last_change: u64,
     last_node: u64,
@@ -130,27 +129,27 @@ impl Store {
         self.now.find(folder, name).ok_or(Errno::ENOENT)
     }
 
-    /// The number of the last change so far: a sync covers what came before it, not what came while it lasted.
+    /// Returns the latest change number. A sync covers changes up to it, not those made while the sync runs.
     pub(crate) fn last_change(&self) -> u64 {
         self.last_change
     }
 
-    /// Bytes in use, and bytes that may be.
+    /// Returns the bytes in use and the quota.
     pub(crate) fn space(&self) -> (u64, u64) {
         (self.used, self.quota)
     }
 
-    /// Nodes in use, and how many may be.
+    /// Returns the number of nodes and their limit.
     pub(crate) fn node_count(&self) -> (usize, usize) {
         (self.now.nodes.len(), self.limits.nodes)
     }
 
-    /// Sets how many bytes all files may take, at most the capacity.
+    /// Sets the quota in bytes, capped at the capacity.
     pub(crate) fn set_quota(&mut self, bytes: u64) {
         self.quota = bytes.min(self.limits.capacity);
     }
 
-    /// Changes and bytes that wait for a sync.
+    /// Returns the number of unsynced changes and of unsynced bytes.
     pub(crate) fn unsynced(&self) -> (usize, u64) {
         (self.edits.len() + self.names.len(), self.weight)
     }
@@ -179,7 +178,7 @@ impl Store {
             opens: 0,
             name: at.name.clone(),
         };
-        // A node without a name: durable means nothing before a name leads to it.
+        // Adding the node to the durable image is harmless: it is unreachable until a link to it is durable.
         self.durable.nodes.insert(number, node.clone());
         self.now.nodes.insert(number, node);
         self.rename(Rename::Link {
@@ -217,7 +216,7 @@ impl Store {
         Ok(())
     }
 
-    /// Moves a name; `replace` says whether one that is there may be lost.
+    /// Renames an entry. `replace` allows overwriting an existing target.
     pub(crate) fn move_name(&mut self, from: &Place, to: &Place, replace: bool) -> Result<()> {
         let node = self.lookup(from.folder, &from.name)?;
         match self.lookup(to.folder, &to.name) {
@@ -260,7 +259,7 @@ impl Store {
         }
         match self.lookup(at.folder, &at.name) {
             Ok(_) => Err(Errno::EEXIST),
-            // A folder that was removed while somebody is in it takes no more names.
+            // A directory that was removed while still open accepts no new entries.
             Err(Errno::ENOENT) if self.node(at.folder)?.links > 0 => Ok(()),
             Err(error) => Err(error),
         }
@@ -305,7 +304,7 @@ impl Store {
         }
     }
 
-    /// Lets go of a node that neither image can reach, now or by what waits, or remembers to.
+    /// Frees an unlinked node, or defers that while a durable or unsynced link still points to it.
     fn bury(&mut self, node: u64) {
         let named = self.durable.nodes.get(&node).is_some_and(|node| node.links > 0);
         if named || self.coming.contains_key(&node) {
@@ -316,7 +315,7 @@ impl Store {
         }
     }
 
-    /// Makes a change of names durable; whoever makes some calls [`Store::reap`] after them.
+    /// Makes a directory change durable. The caller must call [`Store::reap`] after a batch of these.
     fn settle_name(&mut self, change: &Rename) {
         self.durable.rename(change);
         if let Rename::Link { node, .. } = change
@@ -362,7 +361,7 @@ impl Store {
         self.edit(node, Edit::Resize { size })
     }
 
-    /// Whether `len` bytes more would fit. Nothing is set aside for them: what fits now may not fit later.
+    /// Fails with ENOSPC unless `len` more bytes would fit. Reserves nothing, so a later write may still fail.
     pub(crate) fn reserve(&self, len: u64) -> Result<()> {
         match self.used.saturating_add(len) > self.quota {
             true => Err(Errno::ENOSPC),
@@ -388,7 +387,7 @@ impl Store {
         Ok(())
     }
 
-    /// Changes who owns a node and what may be done with it, durably: no loss of power is about that.
+    /// Changes a node's mode and owner in both images, so a power loss never reverts them.
     pub(crate) fn set_owner(
         &mut self,
         node: u64,
@@ -412,8 +411,7 @@ impl Store {
         Ok(())
     }
 
-    /// Makes durable what was done to the file's bytes, and, for a file system with a journal, to any name, up to the
-    /// change `upto`.
+    /// Makes the file's edits up to change `upto` durable, and marks all directory changes up to there as journalled.
     pub(crate) fn sync_file(&mut self, node: u64, upto: u64) {
         let all = self.of_file.remove(&node).unwrap_or_default();
         let bound = all.partition_point(|number| *number <= upto);
@@ -427,7 +425,7 @@ impl Store {
         if let Some(durable) = self.durable.content_mut(node) {
             for edit in &edits {
                 match (edit, present) {
-                    // Nothing else has happened to these pages since: both images can hold the same ones.
+                    // These pages have not changed since, so both images can share them.
                     (Edit::Write { offset, bytes }, Some(present)) if only_writes && bound == all.len() => {
                         durable.share(present, *offset, bytes.len());
                     }
@@ -447,7 +445,7 @@ impl Store {
         }
     }
 
-    /// Makes durable what was done to the folder's names, and to those of other folders that it hangs on by a move.
+    /// Makes the directory's changes durable, along with changes to other directories that they depend on via renames.
     pub(crate) fn sync_folder(&mut self, folder: u64, upto: u64) {
         let mut folders = vec![folder];
         let mut ready = Vec::new();
@@ -466,8 +464,8 @@ impl Store {
         self.reap();
     }
 
-    /// What a kernel does with a file whose write-back failed: the pages count as clean, processes go on seeing
-    /// them, and no later sync will write them. Returns the bytes that are lost this way.
+    /// Models a failed write-back: the pages are marked clean and stay visible, but no later sync writes them. Returns
+    /// the number of bytes lost.
     pub(crate) fn forget_edits(&mut self, node: u64, upto: u64) -> u64 {
         let all = self.of_file.remove(&node).unwrap_or_default();
         let bound = all.partition_point(|number| *number <= upto);
@@ -480,7 +478,7 @@ impl Store {
         weight
     }
 
-    /// Makes the oldest changes durable when too many wait.
+    /// Makes the oldest changes durable when too many are unsynced.
     fn write_back(&mut self) {
         let limits = self.limits;
         let over = |store: &Store, share: u64| {
@@ -524,7 +522,7 @@ impl Store {
         }
     }
 
-    /// Starts over from what is durable, as a machine does.
+    /// Resets the visible image to the durable image, as a reboot does.
     pub(crate) fn restart(&mut self) {
         self.durable.sweep();
         self.now = self.durable.clone();

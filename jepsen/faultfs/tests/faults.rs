@@ -1,4 +1,4 @@
-//! Every fault, as a process meets it through the kernel.
+//! Tests each fault through system calls on a mounted file system.
 #![allow(clippy::unwrap_used)]
 
 mod mounted;
@@ -16,7 +16,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use palyra_jepsen_faultfs::{Fault, Keep, Lost, Operation, PowerLoss};
 
-/// Longer than any test takes; what it bounds ends by an event.
+/// A timeout longer than any test. The waits that use it end on an event instead.
 const LONG: Duration = Duration::from_secs(60);
 
 fn power(mounted: &Mounted, keep: Keep, strict_dir: bool) -> Lost {
@@ -46,7 +46,7 @@ fn code<T>(result: io::Result<T>) -> Option<Errno> {
 }
 
 #[test]
-fn power_takes_what_was_not_synced_and_every_handle() {
+fn power_loss_discards_unsynced_data_and_invalidates_handles() {
     let Some(mounted) = Mounted::new() else { return };
     let mut file = create(&file_of(&mounted, "f"));
     file.write_all(b"synced").unwrap();
@@ -62,13 +62,13 @@ fn power_takes_what_was_not_synced_and_every_handle() {
     assert_eq!(code(file.write_all(b"x")), Some(Errno::EIO));
     assert_eq!(code(file.sync_all()), Some(Errno::EIO));
     assert!(mounted.handle.counters().stale >= 2);
-    // The same place works on as a new machine would find it.
+    // The mount remains usable, as after a reboot.
     fs::write(file_of(&mounted, "g"), b"again").unwrap();
     assert_eq!(fs::read(file_of(&mounted, "g")).unwrap(), b"again");
 }
 
 #[test]
-fn names_need_a_sync_of_their_folder_only_for_a_strict_loss() {
+fn directory_sync_is_needed_only_for_strict_power_loss() {
     let Some(mounted) = Mounted::new() else { return };
     for strict in [false, true] {
         let [name, other] = [format!("f{strict}"), format!("g{strict}")].map(|name| file_of(&mounted, &name));
@@ -85,7 +85,7 @@ fn names_need_a_sync_of_their_folder_only_for_a_strict_loss() {
 }
 
 #[test]
-fn a_failed_sync_loses_bytes_that_a_second_one_does_not_bring_back() {
+fn second_sync_does_not_recover_bytes_of_failed_sync() {
     let Some(mounted) = Mounted::new() else { return };
     let mut file = create(&file_of(&mounted, "w.log"));
     let other = create(&file_of(&mounted, "other"));
@@ -102,7 +102,7 @@ fn a_failed_sync_loses_bytes_that_a_second_one_does_not_bring_back() {
 }
 
 #[test]
-fn a_lie_says_yes_and_an_honest_sync_makes_up_for_it() {
+fn lost_fsync_loses_data_unless_real_sync_follows() {
     let Some(mounted) = Mounted::new() else { return };
     for honest in [false, true] {
         let mut file = create(&file_of(&mounted, "f"));
@@ -121,7 +121,7 @@ fn a_lie_says_yes_and_an_honest_sync_makes_up_for_it() {
 }
 
 #[test]
-fn errors_meet_the_operations_they_were_meant_for() {
+fn eio_fault_fails_selected_operation_until_cleared() {
     let Some(mounted) = Mounted::new() else { return };
     let path = file_of(&mounted, "f");
     let file = create(&path);
@@ -144,7 +144,7 @@ fn errors_meet_the_operations_they_were_meant_for() {
 }
 
 #[test]
-fn a_stall_holds_writes_and_lets_reads_through() {
+fn write_stall_blocks_writes_but_not_reads() {
     let Some(mounted) = Mounted::new() else { return };
     let file = create(&file_of(&mounted, "f"));
     file.write_all_at(b"before", 0).unwrap();
@@ -162,7 +162,7 @@ fn a_stall_holds_writes_and_lets_reads_through() {
 }
 
 #[test]
-fn a_watchdog_ends_a_stall_that_nobody_ends() {
+fn watchdog_clears_stall_after_timeout() {
     let Some(mounted) = Mounted::new() else { return };
     let file = create(&file_of(&mounted, "f"));
     let fault = mounted
@@ -173,7 +173,7 @@ fn a_watchdog_ends_a_stall_that_nobody_ends() {
 }
 
 #[test]
-fn a_slow_sync_holds_its_file_and_no_other() {
+fn slow_sync_blocks_only_its_own_file() {
     let Some(mounted) = Mounted::new() else { return };
     let [file, other] = ["f", "g"].map(|name| create(&file_of(&mounted, name)));
     file.write_all_at(b"early", 0).unwrap();
@@ -192,7 +192,7 @@ fn a_slow_sync_holds_its_file_and_no_other() {
 }
 
 #[test]
-fn a_loss_of_power_ends_what_is_stalled() {
+fn power_loss_fails_stalled_requests() {
     let Some(mounted) = Mounted::new() else { return };
     let file = create(&file_of(&mounted, "f"));
     mounted.handle.inject(Fault::stall(&[Operation::Write], LONG));
@@ -205,7 +205,7 @@ fn a_loss_of_power_ends_what_is_stalled() {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_goes_on_reading() {
+fn full_disk_rejects_writes_but_serves_reads() {
     let Some(mounted) = Mounted::new() else { return };
     let file = create(&file_of(&mounted, "f"));
     file.write_all_at(&[1; 10_000], 0).unwrap();
@@ -223,7 +223,7 @@ fn a_full_disk_refuses_writes_and_goes_on_reading() {
 }
 
 #[test]
-fn one_bit_of_what_is_read_is_another_one() {
+fn bit_flip_changes_one_bit_of_read_only() {
     let Some(mounted) = Mounted::new() else { return };
     fs::write(file_of(&mounted, "f.sst"), [0; 5000]).unwrap();
     let fault = mounted.handle.inject(Fault::bit_flips().only(".sst").times(1));
@@ -238,7 +238,7 @@ fn one_bit_of_what_is_read_is_another_one() {
 }
 
 #[test]
-fn locks_hold_between_handles() {
+fn flock_excludes_other_handles() {
     let Some(mounted) = Mounted::new() else { return };
     let [one, two] = [(), ()].map(|()| create(&file_of(&mounted, "LOCK")));
     let held = Flock::lock(one, FlockArg::LockExclusiveNonblock).unwrap();
@@ -249,7 +249,7 @@ fn locks_hold_between_handles() {
 }
 
 #[test]
-fn direct_and_synchronous_writes_work_and_programs_run_from_it() {
+fn direct_io_dsync_and_exec_work() {
     let Some(mounted) = Mounted::new() else { return };
     let mut options = OpenOptions::new();
     let file = options
@@ -272,7 +272,7 @@ fn direct_and_synchronous_writes_work_and_programs_run_from_it() {
 }
 
 #[test]
-fn a_listing_misses_nothing_while_it_is_being_emptied() {
+fn listing_skips_no_entry_while_files_are_deleted() {
     let Some(mounted) = Mounted::new() else { return };
     for number in 0..3000 {
         fs::write(file_of(&mounted, &format!("a-rather-long-name-{number}")), b"").unwrap();
@@ -284,7 +284,7 @@ fn a_listing_misses_nothing_while_it_is_being_emptied() {
 }
 
 #[test]
-fn the_end_aborts_what_waits_and_leaves_nothing_mounted() {
+fn drop_aborts_stalled_requests_and_unmounts() {
     let Some(mounted) = Mounted::new() else { return };
     let path = mounted.path().to_owned();
     let file = create(&file_of(&mounted, "f"));
@@ -296,7 +296,7 @@ fn the_end_aborts_what_waits_and_leaves_nothing_mounted() {
     assert!(syncer.join().unwrap().is_err());
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert!(!mounts.contains(path.to_str().unwrap()));
-    // Commands of somebody who has not heard of it do no harm.
+    // Using the handle after the unmount is harmless.
     handle.clear_all();
     assert!(handle.await_idle(LONG));
 }

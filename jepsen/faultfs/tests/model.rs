@@ -1,4 +1,4 @@
-//! Random system calls on a mounted file system and on a tmpfs: both must answer the same and end up the same.
+//! Runs random system calls on a mounted faultfs and on a tmpfs, and requires the same results and final state.
 #![allow(clippy::unwrap_used)]
 
 mod mounted;
@@ -90,10 +90,10 @@ fn call() -> impl Strategy<Value = Call> {
     ]
 }
 
-/// Few, so that calls meet; some within folders that may or may not be there.
+/// Few names, so that calls collide. Some are inside directories that may not exist.
 const NAMES: [&str; 9] = ["a", "b", "c.log", "d", "d/a", "d/b", "e", "e/d", "e/d/x"];
 
-/// What a call gave.
+/// The result of a call.
 #[derive(Debug, PartialEq, Eq)]
 enum Gave {
     Nothing,
@@ -232,10 +232,10 @@ impl Side<'_> {
     }
 }
 
-/// Kind and mode, content or target, length and number of names, which folders do not have.
+/// An entry's type and mode, its content or link target, and its length and link count (zero for directories).
 type About = (String, Vec<u8>, (u64, u64));
 
-/// Everything below a folder.
+/// Describes every entry below `root`.
 fn tree(root: &Path) -> BTreeMap<OsString, About> {
     let mut all = BTreeMap::new();
     let mut left = vec![root.to_owned()];
@@ -274,7 +274,7 @@ fn empty(root: &Path) {
 }
 
 #[test]
-fn it_does_what_a_tmpfs_does() {
+fn random_system_calls_behave_as_on_tmpfs() {
     let Some(mounted) = Mounted::new() else { return };
     let config = ProptestConfig {
         cases: 500,
@@ -314,7 +314,7 @@ fn it_does_what_a_tmpfs_does() {
     );
 }
 
-/// The difference, without printing hundreds of kilobytes.
+/// Describes both results, without printing large byte strings.
 fn differ(ours: &Gave, theirs: &Gave) -> String {
     let short = |gave: &Gave| match gave {
         Gave::Bytes(bytes) => format!("{} bytes", bytes.len()),

@@ -1,8 +1,8 @@
-//! Nodes and the operators who give them work: sessions, dispatches, results, across replicas that come and go.
+//! Simulated node agents, and the operators who submit jobs to them.
 //!
-//! A node attaches at one replica through the real control plane, runs what it is given there, and reports. It may
-//! forget what it holds; then work that must not run twice has to end without it. What ends the dispatches of a node
-//! that does not come back is the leader's own doing. Never here: the line between them.
+//! An [`Agent`] attaches to a replica through the real control plane, runs its assignments and reports results. It may
+//! forget a running job, which must then finish without being run twice. The leader finishes the jobs of a node that
+//! never returns. The simulated connection is in `line`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,55 +23,55 @@ use crate::history::{Asked, Deed, Outcome};
 use crate::line::{Broken, Line};
 use crate::tape::{kind, told};
 
-/// Code of the refusal of a result from a session that is over.
+/// The error code for a result sent from a stale session.
 const STALE: &str = "E0609";
 
-/// What a node knows of an attempt that it has begun.
+/// The node's view of an attempt that it has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Begun {
-    /// Its result waits to be accepted.
+    /// The result has not been accepted yet.
     Held,
-    /// It is over, one way or another.
+    /// The attempt has finished, with any outcome.
     Over,
-    /// The node has lost what it knew, all but that it had begun.
+    /// The node has forgotten everything except that it started the attempt.
     Forgotten,
 }
 
-/// The newest attempt of a dispatch that a node has begun.
+/// The newest attempt of a job that the node has started.
 #[derive(Clone, Copy, Debug)]
 struct Work {
     attempt: u32,
     begun: Begun,
-    /// How it ends.
+    /// The outcome that the node will report.
     outcome: &'static str,
 }
 
-/// A node.
+/// A simulated node agent.
 struct Agent {
     cluster: Rc<Cluster>,
     device: Id,
     line: Option<Line>,
-    /// Of the session before.
+    /// The epoch of the previous session.
     last_epoch: u64,
     works: BTreeMap<Id, Work>,
-    /// Results that were sent and not answered.
+    /// Results that were sent and await a response.
     sent: BTreeMap<Id, Sent>,
     sequence: u64,
     beats_at: Instant,
 }
 
-/// A result.
+/// The result of one attempt, as the node reports it.
 #[derive(Clone, Copy)]
 struct Result {
     dispatch: Id,
     attempt: u32,
     epoch: u64,
     outcome: &'static str,
-    /// It is sent in the name of a session that its node knows to be over.
+    /// Whether the result is deliberately sent with the epoch of a closed session.
     stale: bool,
 }
 
-/// A result that is on its way: since when, under which request.
+/// A result in flight, with its invocation time and request id.
 struct Sent {
     result: Result,
     invoked: u64,
@@ -79,7 +79,7 @@ struct Sent {
     pending: Pending,
 }
 
-/// A node's life, until the run is over.
+/// Runs a node agent until the simulation ends.
 pub(crate) async fn agent(cluster: Rc<Cluster>, device: Id) {
     let mut agent = Agent {
         cluster,
@@ -125,12 +125,12 @@ impl Agent {
         let (device, epoch) = (self.device, line.epoch());
         let attached = Asked::Command {
             deed: Deed::Attach { device, epoch },
-            // Nobody is told under which request a session was begun.
+            // The node does not learn the request id of the attach command.
             request: Id::ZERO,
         };
         self.cluster.record(at, attached, Outcome::Ok(epoch), invoked);
         self.line = Some(line);
-        // What was on its way when the session ended is said again, mostly.
+        // Usually resend the results that were unacknowledged when the previous session closed.
         for (dispatch, work) in held {
             if chance::percent(60) {
                 self.report(Result {
@@ -144,7 +144,7 @@ impl Agent {
         }
     }
 
-    /// Ends the session from the node's side: it attaches again, perhaps elsewhere. What was not answered is unknown.
+    /// Closes the session from the node's side, and records unanswered results as unknown.
     fn leave(&mut self) {
         if let Some(line) = self.line.take() {
             self.last_epoch = line.epoch();
@@ -154,7 +154,7 @@ impl Agent {
         }
     }
 
-    /// A while of a session: what comes is begun and mostly reported; now and then something is wrong with the line.
+    /// One step of a session: handles the next message, and occasionally disrupts the connection.
     async fn work(&mut self) {
         let patience = Duration::from_millis(chance::between(20, 120));
         let Some(line) = &mut self.line else { return };
@@ -162,7 +162,7 @@ impl Agent {
             Err(Broken) => return self.leave(),
             Ok(Some(Outbound::Assignment(found))) => self.given(&found),
             Ok(Some(Outbound::Result(answer))) => self.answered(&answer),
-            // A cancelled dispatch is over when its node says so.
+            // A cancelled job finishes only when its node confirms the cancellation.
             Ok(Some(Outbound::Cancel {
                 dispatch_id: dispatch,
                 confirm: Some((epoch, attempt)),
@@ -198,11 +198,11 @@ impl Agent {
     async fn trouble(&mut self) {
         let Some(line) = &self.line else { return };
         match chance::below(3) {
-            // Longer than the silence that ends a session, now and then; and this node is as cut off as its line.
+            // Block the connection, sometimes for longer than the session's heartbeat timeout.
             0 => line.hold(chance::between(100, 4_000)),
-            // It says that it goes.
+            // Leave gracefully.
             1 => drop(line.say(Inbound::Leave)),
-            // It is gone, and perhaps for so long that it is given up.
+            // Disappear, possibly long enough for the cluster to give up on the node.
             _ => {
                 self.leave();
                 platform::sleep(Duration::from_millis(chance::between(0, 2_500))).await;
@@ -210,7 +210,7 @@ impl Agent {
         }
     }
 
-    /// Runs what it is given unless that was done before, and reports it, most of the time.
+    /// Starts an assignment unless the node has already started it, and usually reports the result.
     fn given(&mut self, found: &Assignment) {
         let (dispatch, attempt, epoch) = (found.dispatch_id, found.attempt, found.epoch);
         if self.line.as_ref().is_none_or(|line| line.epoch() != epoch) {
@@ -241,7 +241,7 @@ impl Agent {
         } else {
             "succeeded"
         };
-        // What is begun and not reported is held, should the session end now.
+        // If the session closes now, the node reports this attempt as held when it reattaches.
         let work = Work {
             attempt,
             begun: Begun::Held,
@@ -276,7 +276,7 @@ impl Agent {
     fn report(&mut self, result: Result) {
         let Some(line) = &self.line else { return };
         if self.sent.contains_key(&result.dispatch) {
-            // Answers name the dispatch only, and come in any order: one at a time.
+            // Responses name only the job and arrive in any order, so send one result per job at a time.
             return;
         }
         let request = fleet::fresh();
@@ -310,7 +310,7 @@ impl Agent {
         }
     }
 
-    /// What became of a result.
+    /// Handles the replica's response to a result.
     fn answered(&mut self, answer: &ResultAnswer) {
         let (id, at) = (answer.dispatch_id, self.line.as_ref().map_or(0, |line| line.at));
         let Some(sent) = self.sent.remove(&id) else { return };
@@ -330,7 +330,7 @@ impl Agent {
         }
         let over = !result.stale && outcome != Outcome::Unknown && answer.error_code != STALE;
         if answer.late {
-            // Noted beside an end that had come before it: no result of the dispatch.
+            // The job had already finished, so the result was only noted and does not count.
             let (deed, request) = (Deed::Plain("late"), sent.request);
             let asked = Asked::Command { deed, request };
             self.cluster.record(at, asked, Outcome::Unknown, sent.invoked);
@@ -346,7 +346,7 @@ impl Agent {
                 work.begun = Begun::Over;
             }
         } else if result.stale {
-            // Now in earnest.
+            // Resend the result with the current epoch.
             let epoch = self.line.as_ref().map_or(0, Line::epoch);
             self.report(Result {
                 epoch,
@@ -376,7 +376,7 @@ impl Agent {
             .complete(&sent.pending, kind, told(self.told(&result)));
     }
 
-    /// As the history has it.
+    /// Formats a result as a history value.
     fn told(&self, result: &Result) -> Value {
         json!({
             "job": result.dispatch.to_string(),
@@ -388,12 +388,12 @@ impl Agent {
     }
 }
 
-/// What every run of a dispatch results in.
+/// Returns the payload that every attempt of this job produces.
 fn result_of(id: Id) -> Vec<u8> {
     format!("{{\"of\":\"{id}\"}}").into_bytes()
 }
 
-/// An operator who gives nodes work, looks for it at another replica, and sometimes takes it back.
+/// An operator that submits jobs, reads them back at any replica, and sometimes cancels them.
 pub(crate) async fn operator(cluster: Rc<Cluster>, devices: Vec<Id>) {
     while cluster.phase.get() == Phase::Faults {
         platform::sleep(Duration::from_millis(chance::between(20, 250))).await;
@@ -404,7 +404,7 @@ pub(crate) async fn operator(cluster: Rc<Cluster>, devices: Vec<Id>) {
         } else {
             fleet::AGAIN
         };
-        // Now and then more than a snapshot sends at a time.
+        // Occasionally use a payload larger than one snapshot chunk.
         let bytes = if chance::percent(10) { 60_000 } else { 40 };
         let timeout_ms = chance::between(1_000, 4_000);
         let envelope = fleet::submit(id, device, capability, bytes, timeout_ms);
@@ -429,7 +429,7 @@ pub(crate) async fn operator(cluster: Rc<Cluster>, devices: Vec<Id>) {
     }
 }
 
-/// Submits a dispatch under a request of its own, which is its key.
+/// Submits a job. Its fresh request id is the idempotency key.
 pub(crate) async fn submit(
     cluster: &Cluster,
     envelope: Envelope,
@@ -450,7 +450,7 @@ pub(crate) async fn submit(
         .await
 }
 
-/// Takes a dispatch back, and says what that did to it.
+/// Cancels a job and records the resulting state.
 async fn cancel(cluster: &Cluster, id: Id) {
     let (envelope, at) = (fleet::cancel(id), cluster.any_member());
     let request = envelope.request_id;
@@ -472,8 +472,8 @@ async fn cancel(cluster: &Cluster, id: Id) {
     });
 }
 
-/// What a cancellation did: its own entry says so, for by now the dispatch may have moved on. Without one it is as it
-/// is.
+/// Returns the job's state right after a cancellation, from the cancellation's journal row, because the job may have
+/// changed since. Without such a row, returns the current state.
 fn cancelled(view: &dyn Read, id: Id, request: Id) -> &'static str {
     let submitted = dispatch::dispatch(view, id);
     let from = submitted.as_ref().map_or(0, |found| found.order);
@@ -493,7 +493,7 @@ fn cancelled(view: &dyn Read, id: Id, request: Id) -> &'static str {
     }
 }
 
-/// What became of each dispatch, as the history says it at its end.
+/// Appends each accepted job's final state to the history.
 pub(crate) fn close(cluster: &Cluster, state: &dyn Read) {
     let submitted: Vec<Id> = {
         let tape = cluster.tape.borrow();
@@ -517,7 +517,7 @@ pub(crate) fn close(cluster: &Cluster, state: &dyn Read) {
     }
 }
 
-/// Waits until nothing is open any more: work that nobody ends would hold its queue for ever. Virtual time.
+/// Waits up to `limit` of virtual time for all jobs to finish. A stuck job would block its queue forever.
 pub(crate) async fn drained(cluster: &Cluster, limit: Duration) -> bool {
     let end = platform::now() + limit;
     while platform::now() < end {

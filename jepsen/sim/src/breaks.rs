@@ -1,31 +1,30 @@
-//! Ways to break the product on purpose, at the seams where the simulation holds it: the disk below it, the callers
-//! above it. A check that no break can trip checks nothing.
+//! Deliberate defects ([`Break`]) in the simulated disk and clients, which prove that the checks can fail.
 //!
-//! None of these is in the product: `--break NAME` changes what the simulated disk or client does.
+//! None of them is in the product's code: `--break NAME` changes only the simulator's behaviour.
 
-/// One way.
+/// A deliberate defect, selected with `--break`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Break {
-    /// A sync answers at once and makes nothing durable: votes and entries are acknowledged too early
+    /// Syncs succeed without making anything durable, so votes and entries are acknowledged too early
     AckBeforeSync,
     /// Votes are never written
     LoseVote,
-    /// Applied state and the index that it reflects are two writes instead of one
+    /// The state and its applied index are written separately instead of atomically
     SplitApply,
-    /// A received snapshot becomes current in two writes: the log goes first, the state follows
+    /// A received snapshot is installed in two writes instead of one: first the log, then the state
     SplitInstall,
-    /// Replica 2 drops one in fifty values of the state that it writes
+    /// Replica 2 drops one in fifty of its state writes
     DropPut,
-    /// Reads answer from the local state without asking the leader
+    /// Reads use the local state without asking the leader
     LocalReads,
-    /// A lost answer is taken for a refusal
+    /// Clients treat a lost response as a rejection
     GuessOutcome,
     /// A retry is sent under a new request id
     RetryAnew,
-    /// Followers of the journal begin one row too late after they moved to another replica
+    /// Journal watchers skip one row after moving to another replica
     SkipRow,
-    /// The resource that leases protect takes every write, whatever its fence
+    /// The resource protected by leases accepts every write, whatever its fencing token
     IgnoreFence,
-    /// No fault ever strikes: the run must be refused as one that tests nothing
+    /// No fault is injected; the run must be rejected because it tests nothing
     NoFaults,
 }

@@ -1,10 +1,9 @@
-//! The message bus between simulated replicas: the real peer messages in their real encoding, without TLS and
-//! sockets.
+//! The simulated network between replicas. It carries real, encoded peer messages without TLS or sockets.
 //!
-//! Each directed link has a latency, can lose, repeat or hold messages, and can be cut one way; an answer can be lost
-//! after the call had its effect. A stream keeps its order, as TCP does; streams and calls overtake each other. A
-//! repeated call or stream arrives some time after the first. All bytes go into the run's digest. What runs on
-//! behalf of a replica runs in tasks with its tag, so that killing it ends the call halfway, on either side.
+//! Each directed link has a latency, can drop, duplicate or delay messages, and can be cut. A response can be lost
+//! after the call took effect. A stream keeps its order, as TCP does, but streams and calls overtake each other. A
+//! duplicate arrives some time after the original. All bytes feed the run's digest. Work for a replica runs in tasks
+//! with that replica's tag, so killing either side interrupts the call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,29 +20,29 @@ use crate::chance;
 use crate::setup::Net;
 use crate::world::{Life, World};
 
-/// Messages that a stream may have under way.
+/// Maximum number of in-flight messages per stream.
 const WINDOW: usize = 64;
-/// How much later than the first a repeated call may arrive, in virtual milliseconds.
+/// Maximum delay of a duplicate after its original, in virtual milliseconds.
 const LATE_MS: u64 = 900;
 
 struct Inner {
     services: BTreeMap<u64, (Life, PeerService)>,
     cut: BTreeSet<(u64, u64)>,
-    /// As the run's configuration has it.
+    /// The run's baseline network settings.
     net: Net,
-    /// What storms add to it while they last.
+    /// Active degradations on top of the baseline.
     storms: Vec<Storm>,
     messages: u64,
 }
 
-/// A network that is worse for a while.
+/// A temporary degradation of the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Storm {
-    /// So many of a hundred messages are lost.
+    /// This percentage of messages is lost.
     Loss(u64),
-    /// Messages take up to so many milliseconds.
+    /// Messages take up to this many milliseconds.
     Latency(u64),
-    /// So many of a hundred answers are lost.
+    /// This percentage of responses is lost.
     Answers(u64),
 }
 
@@ -60,7 +59,7 @@ impl Inner {
         storm.max(self.net.loss_percent)
     }
 
-    /// What this message takes.
+    /// Draws the latency of one message, in milliseconds.
     fn latency(&self) -> u64 {
         let late = chance::percent(self.net.late_percent);
         let usual = self.net.latency_ms * if late { 40 } else { 1 };
@@ -72,17 +71,17 @@ impl Inner {
     }
 }
 
-/// The bus; a cheap handle.
+/// A handle to the simulated network; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Bus {
     inner: Arc<Mutex<Inner>>,
     world: &'static World,
-    /// Bumped whenever a link is healed: held messages go on.
+    /// Incremented whenever a link heals, to wake the messages blocked on it.
     healed: watch::Sender<u64>,
 }
 
 impl Bus {
-    /// A bus over this network.
+    /// Creates a bus with these network settings.
     pub(crate) fn new(world: &'static World, net: Net) -> Self {
         let inner = Inner {
             services: BTreeMap::new(),
@@ -112,13 +111,13 @@ impl Bus {
         self.inner().services.remove(&replica);
     }
 
-    /// Lets nothing pass in this direction any more.
+    /// Cuts the link in the direction from `from` to `to`.
     pub(crate) fn cut(&self, from: u64, to: u64) {
         self.world.reach("link-cut");
         self.inner().cut.insert((from, to));
     }
 
-    /// Heals every link, and ends losses when the run is about to settle.
+    /// Heals every link. With `settle`, also stops message loss, duplication and storms.
     pub(crate) fn heal(&self, settle: bool) {
         let mut inner = self.inner();
         inner.cut.clear();
@@ -139,17 +138,17 @@ impl Bus {
         self.healed.send_modify(|n| *n += 1);
     }
 
-    /// Loses so many of a hundred messages for a while.
+    /// Drops `percent` of the messages for `time`.
     pub(crate) async fn storm(&self, percent: u64, time: Duration) {
         self.endure(Storm::Loss(percent), time).await;
     }
 
-    /// Lets messages take up to so many milliseconds for a while, and so overtake each other.
+    /// Delays messages by up to `latency_ms` for `time`, which reorders them.
     pub(crate) async fn slow(&self, latency_ms: u64, time: Duration) {
         self.endure(Storm::Latency(latency_ms), time).await;
     }
 
-    /// Loses so many of a hundred answers for a while.
+    /// Drops `percent` of the responses for `time`.
     pub(crate) async fn lose_answers(&self, percent: u64, time: Duration) {
         self.endure(Storm::Answers(percent), time).await;
     }
@@ -159,7 +158,7 @@ impl Bus {
         self.inner().storms.push(storm);
         platform::sleep(time).await;
         let mut inner = self.inner();
-        // Healing may have ended it before.
+        // Healing may already have removed the storm.
         if let Some(at) = inner.storms.iter().position(|one| *one == storm) {
             inner.storms.remove(at);
         }
@@ -167,7 +166,7 @@ impl Bus {
         self.world.note(format_args!("{storm:?} is over"));
     }
 
-    /// Whether the answer that is due now gets lost, after the call had its effect.
+    /// Decides whether to drop the response to a call that has taken effect.
     pub(crate) fn loses_answer(&self) -> bool {
         let percent = self.inner().worst(|storm| match storm {
             Storm::Answers(percent) => Some(*percent),
@@ -180,7 +179,7 @@ impl Bus {
         lost
     }
 
-    /// Messages so far.
+    /// Returns the number of messages sent so far.
     pub(crate) fn messages(&self) -> u64 {
         self.inner().messages
     }
@@ -204,7 +203,7 @@ impl Bus {
             .ok_or_else(|| PeerError::Unreachable("connection refused".into()))
     }
 
-    /// One message over one link; false when it was lost. A cut link holds it until it is healed.
+    /// Carries one message over a link, and returns false if it is lost. A cut link blocks until it heals.
     async fn hop(&self, from: u64, to: u64) -> bool {
         let (latency, lost) = {
             let mut inner = self.inner();
@@ -227,15 +226,15 @@ impl Bus {
         !lost
     }
 
-    /// Whether this arrives a second time. Of what a replica sends to another, all but commands may: a stream over TCP
-    /// repeats nothing, and a repetition that a new leader takes would belie the refusal of the old one.
+    /// Decides whether to duplicate a message, and with what delay. Commands are never duplicated: TCP would not do
+    /// that, and a new leader accepting the copy would contradict the old leader's rejection.
     fn repeats(&self, what: &Bytes) -> Option<(Bytes, Duration)> {
         let percent = self.inner().net.repeat_percent;
         (percent > 0 && chance::percent(percent))
             .then(|| (what.clone(), Duration::from_millis(chance::between(0, LATE_MS))))
     }
 
-    /// A call arrives again, later.
+    /// Randomly delivers a delayed duplicate of a call.
     fn repeat(&self, (from, to): (u64, u64), method: Method, body: &Bytes) {
         if method == Method::Propose {
             return;
@@ -248,7 +247,7 @@ impl Bus {
         }
     }
 
-    /// A request of an append stream arrives again, later, by a stream of its own.
+    /// Randomly delivers a delayed duplicate of an append request, on a new stream.
     fn repeat_append(&self, (from, to): (u64, u64), body: &Bytes) {
         if let Some((body, late)) = self.repeats(body) {
             let handle = move |service: PeerService| {
@@ -259,7 +258,7 @@ impl Bus {
         }
     }
 
-    /// In a task of nobody until it arrives: a message that is under way does not die with its sender.
+    /// Delivers after `late` from an untagged task, so that a message in flight outlives its sender.
     fn later<F>(
         &self,
         to: u64,
@@ -280,13 +279,13 @@ impl Bus {
     }
 }
 
-/// What one replica sends through.
+/// One replica's peer transport on the bus.
 pub(crate) struct Port {
     from: u64,
     bus: Bus,
 }
 
-/// Which way a stream goes.
+/// The kind of traffic on a stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Way {
     Appends,
@@ -295,8 +294,7 @@ enum Way {
     Snapshot,
 }
 
-/// Carries one direction of a stream, in order; a lost message breaks the stream, as a reset connection
-/// would.
+/// Carries one direction of a stream in order. A lost message breaks the stream, like a connection reset.
 async fn pump(
     bus: Bus,
     way: Way,
@@ -332,7 +330,7 @@ fn receiver(items: mpsc::Receiver<Result<Bytes, PeerError>>) -> Bodies {
     .boxed()
 }
 
-/// What a replica sends; its kernel cuts the stream when the replica dies.
+/// Wraps a replica's outgoing stream so that it resets if the replica dies, as the kernel would reset it.
 fn sent_by(bus: Bus, from: u64, items: mpsc::Receiver<Result<Bytes, PeerError>>) -> Bodies {
     let end = async move {
         bus.service(from)
@@ -343,7 +341,7 @@ fn sent_by(bus: Bus, from: u64, items: mpsc::Receiver<Result<Bytes, PeerError>>)
     receiver(items).chain(end).boxed()
 }
 
-/// Runs a future as a task of the replica that it asks; an answer that died with it is lost.
+/// Runs a future as a task of the called replica. The response is lost if the replica dies.
 async fn on<T: Send + 'static>(
     life: Life,
     future: impl Future<Output = Result<T, PeerError>> + Send + 'static,
@@ -398,7 +396,7 @@ impl PeerTransport for Port {
                 if chance::percent(50) {
                     return Err(PeerError::Unreachable("no route".into()));
                 }
-                // Nobody says anything: the caller has to give up by itself.
+                // Drop the request silently, so that the caller must time out.
                 std::future::pending::<()>().await;
             }
             let (life, service) = bus.service(to)?;
@@ -453,7 +451,7 @@ impl PeerTransport for Port {
     fn is_gone(&self, id: u64) -> BoxFuture<'static, bool> {
         let (bus, from) = (self.bus.clone(), self.from);
         Box::pin(async move {
-            // Only an answer says so: that of its kernel, there and back.
+            // Only a reply from the peer's kernel shows that the process is dead, and that needs a round trip.
             let answered = bus.hop(from, id).await && bus.hop(id, from).await;
             answered && bus.service(id).is_err()
         })

@@ -1,4 +1,4 @@
-//! What one run is: its seed, and what a replay of it or a search for a smaller one leaves out.
+//! A [`Case`] identifies one simulated run: its seed, plus the options that replaying and shrinking use.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,28 +10,28 @@ use crate::faults::Kind;
 use crate::load::Workload;
 use crate::planted;
 
-/// One run. Equal cases are equal runs.
+/// The parameters of one run. Equal cases produce identical runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Case {
-    /// Decides everything that the rest leaves open.
+    /// Determines everything that the other fields leave open.
     pub(crate) seed: u64,
-    /// What clients do.
+    /// The client workload.
     pub(crate) workload: Workload,
-    /// Only these kinds of faults, of those that the seed uses.
+    /// Restricts the seed's faults to these kinds.
     pub(crate) only: Option<BTreeSet<Kind>>,
-    /// Virtual time for which faults strike and clients ask; the seed's choice when there is none.
+    /// Virtual duration of the faults and the load. `None` lets the seed choose.
     pub(crate) horizon: Option<Duration>,
-    /// What is broken on purpose.
+    /// The deliberate defect, if any.
     pub(crate) broken: Option<Break>,
 }
 
 impl Case {
-    /// Whether this kind may strike.
+    /// Whether faults of this kind may be injected.
     pub(crate) fn allows(&self, kind: Kind) -> bool {
         self.broken != Some(Break::NoFaults) && self.only.as_ref().is_none_or(|only| only.contains(&kind))
     }
 
-    /// The options besides the seed that replay it.
+    /// Returns the command-line options, other than the seed, that replay this case.
     pub(crate) fn options(&self) -> Vec<String> {
         let mut options = Vec::new();
         if self.workload != Workload::Mix {
@@ -58,7 +58,7 @@ impl Case {
         options
     }
 
-    /// The command line that replays it and shows every event.
+    /// Returns the command line that replays this case with a trace of every event.
     pub(crate) fn replay(&self) -> String {
         let words = [
             "jepsen-sim".to_owned(),
@@ -70,7 +70,7 @@ impl Case {
     }
 }
 
-/// A time as people write it: `15s`, `800ms`.
+/// Parses a duration such as `15s` or `800ms`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let parsed = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
         (Some(number), _) => number.parse().map(Duration::from_millis),
@@ -84,7 +84,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Names of faults, separated by commas; `none` for no fault at all.
+/// Parses comma-separated fault names, or `none`.
 pub(crate) fn kinds(text: &str) -> Result<BTreeSet<Kind>, String> {
     if text == "none" {
         return Ok(BTreeSet::new());
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_case_is_replayed_by_the_line_that_it_prints() {
+    fn replay_command_contains_every_option_of_case() {
         let case = Case {
             seed: 7,
             workload: Workload::Lease,

@@ -1,9 +1,8 @@
-//! The seed's stream of numbers, and the C symbols through which everything else in the process draws from
-//! it.
+//! The seeded random number generator, and replacements for the C library's sources of randomness.
 //!
-//! Hash-map keys, tokio's wake order, `rand`'s thread generator and crypto libraries all ask `getrandom` or
-//! `getentropy` of the C library. This binary defines both symbols itself, so that one seed decides all of
-//! them. Unsafe code is here, in `fork.rs` and in `memory.rs`. Never linked into a product.
+//! Hash map keys, Tokio's wake order, `rand`'s thread generator and crypto libraries all call `getrandom` or
+//! `getentropy`. This binary defines both symbols, so one seed determines them all. The simulator's unsafe code is
+//! here, in `fork.rs` and in `memory.rs`, and is never linked into the product.
 #![allow(unsafe_code, unreachable_pub)]
 
 use std::cell::Cell;
@@ -12,7 +11,7 @@ thread_local! {
     static STATE: Cell<u64> = const { Cell::new(0x9e37_79b9_7f4a_7c15) };
 }
 
-/// One step of splitmix64 (Steele, Lea, Flood 2014): the state after it, and a number.
+/// One step of splitmix64 (Steele, Lea, Flood 2014). Returns the next state and a random number.
 const fn step(state: u64) -> (u64, u64) {
     let state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = state;
@@ -21,13 +20,13 @@ const fn step(state: u64) -> (u64, u64) {
     (state, z ^ (z >> 31))
 }
 
-/// A stream of its own: what is drawn from it does not depend on what the rest of the run draws. Faults are drawn from
-/// such, so that leaving one out leaves the others where they were.
+/// An independent random stream, unaffected by the run's other draws. Faults use such streams, so that removing one
+/// fault does not change the others.
 #[derive(Clone, Debug)]
 pub(crate) struct Stream(u64);
 
 impl Stream {
-    /// The stream of this purpose in this seed.
+    /// Derives the stream for `purpose` from the seed.
     pub(crate) fn new(seed: u64, purpose: &str) -> Stream {
         let salt = purpose.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -47,7 +46,7 @@ impl Stream {
         if bound == 0 { 0 } else { self.next() % bound }
     }
 
-    /// Inclusive on both sides.
+    /// Returns a number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
@@ -57,12 +56,12 @@ impl Stream {
         self.below(100) < percent
     }
 
-    /// One of several.
+    /// Picks a random element.
     pub(crate) fn pick<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
         from.get(usize::try_from(self.below(from.len() as u64)).unwrap_or(0))
     }
 
-    /// In another order.
+    /// Shuffles `items` in place.
     pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             items.swap(last, usize::try_from(self.below(last as u64 + 1)).unwrap_or(0));
@@ -70,7 +69,7 @@ impl Stream {
     }
 }
 
-/// Starts the stream of this process (one seed per process, one thread per process).
+/// Seeds the process's generator. Each process runs one seed on one thread.
 pub(crate) fn seed(seed: u64) {
     STATE.with(|state| state.set(seed.wrapping_mul(0x5851_f42d_4c95_7f2d) ^ 0x1405_7b7e_f767_814f));
 }
@@ -89,7 +88,7 @@ pub(crate) fn below(bound: u64) -> u64 {
     if bound == 0 { 0 } else { next() % bound }
 }
 
-/// Inclusive on both sides.
+/// Returns a number in `low..=high`.
 pub(crate) fn between(low: u64, high: u64) -> u64 {
     low + below(high - low + 1)
 }
@@ -99,7 +98,7 @@ pub(crate) fn percent(percent: u64) -> bool {
     below(100) < percent
 }
 
-/// Fills a buffer.
+/// Fills a buffer with random bytes.
 pub(crate) fn fill(buf: &mut [u8]) {
     for chunk in buf.chunks_mut(8) {
         let bytes = next().to_le_bytes();

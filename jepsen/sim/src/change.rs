@@ -1,5 +1,7 @@
-//! Changes of the membership, while faults strike: a new replica comes in by a token, catches up, gets its vote; an
-//! old one goes. What an operator does; the rest is the work of the real reconciler in whoever leads.
+//! Bootstraps the simulated cluster and changes its membership during faults.
+//!
+//! This module plays the operator: it invites new replicas with join tokens and removes old ones. The leader's real
+//! reconciler does the rest, such as promoting a replica that has caught up.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,12 +19,12 @@ use crate::cluster::{Cluster, Phase};
 use crate::fleet;
 use crate::world::Life;
 
-/// Replacements of one run besides those that are faults, at most: ids are small numbers.
+/// Maximum membership changes per run, not counting those injected as faults. Keeps replica ids small.
 const CHANGES: u64 = 4;
-/// Between two looks how far it is.
+/// The interval at which a change's progress is polled.
 const AGAIN: Duration = Duration::from_millis(120);
 
-/// Births the cluster: the first replica alone, then the others, each known to the state before it is known to Raft.
+/// Bootstraps the first replica, then adds the others, each to the replicated state first and then to Raft.
 pub(crate) async fn birth(cluster: &Rc<Cluster>) -> bool {
     cluster.start_all().await;
     let Some((life, first)) = cluster.replica(1) else {
@@ -59,7 +61,7 @@ pub(crate) async fn replace(cluster: Rc<Cluster>, old: u64) {
     cluster.changing.set(false);
 }
 
-/// One replica more. No later change ends what a death in the middle of this one has left.
+/// Adds one replica. No later change cleans up after a crash in the middle of this one.
 async fn grow(cluster: &Rc<Cluster>) {
     if let Some(new) = invite(cluster).await {
         cluster.world.note(format_args!("r{new} comes in"));
@@ -70,7 +72,7 @@ async fn grow(cluster: &Rc<Cluster>) {
     cluster.changing.set(false);
 }
 
-/// Replaces one replica after another, or takes one more in, until faults end.
+/// Repeatedly replaces or adds a replica until the faults end.
 pub(crate) async fn again_and_again(cluster: Rc<Cluster>) {
     let replicas = usize::try_from(cluster.setup.replicas).unwrap_or(usize::MAX);
     for _ in 0..CHANGES {
@@ -92,15 +94,15 @@ pub(crate) async fn again_and_again(cluster: Rc<Cluster>) {
     }
 }
 
-/// A replica that lost its disk asks to be let in under its name. It has forgotten its votes: as long as it is a
-/// member, nobody gets its id.
+/// Checks that a replica with a wiped disk cannot rejoin under its name while it is still a member, because it has
+/// forgotten its votes.
 async fn comes_back_wiped(cluster: &Cluster, id: u64) {
     let named = move |view: &View| state::replica(view, id).map(|record| record.name);
     let Some((_, Some(name))) = cluster.read(cluster.any_member(), named).await else {
         return;
     };
     let [mint, allocate] = fleet::invite(&name);
-    // Whatever becomes of the token: the second answer tells.
+    // Ignore the outcome of minting the token: only the allocation's response matters.
     drop(cluster.ask(cluster.any_member(), mint).await);
     let answer = cluster.ask(cluster.any_member(), allocate).await;
     if let Some(Ok(Reply::ReplicaAllocated(allocated))) = answer.reply {
@@ -111,9 +113,9 @@ async fn comes_back_wiped(cluster: &Cluster, id: u64) {
     }
 }
 
-/// Makes a replica known to the state; its id comes from the log.
+/// Registers a new replica in the replicated state, and returns its allocated id.
 async fn invite(cluster: &Cluster) -> Option<u64> {
-    // Names that a removed replica had may be used again: one is enough to tell a few replicas apart.
+    // A removed replica's name may be reused, so one random number is enough to keep the few names distinct.
     let name = format!("r-{:08x}", platform::random_u64() >> 32);
     let [mint, allocate] = fleet::invite(&name);
     cluster.insist(mint).await?;
@@ -125,8 +127,7 @@ async fn invite(cluster: &Cluster) -> Option<u64> {
     Some(id)
 }
 
-/// Waits until whoever leads has brought a replica that runs into the group: as a learner first, with a vote when it
-/// has caught up.
+/// Waits until the leader has added the replica as a learner and promoted it to voter.
 async fn joined(cluster: &Rc<Cluster>, id: u64) {
     let is_voter = move |view: &View| {
         let found = state::replica(view, id);
@@ -140,14 +141,14 @@ async fn joined(cluster: &Rc<Cluster>, id: u64) {
     }
 }
 
-/// Takes a replica out: by its record, and whoever leads takes it out of the group. Its process stays for a while and
-/// does not know it.
+/// Removes a replica and waits until the leader drops it from the Raft group. Its process keeps running for a while,
+/// unaware of the removal.
 async fn leave(cluster: &Rc<Cluster>, id: u64) {
-    // A refusal is a problem that `insist` has noted.
+    // `insist` already reports a rejection as a problem.
     let _ = cluster.insist(fleet::remove(id)).await;
     while cluster.phase.get() != Phase::Over {
-        // One that was cut off while it handed over, and was voted out, takes itself for the leader until its process
-        // ends (docs/decisions/simulation.md). What the group is, is what those say that stay.
+        // A replica that was partitioned during its handover and then removed considers itself leader until it exits
+        // (docs/decisions/simulation.md). So ask only the remaining replicas.
         let stays = |(life, _): &(Life, Replica)| life.replica() != id;
         let is_out = |(life, leader): &(Life, Replica)| {
             Cluster::status(*life, leader).is_some_and(|status| {
@@ -161,15 +162,15 @@ async fn leave(cluster: &Rc<Cluster>, id: u64) {
         }
         platform::sleep(AGAIN).await;
     }
-    // Only now: as long as the group counts on it, whoever runs it starts it again when it dies.
+    // Retire the replica only now: while the group depends on it, it must be restarted after a crash.
     cluster.retire(id);
     platform::sleep(Duration::from_millis(chance::below(2_000))).await;
     cluster.kill(id, false);
     cluster.world.reach("replica-removed");
 }
 
-/// Asks replicas who the members are, in the words of `palyra_jepsen_check::membership`, until faults end: also
-/// those that are cut off, and those that were removed and do not know it.
+/// Polls replicas for their members until the faults end, for `palyra_jepsen_check::membership`. This includes
+/// partitioned replicas, and removed replicas that are still running.
 pub(crate) async fn look_on(cluster: Rc<Cluster>) {
     while cluster.phase.get() == Phase::Faults {
         platform::sleep(Duration::from_millis(chance::between(50, 300))).await;
@@ -177,14 +178,14 @@ pub(crate) async fn look_on(cluster: Rc<Cluster>) {
     }
 }
 
-/// The members as each replica has them at the end.
+/// Records each replica's members at the end of the run.
 pub(crate) async fn last_members(cluster: &Cluster) {
     for id in cluster.members() {
         tell_members(cluster, id).await;
     }
 }
 
-/// What a replica has of the members, however old that is.
+/// Records one replica's local, possibly stale, view of the members.
 async fn tell_members(cluster: &Cluster, at: u64) {
     let call = cluster.invoke("members", json!({}), Some(at), None);
     let members = |view: &View| {

@@ -1,5 +1,6 @@
-//! Clients of the registry: registers kept in nodes' labels, written and read with linearizable consistency at replicas
-//! of the clients' choice. A register's version is the generation of its node's registration.
+//! Clients of the `registry` workload, which write and linearizably read registers at random replicas.
+//!
+//! A register is a label on a node, and its version is the generation of the node's registration.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,10 +17,10 @@ use crate::fleet;
 use crate::history::{Asked, Outcome};
 use crate::tape;
 
-/// Between two writes of a steady client.
+/// The interval between writes of a fixed-rate client.
 const RATE: Duration = Duration::from_millis(60);
 
-/// One client of the registers: one operation after the other, until faults end.
+/// A register client that runs one operation at a time until the faults end.
 pub(crate) async fn registers(cluster: Rc<Cluster>, number: u64, keys: Vec<Id>) {
     let mut value = number * 1_000_000;
     let mut at = cluster.any_member();
@@ -38,8 +39,7 @@ pub(crate) async fn registers(cluster: Rc<Cluster>, number: u64, keys: Vec<Id>) 
     }
 }
 
-/// A client that sends at a fixed rate, whatever becomes of it: one that waits for answers would ask nothing just when
-/// nobody is served.
+/// A client that writes at a fixed rate without waiting for responses, so that it keeps sending during an outage.
 pub(crate) async fn steady(cluster: Rc<Cluster>, number: u64, keys: Vec<Id>) {
     let mut value = number * 1_000_000;
     let mut sent = Vec::new();
@@ -76,7 +76,7 @@ pub(crate) async fn write(cluster: &Cluster, at: u64, key: Id, value: u64) -> Ou
     if let Some(Ok(Reply::Registered(registered))) = &answer.reply {
         told["version"] = registered.generation.into();
     }
-    // Values are written once: one that changes nothing was written before, under another request.
+    // Values are unique, so a no-op write means that another request already wrote this value.
     let kind = match answer.outcome {
         Outcome::Quiet(_) => Kind::Info,
         ref outcome => tape::kind(outcome),

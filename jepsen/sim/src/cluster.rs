@@ -1,7 +1,7 @@
-//! The cluster of a run: replicas on their disks, and how clients reach them.
+//! The simulated [`Cluster`]: its replicas and disks, and the clients' access to them.
 //!
-//! Starting, killing and burying replicas, proposals and reads in tasks of the replica that serves them, and the
-//! list of problems. Never here: what clients want, and when faults strike.
+//! It starts, kills and reaps replicas, runs proposals and reads in the serving replica's tasks, and collects
+//! violations. Workloads and fault timing are in other modules.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use palyra_control::{Control, ControlConfig, Limits, Timings};
 use palyra_jepsen_check::Recorder;
 use palyra_platform as platform;
 use palyra_replica::{
-    Committed, OpenError, ProposeError, ReadError, Replica, ReplicaConfig, Status, Unfit, View,
+    Committed, OpenError, ProposeError, ReadError, Replica, ReplicaConfig, Status, StopReason, View,
 };
 use palyra_state::invariants::{self, Violation};
 use palyra_state::{Envelope, Id, Read, Reject, Reply};
@@ -34,76 +34,76 @@ use crate::revocation::Probed;
 use crate::setup::Setup;
 use crate::world::{self, Life, World};
 
-/// Virtual time between two comparisons of a replica that applies nothing.
+/// Virtual time between checks of a replica that applies no entries.
 const COMPARE: Duration = Duration::from_millis(197);
-/// Replicas that a client tries with one request.
+/// Number of replicas at which a client tries one request.
 const TRIES: usize = 3;
 
-/// How far a run is.
+/// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Clients ask, faults strike.
+    /// Clients send requests and faults are injected.
     Faults,
-    /// No more faults and no new work; what is open must end.
+    /// No more faults or new work; open work must finish.
     Drain,
-    /// Everybody stops.
+    /// All simulated clients stop.
     Over,
 }
 
-/// What became of one request.
+/// The result of one request.
 pub(crate) struct Answer {
-    /// As the history has it.
+    /// The outcome as recorded in the history.
     pub(crate) outcome: Outcome,
-    /// The state machine's word, when there was one.
+    /// The state machine's reply, if one was received.
     pub(crate) reply: Option<Result<Reply, Reject>>,
-    /// The request id under which it was asked last.
+    /// The request id of the last attempt.
     pub(crate) request: Id,
-    /// It was decided by an earlier entry than the one that the index names.
+    /// Whether the request was deduplicated, so it took effect before the reported index.
     pub(crate) again: bool,
 }
 
-/// A process of a replica: the replica, and the control plane on it.
+/// A running replica process: the replica and its control plane.
 #[derive(Clone)]
 struct Running {
     replica: Replica,
     control: Control,
 }
 
-/// The cluster of a run.
+/// The replicas, network and histories of one run.
 pub(crate) struct Cluster {
     pub(crate) world: &'static World,
     pub(crate) bus: Bus,
     pub(crate) papers: Papers,
     pub(crate) load: Load,
     pub(crate) history: RefCell<History>,
-    /// The same for the shared checkers.
+    /// The history in the format of the shared checkers.
     pub(crate) tape: RefCell<Recorder>,
     pub(crate) probed: Probed,
-    /// Streams of watchers so far.
+    /// Number of watch streams opened so far.
     pub(crate) streams: Cell<u64>,
-    /// Attempts at codes that may count as failures.
+    /// Pairing attempts that may count towards the failure limit.
     pub(crate) spent: Cell<u64>,
-    /// What leases protect.
+    /// The fenced resource that leases protect.
     pub(crate) resource: Resource,
     pub(crate) phase: Cell<Phase>,
-    /// A change of the members is under way: a replica of it.
+    /// Whether a membership change is in progress.
     pub(crate) changing: Cell<bool>,
     disks: RefCell<BTreeMap<u64, Arc<SimDisk>>>,
-    /// Processes; without a replica while they start.
+    /// The replica processes. The value is `None` while a process is starting.
     live: RefCell<BTreeMap<u64, (Life, Option<Running>)>>,
-    /// Replicas that are to run.
+    /// The replicas that should be running.
     members: RefCell<BTreeSet<u64>>,
-    /// Those of them that are not to be started yet.
+    /// Members that must not be restarted yet.
     held: RefCell<BTreeSet<u64>>,
     oracle: RefCell<Oracle>,
     problems: RefCell<Vec<String>>,
     pub(crate) setup: Setup,
-    /// Of the control planes.
+    /// The control planes' timing settings.
     pub(crate) timings: Timings,
 }
 
 impl Cluster {
-    /// A cluster of this configuration; nothing runs yet.
+    /// Creates a cluster without starting any replica.
     pub(crate) fn new(world: &'static World, setup: Setup, load: Load) -> Rc<Self> {
         world.note(format_args!("{setup}"));
         let replicas = setup.replicas;
@@ -133,7 +133,7 @@ impl Cluster {
         cluster
     }
 
-    /// A violated property.
+    /// Records a violated property.
     pub(crate) fn problem(&self, what: String) {
         self.world.note(format_args!("PROBLEM {what}"));
         self.problems.borrow_mut().push(what);
@@ -144,18 +144,18 @@ impl Cluster {
         self.problems.borrow().clone()
     }
 
-    /// A replica that is to run from now on, on an empty disk.
+    /// Adds a member with an empty disk.
     pub(crate) fn admit(&self, id: u64) {
         self.disks.borrow_mut().insert(id, SimDisk::new(id, self.world));
         self.members.borrow_mut().insert(id);
     }
 
-    /// A replica that is never started again; its process, if it runs, goes on until it is killed.
+    /// Stops restarting this replica. A running process continues until it is killed.
     pub(crate) fn retire(&self, id: u64) {
         self.members.borrow_mut().remove(&id);
     }
 
-    /// Nobody starts this replica until it is let go.
+    /// Prevents or allows restarts of this replica.
     pub(crate) fn hold(&self, id: u64, held: bool) {
         let mut all = self.held.borrow_mut();
         if held {
@@ -165,36 +165,36 @@ impl Cluster {
         };
     }
 
-    /// Replicas that are to run.
+    /// Returns the replicas that should be running.
     pub(crate) fn members(&self) -> Vec<u64> {
         self.members.borrow().iter().copied().collect()
     }
 
-    /// One of them.
+    /// Returns a random member.
     pub(crate) fn any_member(&self) -> u64 {
         let members = self.members();
         members[usize::try_from(chance::below(members.len() as u64)).unwrap_or(0)]
     }
 
-    /// One of those that run, members or not.
+    /// Returns a random running replica, which may have been removed from the cluster.
     pub(crate) fn any_running(&self) -> u64 {
         let ids: Vec<u64> = self.live.borrow().keys().copied().collect();
         let at = usize::try_from(chance::below(ids.len() as u64)).unwrap_or(0);
         ids.get(at).copied().unwrap_or(0)
     }
 
-    /// Its disk.
+    /// Returns the replica's disk.
     pub(crate) fn disk(&self, id: u64) -> Option<Arc<SimDisk>> {
         self.disks.borrow().get(&id).cloned()
     }
 
-    /// The replica, unless it is dead or starts, and the life that calls of it belong to.
+    /// Returns the replica and its current process ([`Life`]), or `None` if it is dead or still starting.
     pub(crate) fn replica(&self, id: u64) -> Option<(Life, Replica)> {
         let (life, running) = self.running(id)?;
         Some((life, running.replica))
     }
 
-    /// Its control plane.
+    /// Returns the replica's current process and control plane.
     pub(crate) fn control(&self, id: u64) -> Option<(Life, Control)> {
         let (life, running) = self.running(id)?;
         Some((life, running.control))
@@ -217,22 +217,22 @@ impl Cluster {
         task.await.ok()
     }
 
-    /// What a replica says of itself; `None` when its disk fails meanwhile, of which it dies and not who asks.
+    /// Returns a replica's status. If its disk fails during the call, the replica dies and the caller gets `None`.
     pub(crate) fn status(life: Life, replica: &Replica) -> Option<Status> {
         let ask = || catch_unwind(AssertUnwindSafe(|| replica.status()));
         platform::scope_sync(life.tag(), ask).ok()
     }
 
-    /// Everybody who believes that they lead, whether they are still members or not.
+    /// Returns every replica that considers itself leader, including removed replicas.
     pub(crate) fn leaders(&self) -> Vec<(Life, Replica)> {
         let ids: Vec<u64> = self.live.borrow().keys().copied().collect();
         let running = ids.into_iter().filter_map(|id| self.replica(id));
         running.filter(|(_, replica)| replica.leads()).collect()
     }
 
-    /// Starts a member on its disk, unless it runs.
+    /// Starts a member on its disk, unless it is already running.
     pub(crate) async fn start(self: &Rc<Self>, id: u64) {
-        // Only now: what a dead life left unburied must not be taken for the next one's.
+        // Reap first, so that the previous process's death is not attributed to the new process.
         self.bury();
         let starts = self.members.borrow().contains(&id) && !self.held.borrow().contains(&id);
         if self.live.borrow().contains_key(&id) || !starts {
@@ -251,7 +251,7 @@ impl Cluster {
         };
         let opened = self.open(life, engine).await;
         if !self.world.lives(life) {
-            // It was killed or died while it started; the nemesis starts it again.
+            // The replica died during startup. The nemesis restarts it later.
             return self.bury();
         }
         match opened {
@@ -301,8 +301,8 @@ impl Cluster {
             .ok()
     }
 
-    /// What a replica recovers after a crash is sound in itself, and so is what it comes to later. The journal's chain
-    /// takes long, and is left to later.
+    /// Checks a replica's state with `check`, after a restart or periodically. The check after a restart skips the
+    /// journal's hash chain, which is slow to verify.
     async fn check_sound(&self, id: u64, check: fn(&dyn Read) -> Vec<Violation>) {
         if self.load.schedules {
             return;
@@ -318,7 +318,7 @@ impl Cluster {
         }
     }
 
-    /// Ends every fault that lasts; when the run is about to settle, those that would come as well.
+    /// Heals the network and frees full disks. With `settle`, also disables the continuous faults.
     pub(crate) fn relieve(&self, settle: bool) {
         self.bus.heal(settle);
         for disk in self.disks.borrow().values() {
@@ -336,7 +336,7 @@ impl Cluster {
         }
     }
 
-    /// Ends a replica as SIGKILL would; with `power`, what was not synced is lost but for a prefix.
+    /// Kills a replica as SIGKILL would. With `power`, only a prefix of its unsynced writes survives.
     pub(crate) fn kill(&self, id: u64, power: bool) {
         let Some(disk) = self.disk(id) else { return };
         self.world.note(format_args!(
@@ -358,8 +358,7 @@ impl Cluster {
         }
     }
 
-    /// Takes note of replicas that died by themselves: an injected crash is one more fault, anything else a
-    /// finding.
+    /// Reaps replicas that crashed. An injected crash counts as a fault, and any other crash is a violation.
     pub(crate) fn bury(&self) {
         for death in self.world.take_deaths() {
             let id = death.life.replica();
@@ -377,7 +376,7 @@ impl Cluster {
         }
     }
 
-    /// Buries whoever dies, at once.
+    /// Reaps each crashed replica immediately.
     pub(crate) async fn watch_over(self: Rc<Self>) {
         loop {
             self.world.died().await;
@@ -385,7 +384,7 @@ impl Cluster {
         }
     }
 
-    /// Compares one life of a replica with all others, at every index that it shows and every now and then.
+    /// Checks one replica process against all others, whenever it applies entries and periodically.
     async fn observe(self: Rc<Self>, id: u64, life: Life, replica: Replica) {
         let mut applied = replica.applied();
         loop {
@@ -409,15 +408,15 @@ impl Cluster {
             if self.oracle.borrow_mut().is_due(glimpse.applied()) {
                 self.check_sound(id, invariants::check).await;
             }
-            // Nobody's disk goes back in time here.
-            let unfit = replica.unfit().borrow().clone();
-            if let Some(why @ Unfit::Diverged { .. }) = &unfit {
+            // Simulated disks never roll back, so a replica may be unfit only because it was removed.
+            let unfit = replica.stop_reason().borrow().clone();
+            if let Some(why @ StopReason::Diverged { .. }) = &unfit {
                 return self.problem(format!("replica.same-state: r{id} takes no part: {why}"));
             }
-            if let Some(why) = unfit.filter(|why| *why != Unfit::Removed) {
+            if let Some(why) = unfit.filter(|why| *why != StopReason::Removed) {
                 return self.problem(format!("replica.fit: r{id} takes no part: {why}"));
             }
-            // Either is a reason to look again; a replica that is gone is seen by the next look.
+            // Check again on a new index or on the timeout. The next check notices a dead replica.
             drop(platform::timeout(COMPARE, applied.changed()).await);
             if !self.world.lives(life) {
                 return;
@@ -425,7 +424,7 @@ impl Cluster {
         }
     }
 
-    /// Proposes at a replica, in a task of that replica: if it is killed, nobody knows the outcome.
+    /// Proposes a command in a task of replica `at`. If the replica is killed, the outcome is unknown.
     pub(crate) async fn propose(&self, at: u64, envelope: Envelope) -> Result<Committed, ProposeError> {
         let Some((life, replica)) = self.replica(at) else {
             return Err(ProposeError::Unavailable { leader_hint: None });
@@ -445,7 +444,7 @@ impl Cluster {
         result
     }
 
-    /// Looks at a replica's own state, however old that is. `None` when the replica is gone.
+    /// Reads a replica's local, possibly stale state. Returns `None` if the replica is down.
     pub(crate) async fn look<T: Send + 'static>(
         &self,
         at: u64,
@@ -458,7 +457,7 @@ impl Cluster {
         task.await.ok()
     }
 
-    /// Looks at a replica's state after a linearizable read barrier, and says at which index.
+    /// Reads a replica's state after a linearizable read barrier. Also returns the state's log index.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         at: u64,
@@ -482,7 +481,7 @@ impl Cluster {
         result
     }
 
-    /// Asks as clients do: an unknown outcome is asked for again with the same request id, at another replica.
+    /// Sends a command as a client does: an unknown outcome is retried at another replica with the same request id.
     pub(crate) async fn ask(&self, at: u64, mut envelope: Envelope) -> Answer {
         let members = self.members();
         let first = members.iter().position(|id| *id == at).unwrap_or(0);
@@ -532,7 +531,7 @@ impl Cluster {
         }
     }
 
-    /// [`Cluster::ask`], with a place in the history.
+    /// Like [`Cluster::ask`], and records the operation in the history.
     pub(crate) async fn ask_noted(
         &self,
         at: u64,
@@ -545,7 +544,7 @@ impl Cluster {
         answer
     }
 
-    /// Puts an operation that has ended into the history.
+    /// Records a completed operation in the history.
     pub(crate) fn record(&self, at: u64, asked: Asked, outcome: Outcome, invoked: u64) {
         self.world.note(format_args!("r{at}: {asked:?} {outcome:?}"));
         let mut history = self.history.borrow_mut();
@@ -558,10 +557,10 @@ impl Cluster {
         });
     }
 
-    /// Asks until it is committed; for what nobody may refuse. `None` after too long.
+    /// Retries a command that must not be rejected until it commits. Returns `None` if it never does.
     pub(crate) async fn insist(&self, envelope: Envelope) -> Option<Reply> {
         for _ in 0..400 {
-            // Whoever knows a leader: one that is not in the group yet would only let us wait.
+            // Use a replica that knows a leader. A replica that has not joined yet would only time out.
             let knows = |id: &u64| {
                 self.replica(*id)
                     .is_some_and(|(_, replica)| replica.leader().is_some())

@@ -1,8 +1,7 @@
-//! The disk of a simulated replica: the engine's twin in memory, watched.
+//! [`SimDisk`] is a replica's simulated disk: the in-memory storage engine, with monitoring.
 //!
-//! Everything that is written goes into the digest that two runs of one seed must share. What a loss of power took is
-//! counted by kind, so that a run shows whether it hit votes and entries that were on their way. Some [`Break`]s live
-//! here.
+//! Every write feeds the digest that two runs of one seed must share. Writes lost to a power loss are counted by kind,
+//! to show whether the run hit unsynced votes and entries. Several [`Break`]s are implemented here.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -14,7 +13,7 @@ use crate::breaks::Break;
 use crate::chance;
 use crate::world::World;
 
-/// What a batch that is not synced holds.
+/// The kinds of data in an unsynced batch.
 #[derive(Clone, Copy, Debug, Default)]
 struct Held {
     vote: bool,
@@ -30,7 +29,7 @@ pub(crate) struct SimDisk {
     replica: u64,
     world: &'static World,
     disk: Arc<Disk>,
-    /// One for each batch that the twin holds unsynced, oldest first.
+    /// One element for each unsynced batch in the engine, oldest first.
     unsynced: Mutex<Vec<Held>>,
 }
 
@@ -45,10 +44,10 @@ impl SimDisk {
         })
     }
 
-    /// Opens it as a new process.
+    /// Opens the disk for a new replica process.
     pub(crate) fn open(self: &Arc<Self>) -> Result<Arc<dyn Engine>> {
         let engine = MemEngine::open(&self.disk)?;
-        // Opening made durable what it found.
+        // Opening the engine makes all existing data durable.
         self.unsynced().clear();
         self.world.raft().synced(self.replica);
         Ok(Arc::new(Watched {
@@ -57,12 +56,12 @@ impl SimDisk {
         }))
     }
 
-    /// Ends the process on it: what was written stays.
+    /// Kills the process that uses the disk. All written data is kept.
     pub(crate) fn kill(&self) {
         self.disk.kill();
     }
 
-    /// Ends the process and cuts the power: of what was not synced, a prefix of the seed's choice survives.
+    /// Kills the process and cuts the power. A random prefix of the unsynced batches survives.
     pub(crate) fn power_loss(&self) {
         let keep = usize::try_from(chance::below(self.disk.unsynced() as u64 + 1)).unwrap_or(0);
         let mut unsynced = self.unsynced();
@@ -87,12 +86,12 @@ impl SimDisk {
         self.disk.inject(fault);
     }
 
-    /// While set, nothing finds space on it.
+    /// Sets whether writes fail for lack of space.
     pub(crate) fn fill(&self, full: bool) {
         self.disk.fill(full);
     }
 
-    /// Damages every block for good.
+    /// Corrupts every block permanently.
     pub(crate) fn ruin(&self) {
         self.disk.ruin();
     }
@@ -105,7 +104,7 @@ impl SimDisk {
         self.world.broken() == Some(broken)
     }
 
-    /// What a batch becomes on this disk: itself, unless a break says otherwise.
+    /// Applies the active [`Break`], if any, which may split the batch or drop parts of it.
     fn broken_up(&self, batch: Batch) -> Vec<Batch> {
         let flip = held(&batch).flip;
         if self.is(Break::LoseVote) {
@@ -163,7 +162,7 @@ fn held(batch: &Batch) -> Held {
     held
 }
 
-/// A batch of those operations that `wanted` names.
+/// Returns a batch with only the operations that `wanted` accepts.
 fn only(batch: &Batch, mut wanted: impl FnMut(&Op) -> bool) -> Batch {
     let mut out = Batch::new();
     for op in batch.ops().iter().filter(|op| wanted(op)) {
@@ -176,7 +175,7 @@ fn only(batch: &Batch, mut wanted: impl FnMut(&Op) -> bool) -> Batch {
     out
 }
 
-/// The engine of one process on a disk.
+/// A storage engine that reports its writes and syncs to the simulator's checks.
 struct Watched {
     engine: MemEngine,
     disk: Arc<SimDisk>,
@@ -251,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_are_known_by_what_they_hold() {
+    fn batches_are_classified_by_their_contents() {
         let mut batch = Batch::new();
         batch.put(Family::Log, &b"1"[..], &b"entry"[..]);
         batch.put(Family::Meta, &b"applied"[..], &b"5"[..]);

@@ -1,9 +1,8 @@
-//! Machines that pair, in the words of `palyra_jepsen_check::pairing`: one code and two machines at two replicas, two
-//! approvals at once, codes and requests that an operator takes back, and whoever is alone with a good code.
+//! Simulated pairing, recorded for `palyra_jepsen_check::pairing`: two machines racing for one code, concurrent
+//! approvals, closed codes, rejected requests, and lone machines with a valid code.
 //!
-//! Never here: PAKE and certificates, which live at the edges, and what becomes of the machine then, see `revocation`.
-//! The state machine decides who wins; that is what races here. Invariant: at most [`SPENT_MAX`] attempts of a run may
-//! count as failures, so that nobody is refused for those of others.
+//! Only the state machine's part is simulated, without PAKE or real certificates. `revocation` then uses the enrolled
+//! devices. At most [`SPENT_MAX`] attempts per run may fail, so pairing is never locked for other machines.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use crate::history::{Asked, Deed, Outcome};
 use crate::revocation;
 use crate::tape::told;
 
-/// Twenty attempts without a right proof within ten minutes close pairing for everybody; so many may be spent.
+/// Failed attempts that a run may use. Twenty failures within ten minutes would lock pairing for everybody.
 const SPENT_MAX: u64 = 14;
 
 /// A code that is open.
@@ -38,7 +37,7 @@ struct Proved {
     device: Id,
 }
 
-/// Lets machines in and shuts them out, one after another, until faults end.
+/// Enrols and then revokes one machine after another, until the faults end.
 pub(crate) async fn door(cluster: Rc<Cluster>) {
     while cluster.phase.get() == Phase::Faults {
         if let Some(proved) = somebody(&cluster).await
@@ -50,7 +49,7 @@ pub(crate) async fn door(cluster: Rc<Cluster>) {
     }
 }
 
-/// Nothing is wrong any more: one machine alone with a good code, which must succeed and have its certificate.
+/// After healing, pairs one machine with a valid code. It must succeed and get its certificate.
 pub(crate) async fn alone_at_last(cluster: &Cluster) {
     if let Some(code) = mint(cluster, pairing::Method::Pin).await
         && let Some(proved) = redeem(cluster, code, true).await
@@ -63,7 +62,7 @@ pub(crate) async fn alone_at_last(cluster: &Cluster) {
     }
 }
 
-/// A command with its place in the history.
+/// Sends a command and records it in the history.
 pub(crate) async fn noted(cluster: &Cluster, at: u64, envelope: Envelope, deed: Deed) -> Answer {
     cluster
         .ask_noted(at, envelope, |answer| Asked::Command {
@@ -73,7 +72,7 @@ pub(crate) async fn noted(cluster: &Cluster, at: u64, envelope: Envelope, deed: 
         .await
 }
 
-/// A machine with a new code; mostly it has a rival.
+/// Mints a code and redeems it, usually with two competing machines.
 async fn somebody(cluster: &Cluster) -> Option<Proved> {
     // The loser of a race for a PIN counts as a failure.
     let pin = chance::percent(40) && cluster.spent.get() + 2 <= SPENT_MAX;
@@ -84,7 +83,7 @@ async fn somebody(cluster: &Cluster) -> Option<Proved> {
     };
     let code = mint(cluster, method).await?;
     if chance::percent(10) {
-        // Taken back before anybody comes.
+        // Close the code before any machine redeems it.
         close(cluster, code).await;
         return redeem(cluster, code, false).await;
     }
@@ -141,7 +140,7 @@ async fn redeem(cluster: &Cluster, code: Code, alone: bool) -> Option<Proved> {
         let begin = fleet::begin(at, attempt, code.id, proved.device);
         let begun = noted(cluster, at, begin, Deed::Plain("begin")).await;
         if begun.outcome.index().is_none() {
-            // Without a proof nobody is let in.
+            // The attempt did not start, so no proof is sent and the redeem certainly failed.
             cluster.complete(&call, Kind::Fail, told(value));
             return None;
         }
@@ -151,20 +150,20 @@ async fn redeem(cluster: &Cluster, code: Code, alone: bool) -> Option<Proved> {
     cluster.sent(&call, value, &answer, |_| pairing);
     answer.outcome.index()?;
     if is_pin {
-        // A right proof takes its attempt off the count.
+        // A correct proof does not count as a failed attempt.
         cluster.spent.set(cluster.spent.get() - 1);
     }
     Some(proved)
 }
 
-/// What operators make of a request: whose certificate it has, when that was let in.
+/// Approves or rejects a pairing request. If approved, returns the replica that signed the certificate.
 async fn decided(cluster: &Cluster, proved: Proved) -> Option<u64> {
     if chance::percent(8) {
         reject(cluster, proved).await;
         fetch(cluster, proved).await;
         return None;
     }
-    // Two at two replicas, each with a certificate of that replica's. Whose counts.
+    // Race two approvals, each with a certificate signed by a different replica.
     let (one, other) = futures::join!(approve(cluster, proved, 1), approve(cluster, proved, 2));
     if one.is_some() != other.is_some() {
         cluster.world.reach("approval-raced");
@@ -189,8 +188,7 @@ async fn reject(cluster: &Cluster, proved: Proved) {
         .await;
 }
 
-/// An operator lets a machine in, with a certificate of `by`; now and then the same is sent again. Who signed, when it
-/// counts.
+/// Approves a pairing with a certificate signed by `by`, and sometimes retries. Returns `by` if this approval won.
 async fn approve(cluster: &Cluster, proved: Proved, by: u64) -> Option<u64> {
     let approve = fleet::approve(proved.pairing, proved.device, by);
     let value = json!({"pairing": proved.pairing.to_string()});
@@ -203,7 +201,7 @@ async fn approve(cluster: &Cluster, proved: Proved, by: u64) -> Option<u64> {
         let call = cluster.invoke("approve", value.clone(), Some(at), Some(approve.request_id));
         let mut again = cluster.ask(at, approve).await;
         if again.reply.is_none() {
-            // That nobody took it this time does not undo what it did before.
+            // A retry that no replica accepted does not undo the first approval.
             again.outcome = Outcome::Unknown;
         }
         cluster.sent(&call, value, &again, certificate);
@@ -218,7 +216,7 @@ fn certificate(answer: &Answer) -> Value {
     }
 }
 
-/// The machine asks what became of its request.
+/// Polls the state of the pairing request, as the machine would.
 async fn fetch(cluster: &Cluster, proved: Proved) {
     let Proved { pairing, device } = proved;
     let at = cluster.any_member();

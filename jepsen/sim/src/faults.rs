@@ -1,7 +1,7 @@
-//! The kinds of faults, and the plan of a run: which of them strike, and when.
+//! The fault kinds ([`Kind`]) and a run's [`Plan`] of which faults are injected when. `nemesis` executes the plan.
 //!
-//! The plan is drawn from streams of its own, each strike with a stream for its details, so that a run without one
-//! kind, or a shorter one, sees the other strikes at the same moments. Never here: what a fault does, see `nemesis`.
+//! The plan uses its own random streams, and each fault has a stream for its details. So removing one kind or
+//! shortening the run leaves the other faults at the same times.
 
 use std::fmt;
 
@@ -13,96 +13,96 @@ use crate::chance::Stream;
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Kind {
-    // What strikes at a moment.
-    /// A process ends as by SIGKILL
+    // Faults injected at a point in time.
+    /// A process is killed, as by SIGKILL
     Kill,
-    /// A machine loses power: of what was not synced a prefix survives
+    /// A machine loses power, and only a prefix of its unsynced writes survives
     Power,
     /// All machines lose power at once
     PowerAll,
-    /// A process ends at its n-th disk operation from now
+    /// A process crashes at its n-th disk operation from now
     CrashSoon,
-    /// A process ends at a named place
+    /// A process crashes at a named failpoint
     CrashAt,
     /// A replica is cut off, in one direction or both
     Isolate,
     /// One direction of one link is cut
     CutLink,
-    /// Whoever leads is cut off from the other replicas; clients still reach it
+    /// The leader is cut off from the other replicas, but clients still reach it
     IsolateLeader,
-    /// Two parts that do not see each other
+    /// The cluster is partitioned into two halves
     Halves,
-    /// Two parts that only one replica in the middle sees
+    /// The cluster is partitioned into two parts that only one replica connects
     Bridge,
-    /// Each replica sees only its neighbours
+    /// Each replica reaches only its two neighbours
     Ring,
-    /// Some replicas are clogged one by one, and unclogged in another order
+    /// Several replicas are cut off one by one, then reconnected in another order
     Swizzle,
     /// For a while, many messages are lost
     Storm,
-    /// For a while, messages take long and overtake each other
+    /// For a while, messages are delayed and reordered
     Slow,
-    /// For a while, calls have their effect and their answers are lost
+    /// For a while, calls take effect but their responses are lost
     LoseAnswers,
     /// A wall clock jumps
     Skew,
-    /// A replica makes a snapshot, and so purges its log
+    /// A replica takes a snapshot and purges its log
     Snapshot,
-    /// One disk operation fails or finds damage
+    /// One disk operation fails or reports corruption
     BreakDisk,
     /// A disk is full for a while
     FillDisk,
-    /// A disk answers nothing for a while
+    /// A disk stops responding for a while
     StallDisk,
-    /// A disk is lost for good, and its replica is replaced
+    /// A disk fails permanently, and its replica is replaced
     RuinDisk,
-    /// The leader hands over
+    /// The leader transfers leadership
     HandOver,
     /// A replica is replaced by a new one
     Replace,
-    /// A replica is left behind until only a snapshot helps, and dies while it takes that in
+    /// A replica falls behind until it needs a snapshot, and crashes while installing it
     CatchUp,
-    // What goes on all the time, as often as the seed says.
+    // Continuous faults, at a rate that the seed chooses.
     /// Messages are lost
     Loss,
-    /// Calls of Raft arrive twice
+    /// Raft messages are duplicated
     Repeat,
-    /// Named places in the code wait or die
+    /// Failpoints in the code delay or crash the process at random
     Points,
-    /// Clocks and timers of replicas go at other rates
+    /// The replicas' clocks and timers run at different rates
     Drift,
 }
 
 impl Kind {
-    /// As the command line and traces have it.
+    /// Returns the name used on the command line and in traces.
     pub(crate) fn name(self) -> String {
         self.to_possible_value()
             .map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
-    /// Whether it strikes at moments of the plan; the others go on all the time.
+    /// Whether this kind is injected at planned times, as opposed to continuously.
     pub(crate) fn strikes(self) -> bool {
         self < Kind::Loss
     }
 }
 
-/// A moment of the plan.
+/// One planned fault.
 #[derive(Clone, Debug)]
 pub(crate) struct Strike {
-    /// Virtual milliseconds after the first moment of load.
+    /// Virtual milliseconds since the load started.
     pub(crate) at_ms: u64,
-    /// What strikes; `None`: everything is healed and started.
+    /// The kind of fault. `None` heals everything and restarts dead replicas.
     pub(crate) kind: Option<Kind>,
-    /// Whom, and how.
+    /// The random stream that chooses the fault's target and details.
     pub(crate) draw: Stream,
 }
 
-/// All strikes of a run.
+/// All planned faults of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Plan {
     /// Kinds that the seed uses.
     pub(crate) kinds: Vec<Kind>,
-    /// By their moments.
+    /// The faults in time order.
     pub(crate) strikes: Vec<Strike>,
     /// When load and faults end.
     pub(crate) end_ms: u64,
@@ -112,7 +112,7 @@ pub(crate) struct Plan {
 const LENGTH_MS: (u64, u64) = (2_000, 7_000);
 
 impl Plan {
-    /// The plan of a case.
+    /// Draws the plan for a case.
     pub(crate) fn draw(case: &Case) -> Plan {
         let mut draw = Stream::new(case.seed, "plan");
         let used = drawn_kinds(&mut draw);
@@ -126,7 +126,7 @@ impl Plan {
         let mut at_ms = 0;
         loop {
             at_ms += draw.between(80, 700);
-            // Whatever a seed uses, it heals as well, or little else would ever happen; now and then for long.
+            // Every seed also heals, sometimes for long, because otherwise the cluster would make little progress.
             let heals = all.is_empty() || draw.percent(25);
             let kind = if heals { None } else { draw.pick(&all).copied() };
             let strike = Strike {
@@ -157,7 +157,7 @@ impl Plan {
     }
 }
 
-/// Some seeds see one kind again and again, others see all of them mixed.
+/// Draws the fault kinds for a seed. Some seeds get very few kinds, and others nearly all.
 fn drawn_kinds(draw: &mut Stream) -> Vec<Kind> {
     let percent = *draw.pick(&[15, 40, 60, 85]).unwrap_or(&60);
     let kinds = Kind::value_variants().iter().copied();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_moves_nothing_else() {
+    fn removing_faults_does_not_move_remaining_faults() {
         for seed in 1..50 {
             let whole = Case {
                 seed,
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_use_different_kinds_and_all_are_used() {
+    fn seeds_vary_in_fault_kinds_and_cover_all_kinds() {
         let mut used = std::collections::BTreeSet::new();
         let mut sizes = std::collections::BTreeSet::new();
         for seed in 1..200 {

@@ -1,8 +1,7 @@
-//! The commands of the workload: a cluster's genesis and its replicas, paired devices, registers kept in nodes'
-//! labels, sessions, dispatches, revocations.
+//! Builds the commands that the workloads send: bootstrap, membership, pairing, registers, jobs, runs and revocation.
 //!
-//! Real commands through the real state machine. Certificates are stand-ins: the state machine records and
-//! compares their bytes, and only the edges, which are left out here, look inside of them.
+//! These are real commands for the real state machine. Certificates are placeholders: the state machine only stores and
+//! compares their bytes, and the TLS layer that would parse them is not simulated.
 
 use std::collections::BTreeMap;
 
@@ -24,17 +23,17 @@ use crate::papers::{CLUSTER, Papers};
 pub(crate) const AGAIN: &str = "echo";
 /// A capability that must not be run twice.
 pub(crate) const ONCE: &str = "pay";
-/// The tool that workers have, who vouches for it, and what it speaks.
+/// The workers' tool, the authority that vouches for it, and its ABI version.
 const TOOL: &str = "sum";
 const AUTHORITY: &str = "ops";
 const ABI: &str = "0.2.0";
 /// Name of the only operator.
 const OPERATOR: &str = "root";
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
-/// Where pairing machines come from.
+/// The source address of pairing machines.
 const SOURCE: &str = "10.1.0.1";
 
-/// A fresh id that carries the world's time.
+/// Returns a new id with the current virtual time.
 pub(crate) fn fresh() -> Id {
     Id::from_bytes(platform::new_ulid_bytes())
 }
@@ -45,16 +44,16 @@ fn certificate(subject: &str) -> NewCertificate {
         der: Bytes::from(format!("certificate of {subject}")),
         spki: Fingerprint::of(format!("key of {subject}").as_bytes()),
         serial: Bytes::copy_from_slice(&Digest::of(subject.as_bytes()).to_bytes()[..16]),
-        // Long before: a clock that is wrong by a day shuts nobody out.
+        // Backdated, so that a clock that is wrong by a day does not reject the certificate.
         not_before: now - 3 * 24 * 3_600_000,
         not_after: now + YEAR_MS,
-        // The root's: a replica's authority goes with the replica.
+        // Issued by the root CA, because a replica's intermediate CA is removed with the replica.
         authority: 0,
         authority_number: 0,
     }
 }
 
-/// The admin.
+/// Returns the admin operator as an actor.
 pub(crate) fn operator() -> Actor {
     let subject = format!("operator/{OPERATOR}");
     Actor::Operator {
@@ -75,12 +74,12 @@ fn addresses(replica: u64) -> Addresses {
     }
 }
 
-/// A command under a fresh request id.
+/// Wraps a command in an envelope with a fresh request id.
 pub(crate) fn envelope(actor: Actor, command: impl Into<Command>) -> Envelope {
     Envelope::new(fresh(), actor, command)
 }
 
-/// The operator as TLS shows it.
+/// Returns the operator's TLS peer identity.
 pub(crate) fn operator_peer(papers: &Papers) -> PeerIdentity {
     papers.peer(
         Role::Operator,
@@ -89,7 +88,7 @@ pub(crate) fn operator_peer(papers: &Papers) -> PeerIdentity {
     )
 }
 
-/// A device as TLS shows it, with the certificate that `by` signed.
+/// Returns a device's TLS peer identity, with the certificate that replica `by` signed.
 pub(crate) fn node_peer(papers: &Papers, device_id: Id, by: u64) -> PeerIdentity {
     papers.peer(
         Role::Node,
@@ -98,7 +97,7 @@ pub(crate) fn node_peer(papers: &Papers, device_id: Id, by: u64) -> PeerIdentity
     )
 }
 
-/// The first entry of a cluster.
+/// Builds the command that bootstraps the cluster.
 pub(crate) fn genesis(papers: &Papers) -> Envelope {
     let genesis = cluster::Genesis {
         cluster_id: CLUSTER,
@@ -115,8 +114,7 @@ pub(crate) fn genesis(papers: &Papers) -> Envelope {
     envelope(Actor::System, genesis)
 }
 
-/// The commands that make another replica known, in order, and the token that they use; its id is in the answer to the
-/// second.
+/// Builds the two commands that mint a join token and allocate a replica. The second reply has the replica's id.
 pub(crate) fn invite(name: &str) -> [Envelope; 2] {
     let token_id = fresh();
     let mint = cluster::MintJoinToken {
@@ -144,7 +142,7 @@ pub(crate) fn admit(replica_id: u64, papers: &Papers) -> Envelope {
     envelope(Actor::System, admit)
 }
 
-/// A replica's word that it understands this build's feature level.
+/// Builds a replica's announcement that it supports this build's feature level.
 pub(crate) fn announce_level(id: u64) -> Envelope {
     let update = cluster::UpdateReplicaAddresses {
         replica_id: id,
@@ -155,12 +153,12 @@ pub(crate) fn announce_level(id: u64) -> Envelope {
     envelope(Actor::Replica { id }, update)
 }
 
-/// Removes a replica for good.
+/// Removes a replica permanently.
 pub(crate) fn remove(replica_id: u64) -> Envelope {
     envelope(operator(), cluster::RemoveReplica { replica_id })
 }
 
-/// Opens a code.
+/// Mints a pairing code.
 pub(crate) fn mint(code_id: Id, method: pairing::Method) -> Envelope {
     let mint = pairing::MintCode {
         code_id,
@@ -172,7 +170,7 @@ pub(crate) fn mint(code_id: Id, method: pairing::Method) -> Envelope {
     envelope(operator(), mint)
 }
 
-/// Counts an attempt of a device at a code.
+/// Starts a device's attempt to redeem a PIN.
 pub(crate) fn begin(served_by: u64, attempt_id: Id, code_id: Id, device_id: Id) -> Envelope {
     let begin = pairing::BeginAttempt {
         attempt_id,
@@ -185,7 +183,7 @@ pub(crate) fn begin(served_by: u64, attempt_id: Id, code_id: Id, device_id: Id) 
     envelope(Actor::Replica { id: served_by }, begin)
 }
 
-/// Says that a device proved a code; it asks for a certificate under `pairing_id`. A ticket needs no attempt.
+/// Records that a device proved a code and requests a certificate under `pairing_id`. A ticket needs no attempt.
 pub(crate) fn prove(
     served_by: u64,
     attempt_id: Option<Id>,
@@ -219,7 +217,7 @@ fn proof(
     }
 }
 
-/// Takes a code back.
+/// Revokes a pairing code.
 pub(crate) fn close(code_id: Id) -> Envelope {
     let close = pairing::RevokeCode {
         code_id,
@@ -228,7 +226,7 @@ pub(crate) fn close(code_id: Id) -> Envelope {
     envelope(operator(), close)
 }
 
-/// Refuses a machine.
+/// Rejects a pairing request.
 pub(crate) fn reject(pairing_id: Id) -> Envelope {
     let reject = pairing::Reject {
         pairing_id,
@@ -237,7 +235,7 @@ pub(crate) fn reject(pairing_id: Id) -> Envelope {
     envelope(operator(), reject)
 }
 
-/// Lets a device in. `by` tells certificates apart that two replicas signed for it at once.
+/// Approves a pairing. `by` distinguishes the certificates that two replicas sign concurrently.
 pub(crate) fn approve(pairing_id: Id, device_id: Id, by: u64) -> Envelope {
     let approve = pairing::Approve {
         pairing_id,
@@ -255,7 +253,7 @@ fn node_certificate(device_id: Id, by: u64) -> NewCertificate {
     }
 }
 
-/// The commands that pair a device, in order; of a worker with the hash of its identity's key.
+/// Builds the commands that pair a device, in order. For a worker, `key` is the hash of its identity key.
 pub(crate) fn pair(device_id: Id, key: Option<Fingerprint>) -> Vec<Envelope> {
     let (code_id, attempt_id, pairing_id) = (fresh(), fresh(), fresh());
     let spki = key.unwrap_or_else(|| certificate(&format!("node/{device_id}")).spki);
@@ -285,7 +283,7 @@ pub(crate) fn fingerprint(device_id: Id, by: u64) -> Fingerprint {
     node_certificate(device_id, by).fingerprint()
 }
 
-/// A device as it shows itself with the certificate that was signed by `by`.
+/// Returns a device as an actor, with the certificate that replica `by` signed.
 pub(crate) fn node(device_id: Id, by: u64) -> Actor {
     Actor::Node {
         device_id,
@@ -293,12 +291,12 @@ pub(crate) fn node(device_id: Id, by: u64) -> Actor {
     }
 }
 
-/// Sets the register of a device: its node registers with another label.
+/// Writes a device's register by re-registering its node with a new label value.
 pub(crate) fn write(actor: Actor, device_id: Id, value: u64) -> Envelope {
     let capability = |name: &str, effect: Effect| Capability {
         name: name.into(),
         effect: effect.into(),
-        // Few, so that dispatches wait for a slot.
+        // A low limit, so that jobs have to wait for a slot.
         max_concurrency: 3,
         ..Capability::default()
     };
@@ -322,7 +320,7 @@ pub(crate) fn write(actor: Actor, device_id: Id, value: u64) -> Envelope {
     envelope(actor, register)
 }
 
-/// Asks a node to do something.
+/// Submits a job to a node.
 pub(crate) fn submit(
     dispatch_id: Id,
     device_id: Id,
@@ -342,7 +340,7 @@ pub(crate) fn submit(
     envelope(operator(), submit)
 }
 
-/// Takes a dispatch back.
+/// Cancels a job.
 pub(crate) fn cancel(dispatch_id: Id) -> Envelope {
     let cancel = dispatch::Cancel {
         dispatch_id,
@@ -351,7 +349,7 @@ pub(crate) fn cancel(dispatch_id: Id) -> Envelope {
     envelope(operator(), cancel)
 }
 
-/// What workers must prove, and how long their leases may be.
+/// Sets the worker policy: the required attestation and the lease limits.
 pub(crate) fn policy() -> Envelope {
     let policy = Policy {
         images: vec![Digest::of(b"image")],
@@ -380,7 +378,7 @@ pub(crate) fn policy() -> Envelope {
     envelope(operator(), set)
 }
 
-/// What a worker says of itself over a challenge.
+/// Builds a worker's attestation statement for a challenge.
 pub(crate) fn statement(worker: Id, challenge: &Challenge, slots: u32) -> workers::Statement {
     let bytes = |digest: Digest| Bytes::copy_from_slice(&digest.to_bytes());
     workers::Statement {
@@ -404,7 +402,7 @@ pub(crate) fn statement(worker: Id, challenge: &Challenge, slots: u32) -> worker
     }
 }
 
-/// Asks for a run's grant.
+/// Requests a grant for a run.
 pub(crate) fn grant(run_id: Id, approval_id: Id) -> Envelope {
     let create = approvals::CreateGrant {
         grant_id: fresh(),
@@ -420,7 +418,7 @@ pub(crate) fn grant(run_id: Id, approval_id: Id) -> Envelope {
     envelope(operator(), create)
 }
 
-/// Decides about it.
+/// Allows or denies an approval request.
 pub(crate) fn decide(approval_id: Id, allow: bool) -> Envelope {
     let decide = approvals::Decide {
         approval_id,
@@ -432,7 +430,7 @@ pub(crate) fn decide(approval_id: Id, allow: bool) -> Envelope {
     envelope(operator(), decide)
 }
 
-/// Starts a run; one that may be run `again` when its lease was lost has three attempts.
+/// Starts a run. With `again`, the run is idempotent and has three attempts.
 pub(crate) fn start(run_id: Id, again: bool, ttl_ms: u64, timeout_ms: u64) -> Envelope {
     let effect = if again { Effect::Idempotent } else { Effect::Once };
     let start = runs::StartRun {
@@ -447,7 +445,7 @@ pub(crate) fn start(run_id: Id, again: bool, ttl_ms: u64, timeout_ms: u64) -> En
     envelope(operator(), start)
 }
 
-/// Takes a run back.
+/// Cancels a run.
 pub(crate) fn cancel_run(run_id: Id) -> Envelope {
     let cancel = runs::CancelRun {
         run_id,
@@ -465,7 +463,7 @@ pub(crate) fn revoke(device_id: Id) -> Envelope {
     envelope(operator(), revoke)
 }
 
-/// What the register holds, and its version; 0 at first, both.
+/// Returns the register's value and version. Both are initially 0.
 pub(crate) fn register(state: &dyn Read, device_id: Id) -> (u64, u64) {
     let Some(node) = nodes::node(state, device_id) else {
         return (0, 0);

@@ -1,5 +1,7 @@
-//! One process per seed: `futures` counts in statics, libraries cache what they drew, and a hang must not
-//! take the run with it. The parent stays single-threaded; a child writes one line and ends.
+//! Runs each seed in a forked process, which writes one result line to a pipe and exits.
+//!
+//! Separate processes isolate static state (`futures` counters, libraries' cached randomness) and contain hangs. The
+//! parent stays single-threaded, so forking is safe.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -12,12 +14,12 @@ use std::time::{Duration, Instant};
 
 use crate::memory;
 
-/// Seconds of processor time after which a seed counts as hung: a loop that awaits no timer stops virtual time for
-/// ever. Not wall time, which a busy machine stretches at will.
+/// CPU seconds after which a seed counts as hung. A loop that awaits no timer stops virtual time forever. Wall time
+/// would be unreliable on a busy machine.
 const CPU_SECONDS: u64 = 20;
-/// The same for a seed that simulates minutes instead of seconds.
+/// The CPU limit for seeds that simulate minutes instead of seconds.
 const CPU_SECONDS_LONG: u64 = 200;
-/// Wall time after which a seed that uses no processor counts as hung.
+/// Wall time after which a seed that uses no CPU counts as hung.
 const WATCHDOG: Duration = Duration::from_secs(600);
 
 static IS_LONG: AtomicBool = AtomicBool::new(false);
@@ -27,33 +29,32 @@ pub(crate) fn allow_long_seeds() {
     IS_LONG.store(true, Ordering::Relaxed);
 }
 
-/// How the process of a seed ended.
+/// How a seed's process exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// With this line.
+    /// The process wrote this result line.
     Said(String),
-    /// Without one: it died.
+    /// The process died without writing a result.
     Died(String),
-    /// It used up its processor time, or the watchdog ended it.
+    /// The process exceeded its CPU limit, or the watchdog killed it.
     Hung,
 }
 
 impl Ended {
-    /// Whether it said that all is well.
+    /// Whether the seed passed.
     pub(crate) fn is_good(&self) -> bool {
         matches!(self, Ended::Said(line) if line.starts_with("ok"))
     }
 }
 
-/// Makes what every child would make for itself: constant tables, 30 MB of them, that Raft's metrics look up, and the
-/// cluster's papers.
+/// Precomputes what every child needs: the constant tables of Raft's metrics, and the cluster's keys and certificates.
 pub(crate) fn warm_up() {
     keep_memory();
     crate::papers::warm_up();
     drop(base2histogram::Histogram::<()>::new());
 }
 
-/// A seed's process lives for less than a second: what it gave back to the kernel it would ask for again.
+/// Stops malloc from returning memory to the kernel, which is wasted work in a process that lives under a second.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 fn keep_memory() {
     const NEVER: libc::c_int = 1 << 30;
@@ -62,7 +63,7 @@ fn keep_memory() {
         (libc::M_MMAP_THRESHOLD, 32 << 20),
         (libc::M_TOP_PAD, 8 << 20),
     ] {
-        // SAFETY: sets a number of the allocator; there is one thread yet.
+        // SAFETY: only sets an allocator parameter, and the process is still single-threaded.
         unsafe { libc::mallopt(what, value) };
     }
 }
@@ -70,11 +71,11 @@ fn keep_memory() {
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 fn keep_memory() {}
 
-/// Processor time of all children that have ended.
+/// Returns the CPU time of all child processes that have exited.
 pub(crate) fn processor_time() -> Duration {
-    // SAFETY: a structure of integers, for which zero is a value.
+    // SAFETY: `rusage` contains only integers, so all zeros is a valid value.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: `usage` is writable and lives.
+    // SAFETY: `usage` is valid and writable.
     unsafe { libc::getrusage(libc::RUSAGE_CHILDREN, &mut usage) };
     let time = |time: libc::timeval| {
         let micros = time.tv_sec * 1_000_000 + time.tv_usec;
@@ -89,8 +90,8 @@ struct Child {
     started: Instant,
 }
 
-/// Runs `body` for each key in its own process, at most `jobs` at a time, and hands each end to `each` as it
-/// comes, until that breaks.
+/// Runs `body` for each key in its own process, at most `jobs` at a time. Passes each result to `each`, and starts no
+/// more processes once `each` returns `Break`.
 pub(crate) fn for_each(
     keys: impl Iterator<Item = u64>,
     jobs: usize,
@@ -114,20 +115,20 @@ pub(crate) fn for_each(
     }
 }
 
-/// The processor time of this process, and of what it executes, is limited.
+/// Limits the CPU time of this process and of any program that it executes.
 fn limit_cpu(seconds: u64) {
     let limit = libc::rlimit {
         rlim_cur: seconds,
         rlim_max: seconds,
     };
-    // SAFETY: `limit` is a valid structure that lives.
+    // SAFETY: `limit` is valid for the duration of the call.
     unsafe { libc::setrlimit(libc::RLIMIT_CPU, &limit) };
 }
 
-/// A seed ends with the process that would hear of it, however that ends.
+/// Makes the kernel kill this process when its parent exits.
 fn end_with_parent() {
     #[cfg(target_os = "linux")]
-    // SAFETY: takes plain numbers.
+    // SAFETY: the call takes only integers.
     unsafe {
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL)
     };
@@ -141,7 +142,7 @@ fn start(key: u64, body: &impl Fn(u64) -> String) -> Child {
         0,
         "no pipe for a seed's process"
     );
-    // SAFETY: the parent has one thread, so the child's copy of the process is whole.
+    // SAFETY: the parent is single-threaded, so the child's copy of the process is consistent.
     let pid = unsafe { libc::fork() };
     assert!(pid >= 0, "no process for a seed");
     if pid == 0 {
@@ -152,11 +153,10 @@ fn start(key: u64, body: &impl Fn(u64) -> String) -> Child {
             CPU_SECONDS
         });
         memory::begin_anew();
-        // Unwinding further would run the parent's loop once more, in the child.
+        // Catch panics: unwinding further would continue the parent's loop inside the child.
         let line = std::panic::catch_unwind(AssertUnwindSafe(|| body(key)))
             .unwrap_or_else(|_| "FAIL the simulation itself panicked".to_owned());
-        // SAFETY: writes a buffer that lives, to a descriptor that is open, and ends without running
-        // destructors.
+        // SAFETY: writes a valid buffer to an open descriptor, then exits without running destructors.
         unsafe {
             libc::write(ends[1], line.as_ptr().cast(), line.len().min(60_000));
             libc::_exit(0);
@@ -174,7 +174,7 @@ fn start(key: u64, body: &impl Fn(u64) -> String) -> Child {
     }
 }
 
-/// Keys of the children whose pipe has something to read or is closed, or whose time is over.
+/// Waits up to a second, then returns the keys of the children whose pipe is ready or whose watchdog has expired.
 fn wait_any(running: &BTreeMap<u64, Child>) -> Vec<u64> {
     use std::os::fd::AsRawFd as _;
     let keys: Vec<u64> = running.keys().copied().collect();
@@ -198,7 +198,7 @@ fn wait_any(running: &BTreeMap<u64, Child>) -> Vec<u64> {
 fn finish(mut child: Child) -> Ended {
     let hung = child.started.elapsed() > WATCHDOG;
     if hung {
-        // SAFETY: the process is our child and not yet waited for, so its id is still its own.
+        // SAFETY: the child has not been reaped, so its pid cannot have been reused.
         unsafe { libc::kill(child.pid, libc::SIGKILL) };
     }
     let mut said = String::new();

@@ -1,5 +1,6 @@
-//! Leases as their worker sees them, and the resource that they protect. Never here: what a worker does when, see
-//! `workers`.
+//! A simulated worker's view of a [`Lease`], and the fenced [`Resource`] that leases protect.
+//!
+//! The worker's behaviour is in `workers`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,12 +12,12 @@ use serde_json::Value;
 
 use crate::fleet;
 
-/// What leases protect: it takes no write under a fence that is lower than one before it for that place.
+/// A fenced resource. It rejects a write whose fencing token is below the highest seen for that run or slot.
 #[derive(Default)]
 pub(crate) struct Resource(RefCell<BTreeMap<String, u64>>);
 
 impl Resource {
-    /// Whether a write is taken; one that does not `look` at fences takes them all.
+    /// Attempts a write and returns whether it was accepted. If `looks` is false, fencing tokens are ignored.
     pub(crate) fn write(&self, places: &[String; 2], fence: u64, looks: bool) -> bool {
         let mut highest = self.0.borrow_mut();
         let passed = places
@@ -33,29 +34,29 @@ impl Resource {
     }
 }
 
-/// Where a lease stands with its worker.
+/// The state of a lease at its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Its acceptance is not answered yet.
+    /// The worker awaits the response to its `accept`.
     Offered,
-    /// It is the worker's; it works from the first confirmed renewal on.
+    /// The worker holds the lease, and works once the first renewal is confirmed.
     Running,
-    /// Its result is not answered yet.
+    /// The worker awaits the response to its result.
     Finishing,
-    /// All of it is dead; the cleanup is not answered yet.
+    /// The run has stopped, and the worker awaits the response to its cleanup report.
     Cleaning,
 }
 
-/// A lease that a worker has.
+/// A lease held by a simulated worker.
 pub(crate) struct Lease {
     pub(crate) run: Id,
     pub(crate) slot: String,
     pub(crate) fence: u64,
     pub(crate) stage: Stage,
-    /// The word of this stage, the same for each try.
+    /// The request id of this stage's message, reused for retries.
     pub(crate) request: Id,
     pub(crate) said_at: Option<u64>,
-    /// Own, conservative end, in nanoseconds of the run; 0 before the first confirmed renewal.
+    /// The worker's conservative expiry, in nanoseconds of the run; 0 before the first confirmed renewal.
     pub(crate) until: u64,
     pub(crate) stopped: bool,
     pub(crate) ttl_ms: u64,
@@ -66,14 +67,14 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// The next stage, whose word was not said yet.
+    /// Moves to `stage`, with a fresh request id.
     pub(crate) fn next(&mut self, stage: Stage) {
         self.stage = stage;
         self.request = fleet::fresh();
         self.said_at = None;
     }
 
-    /// As the worker reports it when a session begins.
+    /// Describes the lease for the worker's report at the start of a session.
     pub(crate) fn told(&self, id: Id) -> HeldLease {
         let state = match self.stage {
             Stage::Offered | Stage::Running => "running",
@@ -101,7 +102,7 @@ pub(crate) fn succeeded() -> Finished {
     }
 }
 
-/// All of it is dead and removed.
+/// A report of a successful cleanup.
 pub(crate) fn clean() -> CleanedUp {
     CleanedUp {
         ok: true,
@@ -111,7 +112,7 @@ pub(crate) fn clean() -> CleanedUp {
     }
 }
 
-/// An answer of the history that tells this.
+/// Builds a history response with this value.
 pub(crate) fn answer(value: Value) -> Answer {
     Answer {
         value,
@@ -119,7 +120,7 @@ pub(crate) fn answer(value: Value) -> Answer {
     }
 }
 
-/// One that was refused with this code.
+/// Builds a history response with this error code.
 pub(crate) fn refused(code: &str) -> Answer {
     Answer {
         error: Some(code.to_owned()),
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_resource_takes_nothing_behind_a_higher_fence() {
+    fn resource_rejects_lower_fencing_token() {
         let resource = Resource::default();
         let places = |run: &str, slot: &str| [format!("run {run}"), format!("slot {slot}")];
         assert!(resource.write(&places("a", "x/0"), 5, true));

@@ -1,10 +1,7 @@
-//! What the clients asked and what they were told, in the one order in which the simulation runs, and the
-//! checks of it against the journal that the cluster ended with.
+//! The simulator's own totally ordered [`History`] of client operations, checked against the final journal.
 //!
-//! A command is `Ok` (told: applied, at or before this index), `Told` (the same without an index), `Quiet` (told:
-//! accepted, there was nothing to change), `Refused` (told: no effect) or `Unknown`. Unknown ones may or may not have
-//! happened; every check leaves both open until the journal, which has passed its own checks, decides. Never here:
-//! what single domains promise, see `ledger`.
+//! Each operation has an [`Outcome`]. An unknown outcome may or may not have taken effect, and the checks allow both
+//! until the verified journal decides. Domain-specific checks are in `ledger`.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +11,20 @@ use palyra_state::{Id, MemRead, Reply};
 /// How an operation ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// A read reflects the log up to this index; a command was applied there, or before when it had to be asked for
-    /// twice.
+    /// Success at this log index. A read reflects the index; a command was applied at it, or earlier if it was retried.
     Ok(u64),
-    /// It was applied, and nobody said at which index.
+    /// The command was applied, but the response had no index.
     Told,
-    /// It was accepted at this index and changed nothing.
+    /// The command was accepted at this index and changed nothing.
     Quiet(u64),
-    /// It is known to have had no effect.
+    /// The command certainly had no effect.
     Refused,
-    /// Nobody knows.
+    /// The command may or may not have taken effect.
     Unknown,
 }
 
 impl Outcome {
-    /// The index that an answer names.
+    /// Returns the log index in the response, if any.
     pub(crate) fn index(&self) -> Option<u64> {
         match self {
             Outcome::Ok(index) | Outcome::Quiet(index) => Some(*index),
@@ -37,34 +33,34 @@ impl Outcome {
     }
 }
 
-/// What a command other than a write was for.
+/// The purpose of a command other than a register write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Deed {
-    /// Only that it happened is checked.
+    /// A command for which the checks verify only that it happened.
     Plain(&'static str),
-    /// A node reported a result in a session; `stale`: one that it knew to be over.
+    /// A node reported a result. `stale` means that it knowingly used the epoch of a closed session.
     Complete {
         dispatch: Id,
         epoch: u64,
         result: Vec<u8>,
         stale: bool,
     },
-    /// A node began the session of this epoch; 0 when it was not told.
+    /// A node opened a session with this epoch; 0 if it did not learn the epoch.
     Attach { device: Id, epoch: u64 },
     /// An operator revoked a device.
     Revoke { device: Id },
-    /// A device did something in its own name.
+    /// A device sent a command under its own identity.
     ByDevice { device: Id },
 }
 
-/// What was asked.
+/// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Asked {
     /// A register was set to `value`, under this request id.
     Write { key: Id, value: u64, request: Id },
-    /// A register was read with linearizable consistency and held `value`; 0 is what it holds at first.
+    /// A linearizable read returned `value`. A register's initial value is 0.
     Read { key: Id, value: u64 },
-    /// Any other command, under this request id; zero when nobody was told which.
+    /// Any other command. `request` is zero if the client does not know the request id.
     Command { deed: Deed, request: Id },
 }
 
@@ -80,7 +76,7 @@ impl Asked {
     }
 }
 
-/// One operation. `invoked` and `returned` are places in the order of all events of the run.
+/// One operation. `invoked` and `returned` are positions in the run's total order of events.
 #[derive(Clone, Debug)]
 pub(crate) struct Op {
     pub(crate) asked: Asked,
@@ -97,7 +93,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// The next place in the order of events.
+    /// Returns the next position in the order of events.
     pub(crate) fn tick(&mut self) -> u64 {
         self.now += 1;
         self.now
@@ -118,7 +114,7 @@ impl History {
         )
     }
 
-    /// Checks the whole history against the journal's rows; the first problem of each kind.
+    /// Checks the history against the journal rows. Returns the first problem of each kind.
     pub(crate) fn check(&self, rows: &[Row]) -> Vec<String> {
         let mut problems = Vec::new();
         problems.extend(self.check_acknowledged(rows));
@@ -127,8 +123,8 @@ impl History {
         problems
     }
 
-    /// An acknowledged command stands in the journal once, not after the index that was told; a refused one does not,
-    /// nor one that changed nothing; an unknown one at most once.
+    /// Checks that an acknowledged command is in the journal once, at or before its reported index. Rejected and no-op
+    /// commands must be absent, and an unknown command may appear at most once.
     fn check_acknowledged(&self, rows: &[Row]) -> Option<String> {
         let mut at: BTreeMap<Id, Vec<u64>> = BTreeMap::new();
         for row in rows {
@@ -154,8 +150,8 @@ impl History {
         })
     }
 
-    /// If one operation returned before another was invoked, its index is not larger; strictly smaller before
-    /// a command. One sweep in the order of invocation with the largest index returned so far.
+    /// Checks in one pass that an operation's index is at least that of every operation that returned before it
+    /// started, and strictly higher for a command.
     fn check_real_time(&self) -> Option<String> {
         let mut events: Vec<(u64, bool, &Op)> = Vec::new();
         for op in self.ops.iter().filter(|op| op.outcome.index().is_some()) {
@@ -183,7 +179,7 @@ impl History {
         None
     }
 
-    /// A read at an index holds the value of the last write at or below that index.
+    /// Checks that each read returns the last value written at or below its index.
     fn check_values(&self, rows: &[Row]) -> Option<String> {
         let mut values: BTreeMap<Id, (Id, u64)> = BTreeMap::new();
         for op in &self.ops {
@@ -216,7 +212,7 @@ pub(crate) fn journal(state: &MemRead) -> Vec<Row> {
     palyra_state::journal::last_rows(state, usize::MAX)
 }
 
-/// Whether the state machine said that there was nothing to do.
+/// Whether the reply says that the command was a no-op.
 pub(crate) fn changes_nothing(reply: &Reply) -> bool {
     match reply {
         Reply::Registered(registered) => !registered.changed,
@@ -270,14 +266,14 @@ mod tests {
     }
 
     #[test]
-    fn a_good_history_passes() {
+    fn valid_history_passes() {
         let ops = vec![
             write(7, 10, Outcome::Ok(5), 1, 2),
             read(7, 5, 3, 4),
             write(8, 11, Outcome::Unknown, 5, 6),
             read(8, 6, 7, 8),
             write(8, 12, Outcome::Quiet(7), 9, 10),
-            // Asked for twice: the answer names the second entry, which did nothing.
+            // A retry: the response has the index of the second entry, which was a no-op.
             write(9, 13, Outcome::Ok(9), 11, 12),
         ];
         // One entry may have several rows.
@@ -286,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn altered_histories_fail() {
+    fn corrupted_histories_fail() {
         let lost = vec![write(7, 10, Outcome::Ok(5), 1, 2)];
         assert_eq!(check(lost, &[]).len(), 1, "an acknowledged write is gone");
         let later = vec![write(7, 10, Outcome::Ok(5), 1, 2)];

@@ -1,9 +1,7 @@
-//! The shared checkers at work on the history of a run, in the words of the simulation.
+//! Runs the shared checkers of `palyra_jepsen_check`, which also check real-process runs, on a simulated history.
 //!
-//! What they judge is what they judge of real processes: `palyra_jepsen_check`, one module for each workload. What
-//! the simulation knows better, since it sees everything, stays in `history`, `ledger`, `oracle` and `revocation`
-//! beside them. Invariant: times are compared only as far as clocks were right: the cluster's time is that of whoever
-//! leads.
+//! Checks that need the simulator's full view are in `history`, `ledger`, `oracle` and `revocation`. Times are compared
+//! only if the clocks were correct, because the cluster's time is the leader's clock.
 
 use palyra_jepsen_check::context::{Context, Facts, RegisterRows};
 use palyra_jepsen_check::evidence::{Setting, Window};
@@ -20,38 +18,38 @@ use crate::load::{Load, Workload};
 use crate::revocation;
 use crate::world::EPOCH_MS;
 
-/// Beyond the faults, how long the cluster may take to notice what is due.
+/// How long after the faults the cluster may take to notice expired deadlines.
 const RECOVER_MS: u64 = 8_000;
 /// Checks that compare holders' clocks with the cluster's.
 const BY_CLOCKS: [&str; 2] = ["lease.exclusive", "lease.not-early"];
-/// Checks that would hold of themselves: nobody tells here who is cut off, and sessions are no operations. The oracles
-/// of `replica.freshness` and `revocation.streams-close` ask the same.
+/// Checks that would pass vacuously, because this history records neither isolated replicas nor sessions.
+/// `replica.freshness` and `revocation.streams-close` cover the same properties.
 const WITHOUT_MATTER: [&str; 2] = ["revocation.fail-closed", "revocation.streams-end"];
-/// Changes that leave a row, each under its own request, besides those that always do.
+/// Operations that write a journal row under their own request id, in addition to the default ones.
 const JOURNALED: [&str; 7] = ["submit", "cancel", "mint", "close", "redeem", "approve", "reject"];
 
-/// When the run was what.
+/// The times at which the run's phases ended, in nanoseconds.
 pub(crate) struct Times {
-    /// Faults ended, in nanoseconds.
+    /// When the faults ended.
     pub(crate) calm: u64,
-    /// All replicas served again and had applied the same.
+    /// When all replicas were serving again and had applied the same index.
     pub(crate) settled: u64,
 }
 
 impl Load {
-    /// Whether somebody takes part of whom the journal's rows have something to say, or who reads them.
+    /// Whether any of this load's checks needs the journal rows.
     pub(crate) fn needs_rows(&self) -> bool {
         self.replaced || self.nodes + self.doors + self.workers + self.watchers() + self.readers > 0
     }
 
-    /// Watchers of both kinds.
+    /// Returns the total number of roaming and stationary watchers.
     pub(crate) fn watchers(&self) -> usize {
         self.roaming + self.settled
     }
 }
 
-/// What the checkers of the workloads that took part find; `rows` is the journal, which has passed its own checks: it
-/// tells what became of requests whose outcome nobody knew.
+/// Runs the checkers of the active workloads and returns the violations. `rows` is the verified journal, which resolves
+/// unknown outcomes.
 pub(crate) fn check(cluster: &Cluster, times: &Times, rows: &[Row]) -> Vec<String> {
     let tape = cluster.tape.borrow();
     let history = tape.history();
@@ -64,7 +62,7 @@ pub(crate) fn check(cluster: &Cluster, times: &Times, rows: &[Row]) -> Vec<Strin
         let name = check.name.as_str();
         (exact || !BY_CLOCKS.contains(&name)) && !WITHOUT_MATTER.contains(&name)
     });
-    // A check that no seed had anything for, or that gave up in each, has not passed: see `many`.
+    // Count the checks that reached a result. A check that is unknown in every seed does not pass; see `many`.
     for check in &checks {
         if !matches!(check.outcome, Outcome::Unknown { .. }) {
             cluster.world.reach(&check.name);
@@ -97,7 +95,7 @@ fn verdict(
         checks.extend(dispatch::check(history));
     }
     if load.doors > 0 {
-        // Who comes when everybody serves again must be served.
+        // Pairing must succeed once all replicas are serving again.
         checks.extend(pairing::check(history, &self::setting(times.settled, 0, exact)));
     }
     if load.replaced {
@@ -117,7 +115,7 @@ fn verdict(
     checks
 }
 
-/// Something was wrong all the time until `to`.
+/// Builds a setting with a single fault window, from the start until `to`.
 fn setting(to: u64, recover_ms: u64, exact: bool) -> Setting {
     Setting {
         faults: vec![Window {
@@ -158,7 +156,7 @@ fn context(cluster: &Cluster, rows: &[Row]) -> Context {
     }
 }
 
-/// The first violation of a check, under its name. A history that a checker cannot read is the simulation's fault.
+/// Formats a check's first violation. An unreadable history is a simulator bug and is reported too.
 fn told(check: &Check) -> Option<String> {
     match &check.outcome {
         Outcome::Invalid { violations } => {
@@ -169,15 +167,15 @@ fn told(check: &Check) -> Option<String> {
         Outcome::Unknown { why } if check.name.ends_with(".history") => {
             Some(format!("{}: the checker cannot read it: {why}", check.name))
         }
-        // That there was nothing to judge is seen over all seeds.
+        // A check with nothing to examine is reported across all seeds, not per seed.
         Outcome::Valid | Outcome::Unknown { .. } => None,
     }
 }
 
-/// The checks that a workload is held to.
+/// Returns the names of the checks that a workload must pass.
 pub(crate) fn names(workload: Workload) -> Vec<&'static str> {
     let load = match workload {
-        // Some seed has each of them.
+        // A mix includes each of these parts in at least some seeds.
         Workload::Mix => Load {
             nodes: 1,
             doors: 1,

@@ -1,9 +1,7 @@
-//! What single domains promise beyond the conditions of the shared checkers: history, journal and final state side by
-//! side.
+//! Domain-specific checks that compare the history, the journal and the final state.
 //!
-//! The rules are written against what callers were told and what the journal says, not against the state machine's own
-//! bookkeeping: `palyra_state::invariants` checks that one from within. Never here: order and registers, see `history`;
-//! what runs on real processes are held to as well, see `judge`.
+//! They use what clients were told and what the journal records. `palyra_state::invariants` checks the state machine's
+//! internal bookkeeping, `history` checks ordering and registers, and `judge` runs the shared checkers.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +11,7 @@ use palyra_state::{Id, Read};
 
 use crate::history::{Asked, Deed, History, Op, Outcome};
 
-/// Checks everything; the first problem of each kind.
+/// Runs all checks, and returns the first problem of each kind.
 pub(crate) fn check(history: &History, rows: &[Row], state: &dyn Read) -> Vec<String> {
     let deeds: Vec<(&Deed, &Op)> = history
         .ops
@@ -31,8 +29,8 @@ pub(crate) fn check(history: &History, rows: &[Row], state: &dyn Read) -> Vec<St
     problems
 }
 
-/// A result that was accepted is the dispatch's end, in the session that it was reported in; one that came from a
-/// session which its node knew to be over was not accepted.
+/// Checks that an accepted result is the job's final result, with the epoch in which it was reported, and that no
+/// result from a stale session was accepted.
 fn results_are_kept(deeds: &[(&Deed, &Op)], rows: &[Row], state: &dyn Read) -> Option<String> {
     let ends: BTreeMap<&str, &Row> = rows
         .iter()
@@ -68,7 +66,7 @@ fn results_are_kept(deeds: &[(&Deed, &Op)], rows: &[Row], state: &dyn Read) -> O
     })
 }
 
-/// A dispatch is given up for its deadline when that has passed, by the log's clock, and not before.
+/// Checks that no job times out before its deadline, by the log's clock.
 fn dispatches_have_their_time(rows: &[Row]) -> Option<String> {
     let deadlines: BTreeMap<&str, u64> = rows
         .iter()
@@ -88,7 +86,7 @@ fn dispatches_have_their_time(rows: &[Row]) -> Option<String> {
         })
 }
 
-/// The epoch that a node is told is that of its attach in the journal, and later ones are larger.
+/// Checks that each epoch given to a node is the index of its attach in the journal, and that epochs rise.
 fn epochs_rise(deeds: &[(&Deed, &Op)], rows: &[Row]) -> Option<String> {
     let attaches: Vec<(Id, u64, &Op)> = deeds
         .iter()
@@ -117,7 +115,7 @@ fn epochs_rise(deeds: &[(&Deed, &Op)], rows: &[Row]) -> Option<String> {
     })
 }
 
-/// After its revocation in the log a device has no effect, and after the answer to it no success.
+/// Checks that a device has no effect after its revocation in the log, and no success after the response.
 fn revoked_means_revoked(deeds: &[(&Deed, &Op)], rows: &[Row]) -> Option<String> {
     for row in rows.iter().filter(|row| row.action == "identity.device_revoked") {
         let actor = format!("node/{}", row.subject);
@@ -192,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_revoked_device_does_is_found() {
+    fn action_by_revoked_device_is_detected() {
         let revoked = row(5, "identity.device_revoked", id(1), &[]);
         let mut late = row(6, "node.registered", id(1), &[]);
         late.actor = format!("node/{}", id(1));
@@ -211,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn results_that_are_not_kept_are_found() {
+    fn lost_or_stale_accepted_result_is_detected() {
         let good = [row(7, "dispatch.finished", id(2), &[("state", "failed")])];
         let complete = |stale| Deed::Complete {
             dispatch: id(2),
@@ -226,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dispatch_that_is_given_up_before_its_time_is_found() {
+    fn timeout_before_job_deadline_is_detected() {
         let submitted = row(5, "dispatch.submitted", id(2), &[("deadline_at", "900")]);
         let over = |at_ms, state| Row {
             at_ms,
@@ -239,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn epochs_that_nobody_gave_or_that_fall_are_found() {
+    fn unknown_or_decreasing_epoch_is_detected() {
         let attach = |epoch| (Deed::Attach { device: id(3), epoch }, Outcome::Ok(epoch));
         let rows = [
             row(5, "node.attached", id(3), &[]),

@@ -1,9 +1,9 @@
-//! The line of a node to a replica: a session of the real control plane, carried by tasks of that replica as a server's
-//! stream would be, without TLS and framing.
+//! A [`Line`] is a node's simulated connection to a replica: a real control plane session, served by that replica's
+//! tasks, without TLS or framing.
 //!
-//! Messages take their time in both directions and stay in order. A line can be held: nothing passes for a while, as
-//! when the node's own network is cut, and then all of it comes at once, or the session is over. When the replica dies,
-//! the line breaks. Never here: what is said on it.
+//! Messages are delayed in both directions and stay in order. A line can be blocked for a while, as in a network
+//! outage, after which the queued messages arrive at once unless the session has expired. The line breaks when the
+//! replica dies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,14 +21,14 @@ use crate::chance;
 use crate::cluster::Cluster;
 use crate::world::World;
 
-/// Virtual milliseconds that a message takes at most.
+/// Maximum latency of a message, in virtual milliseconds.
 const LATENCY_MS: u64 = 6;
 
-/// A node's end of its line.
+/// The node's end of a connection.
 pub(crate) struct Line {
     /// The replica at the other end.
     pub(crate) at: u64,
-    /// What it said first.
+    /// The replica's response to the attach request.
     pub(crate) attached: Attached,
     to: mpsc::UnboundedSender<Inbound>,
     from: mpsc::UnboundedReceiver<Outbound>,
@@ -47,8 +47,8 @@ struct Stream {
 }
 
 impl Line {
-    /// Attaches at a replica; `held` says which attempts of which dispatches the node has. `None` when it is gone,
-    /// refuses, or nobody knows.
+    /// Opens a session at a replica. `held` lists the jobs and attempts that the node still has. Returns `None` if the
+    /// replica is down or rejects the node, or if the outcome is unknown.
     pub(crate) async fn open(
         cluster: &Cluster,
         at: u64,
@@ -92,17 +92,17 @@ impl Line {
         }
     }
 
-    /// The session's number.
+    /// Returns the session's epoch.
     pub(crate) fn epoch(&self) -> u64 {
         self.attached.epoch
     }
 
-    /// Says something; false when the line is broken.
+    /// Sends a message. Returns false if the connection is broken.
     pub(crate) fn say(&self, message: Inbound) -> bool {
         self.to.send(message).is_ok()
     }
 
-    /// What comes next; `Ok(None)` when nothing came in so long, an error when the line is broken.
+    /// Receives the next message. Returns `Ok(None)` after `patience`, or an error if the connection is broken.
     pub(crate) async fn hear(&mut self, patience: Duration) -> Result<Option<Outbound>, Broken> {
         match platform::timeout(patience, self.from.recv()).await {
             Ok(Some(Outbound::Goodbye { .. }) | None) => Err(Broken),
@@ -111,7 +111,7 @@ impl Line {
         }
     }
 
-    /// Lets nothing pass in either direction for so long.
+    /// Blocks both directions for `ms` milliseconds.
     pub(crate) fn hold(&self, ms: u64) {
         self.world.reach("line-held");
         self.held_until
@@ -119,7 +119,7 @@ impl Line {
     }
 }
 
-/// The line is broken, or the session over.
+/// The connection is broken or the session has closed.
 #[derive(Debug)]
 pub(crate) struct Broken;
 
@@ -148,7 +148,7 @@ impl Stream {
             Err(error) => return drop(told.send(Err(error))),
         };
         self.passes().await;
-        // Who does not wait for it any more is not there to be served.
+        // The node has stopped waiting, so there is no session to serve.
         if told.send(Ok(session.attached())).is_err() {
             return;
         }
@@ -160,7 +160,7 @@ impl Stream {
         }
     }
 
-    /// Carries messages in both directions until either is over.
+    /// Forwards messages in both directions until either side closes.
     async fn carry(&mut self, session: &Session, outgoing: &Outgoing) {
         loop {
             tokio::select! {
@@ -183,7 +183,7 @@ impl Stream {
         }
     }
 
-    /// The way of one message.
+    /// Waits for one message's latency, and for as long as the line is blocked.
     async fn passes(&self) {
         platform::sleep(Duration::from_millis(chance::below(LATENCY_MS + 1))).await;
         loop {

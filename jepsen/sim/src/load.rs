@@ -1,8 +1,7 @@
-//! What clients do in a run: each workload alone, or a mix that the seed draws; and how patient replicas are with
-//! them.
+//! Defines each [`Workload`] as a [`Load`] (how many clients of each kind run), and draws the control plane's timeouts.
 //!
-//! Never here: how they do it. Invariant: what a workload is there for runs in each of its seeds; a mix always has the
-//! registry, by which the end of a run sees that the cluster serves.
+//! A workload's main clients run in every seed. A mix always includes register clients, which show at the end that the
+//! cluster is serving.
 
 use std::time::Duration;
 
@@ -11,52 +10,52 @@ use palyra_platform as platform;
 
 use crate::{chance, provider};
 
-/// A workload.
+/// The client workload of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Workload {
-    /// Registers in nodes' labels, written and read at all replicas
+    /// Clients write and read registers, stored in node labels, at all replicas
     Registry,
-    /// Machines that race for codes and approvals
+    /// Machines race for pairing codes and approvals
     Pairing,
-    /// Devices that are revoked while they talk, and their certificates shown to all replicas all the time
+    /// Devices are revoked while active, and their certificates are continuously tried at all replicas
     Revocation,
-    /// Workers that hold leases for runs, by clocks of their own
+    /// Workers with independent clocks hold leases for runs
     Lease,
-    /// Nodes that move between replicas with the work that they were given
+    /// Nodes run jobs while moving between replicas
     Dispatch,
-    /// Commands of all domains, and what the journal has of each
+    /// Commands of all domains are checked against the journal
     Journal,
-    /// Watchers of the journal: at one replica, moving, slow, new
+    /// Watchers follow the journal: stationary, roaming, slow and newly started
     Watch,
-    /// Registers while replicas are replaced one after another
+    /// Clients use registers while replicas are replaced one after another
     Membership,
-    /// Registers at a fixed rate, and how long nobody is served
+    /// Clients write at a fixed rate, to measure how long the cluster is unavailable
     Failover,
-    /// A thousand schedules through fifty changes of leader, jumps of clocks and a stop; it brings its own faults
+    /// 1,000 schedules run through 50 leader changes, clock jumps and a full stop; uses its own faults
     Schedule,
     /// Tasks that call an unreliable model provider within a budget, and start jobs
     Task,
-    /// Some of all of it, drawn by the seed
+    /// A mix of workloads, chosen by the seed
     #[default]
     Mix,
 }
 
-/// Who takes part in a run, and how many of each.
+/// The number of clients of each kind in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Load {
     /// Clients of the registers, each with one operation at a time.
     pub(crate) clients: u64,
-    /// Those that send at a fixed rate, whatever is answered.
+    /// Register clients that write at a fixed rate without waiting for responses.
     pub(crate) steady: u64,
-    /// Nodes that work.
+    /// Nodes that run jobs.
     pub(crate) nodes: usize,
-    /// Doors at which machines pair, are used and revoked.
+    /// Concurrent loops that pair, use and revoke machines.
     pub(crate) doors: usize,
-    /// Whether certificates are shown all the time.
+    /// Clients that continuously try device certificates at the replicas.
     pub(crate) probes: usize,
     /// Workers that hold leases.
     pub(crate) workers: usize,
-    /// Watchers of the journal that move between replicas, and that stay where they are.
+    /// Journal watchers that move between replicas (`roaming`) or stay at one (`settled`).
     pub(crate) roaming: usize,
     pub(crate) settled: usize,
     /// Readers of the journal's pages and heads.
@@ -84,12 +83,12 @@ impl Load {
 }
 
 impl Workload {
-    /// As the command line has it.
+    /// Returns the name used on the command line.
     pub(crate) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 
-    /// Draws who takes part.
+    /// Returns the workload's clients. For a mix, the seed chooses them.
     pub(crate) fn draw(self) -> Load {
         let calm = Load {
             clients: 2,
@@ -148,7 +147,7 @@ impl Workload {
     }
 }
 
-/// Durations of the control planes, drawn once for all of them: short ones, for a run takes seconds.
+/// Draws the timeouts that all control planes share. They are short because a run lasts only seconds.
 pub(crate) fn timings() -> Timings {
     let heartbeat = chance::between(200, 600);
     Timings {
@@ -165,7 +164,7 @@ pub(crate) fn timings() -> Timings {
     }
 }
 
-/// Each part of it in most seeds, and all of them in some.
+/// Draws a mixed load. Each kind of client appears in many seeds, and some seeds have all kinds.
 fn mix() -> Load {
     let some = |percent, most: u64| {
         let number = if chance::percent(percent) {
@@ -198,7 +197,7 @@ mod tests {
     use clap::ValueEnum as _;
 
     #[test]
-    fn each_workload_has_what_it_is_there_for_and_registers_at_the_end() {
+    fn each_workload_has_its_main_clients_and_register_clients() {
         for workload in Workload::value_variants() {
             let load = workload.draw();
             assert!(load.clients > 0, "{workload:?}");

@@ -1,10 +1,9 @@
-//! The deterministic simulation of a whole cluster: one to five replicas with the real state machine, the real Raft
-//! and the real encodings, on simulated time, disks, network and clocks. One seed is one run, and the same
-//! run each time.
+//! `jepsen-sim` deterministically simulates a whole cluster: one to five replicas with the real state machine, Raft and
+//! encodings, on simulated time, disks, network and clocks. A seed always produces the same run.
 //!
-//! `jepsen-sim --seeds 1..400` runs many, each in a process of its own; every fiftieth is run again by a new process of
-//! this program, and both must agree. `jepsen-sim --seed 132 --trace` replays one and prints every event;
-//! `jepsen-sim --shrink 132` looks for a smaller run that fails in the same way.
+//! `jepsen-sim --seeds 1..400` runs each seed in its own process, and repeats every fiftieth in a fresh process to
+//! check determinism. `jepsen-sim --seed 132 --trace` replays one seed and prints every event. `jepsen-sim --shrink
+//! 132` looks for a smaller run that fails in the same way.
 
 mod agents;
 mod breaks;
@@ -66,71 +65,71 @@ use many::Many;
 use setup::Setup;
 use world::World;
 
-/// Runs simulated clusters under faults and checks what they did.
+/// Runs simulated clusters under faults and checks their behaviour.
 ///
-/// Exit codes: 0 good, 1 a property was violated or a seed did not replay, 2 a hundred seeds or more did not reach what
-/// they must, 254 usage, 255 the harness itself failed.
+/// Exit codes: 0 passed, 1 a property was violated or a seed did not replay, 2 a range of 100 or more seeds missed
+/// required coverage, 254 usage error, 255 the harness itself failed.
 #[derive(Parser)]
 #[command(name = "jepsen-sim", version)]
 struct Args {
-    /// Seeds to run, both ends included: 1..400
+    /// Inclusive range of seeds to run, such as 1..400
     #[arg(long, value_name = "FROM..TO", conflicts_with_all = ["seed", "shrink"])]
     seeds: Option<String>,
     /// One seed to replay
     #[arg(long, value_name = "N", conflicts_with = "shrink")]
     seed: Option<u64>,
-    /// A seed that fails: look for a smaller run that fails in the same way
+    /// Shrink a failing seed: look for a smaller run that fails in the same way
     #[arg(long, value_name = "N")]
     shrink: Option<u64>,
     /// Print every event of the replayed seed
     #[arg(long, requires = "seed", conflicts_with_all = ["seeds", "shrink"])]
     trace: bool,
-    /// Virtual time under faults, in place of what each seed draws: 15s, 800ms
+    /// Virtual duration of the faults, such as 15s or 800ms. Default: chosen by each seed
     #[arg(long, value_name = "TIME", value_parser = case::duration)]
     horizon: Option<Duration>,
-    /// Of the faults that a seed uses, only these: kill,power,halves or none
+    /// Restrict each seed's faults to these kinds, such as kill,power,halves; or none
     #[arg(long, value_name = "FAULTS")]
     only: Option<String>,
-    /// Seeds at a time
+    /// Number of seeds to run in parallel
     #[arg(long, default_value_t = 2)]
     jobs: usize,
     /// Stop at the first seed that fails
     #[arg(long, requires = "seeds", conflicts_with_all = ["seed", "shrink"])]
     first: bool,
-    /// What clients do
+    /// The client workload
     #[arg(long, value_name = "NAME", default_value = "mix")]
     workload: Workload,
-    /// Break the product on purpose: the run has to find it
+    /// Add a deliberate defect to the simulated disk or clients; the checks must detect it
     #[arg(long = "break", value_name = "NAME")]
     broken: Option<Break>,
-    /// Plant a bug in the product: the run has to find it. Names: `jepsen list mutants`
+    /// Enable a mutant (a deliberate bug in the product); the checks must detect it. See `jepsen list mutants`
     #[arg(long, value_name = "NAME")]
     planted: Option<String>,
-    /// How the verdict is printed
+    /// Output format
     #[arg(short, long, value_name = "FORM", default_value = "text")]
     output: Output,
-    /// Write the verdict as JUnit XML to this file too
+    /// Also write the verdict to this file as JUnit XML
     #[arg(long, value_name = "FILE", requires = "seeds", conflicts_with_all = ["seed", "shrink"])]
     junit: Option<PathBuf>,
 }
 
-/// How a verdict is printed.
+/// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Output {
-    /// For people; the verdict is the last line
+    /// Human-readable text, with the verdict on the last line
     Text,
-    /// One object
+    /// One JSON object
     Json,
 }
 
-// Its own tests run on many threads, and test the allocator besides.
+// Not in unit tests, which run on many threads and test this allocator directly.
 #[cfg(not(test))]
 #[global_allocator]
 static MEMORY: memory::Memory = memory::Memory;
 
-/// Wrong use of the command line.
+/// Exit code for a usage error.
 const USAGE: u8 = 254;
-/// The harness itself failed.
+/// Exit code for a failure of the harness itself.
 const HARNESS: u8 = 255;
 
 fn main() -> ExitCode {
@@ -138,7 +137,7 @@ fn main() -> ExitCode {
         Ok(args) => args,
         Err(error) => {
             let code = if error.use_stderr() { USAGE } else { 0 };
-            // Nobody to tell when standard error is gone.
+            // If standard error is closed, there is nowhere to report the failure.
             let _ = error.print();
             return ExitCode::from(code);
         }
@@ -196,7 +195,7 @@ fn range(text: &str) -> Option<(u64, u64)> {
     (from <= to).then_some((from, to))
 }
 
-/// One run, in this process: the line that tells how it ended.
+/// Simulates one case in this process and returns its result line.
 fn simulate(case: &Case, trace: bool) -> String {
     chance::seed(case.seed);
     let runtime = match tokio::runtime::Builder::new_current_thread()
@@ -207,13 +206,13 @@ fn simulate(case: &Case, trace: bool) -> String {
         Ok(runtime) => runtime,
         Err(error) => return format!("FAIL no runtime: {error}"),
     };
-    // To the end: without it, the world's clock is the wall's.
+    // Stay inside the runtime until the end. Outside it, the world's clock would be real time.
     let _entered = runtime.enter();
     let setup = Setup::draw(case);
     let world: &'static World = Box::leak(Box::new(World::new(trace, case.broken, &setup)));
     palyra_platform::install(world);
     std::panic::set_hook(Box::new(move |info| world.panicked(info.to_string())));
-    // Taking a cluster apart piece by piece is for nobody: the process ends.
+    // Skip the destructors, because the process is about to exit.
     let (runtime, local) = (ManuallyDrop::new(runtime), ManuallyDrop::new(LocalSet::new()));
     let ran = catch_unwind(AssertUnwindSafe(|| {
         local.block_on(&runtime, run::whole(world, setup, case.workload))
@@ -232,7 +231,7 @@ fn simulate(case: &Case, trace: bool) -> String {
         world.reached().encode()
     );
     let problems = cluster.problems();
-    // One line, whatever a panic said.
+    // The result must be one line, even if a panic message has several.
     match problems.first().map(|first| first.replace('\n', " ")) {
         None => format!("ok {facts}"),
         Some(first) => format!(
@@ -248,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_have_both_ends() {
+    fn seed_range_includes_both_ends() {
         assert_eq!(range("1..400"), Some((1, 400)));
         assert_eq!(range("1..=400"), Some((1, 400)));
         assert_eq!(range("5..4"), None);

@@ -1,4 +1,4 @@
-//! A range of seeds: each in a process of its own, some of them twice, and the verdict over all.
+//! Runs a range of seeds, each in its own process, replays a sample, and prints the overall verdict.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -16,17 +16,17 @@ use crate::named;
 use crate::reach::{MANY_SEEDS, Reached};
 use crate::{Args, HARNESS, Output, simulate};
 
-/// Of so many seeds one is run again by a new process.
+/// One seed in this many is replayed in a fresh process.
 const REPLAY_EVERY: u64 = 50;
 
-/// What a range of seeds came to.
+/// The accumulated results of a range of seeds.
 pub(crate) struct Many<'a> {
     args: &'a Args,
     case: &'a dyn Fn(u64) -> Case,
     total: Total,
     reached: Reached,
     failures: Vec<Failure>,
-    /// Lines of the seeds that are to be replayed.
+    /// The first results of the seeds that will be replayed.
     lines: BTreeMap<u64, Ended>,
 }
 
@@ -51,14 +51,14 @@ struct Failure {
     replay: String,
 }
 
-/// How long it took.
+/// The wall time and CPU time that the seeds took.
 struct Cost {
     wall: Duration,
     processor: Duration,
 }
 
 impl<'a> Many<'a> {
-    /// Nothing has run yet.
+    /// Creates an empty set of results.
     pub(crate) fn new(args: &'a Args, case: &'a dyn Fn(u64) -> Case) -> Self {
         Many {
             args,
@@ -72,7 +72,7 @@ impl<'a> Many<'a> {
 
     /// Runs a range of seeds, prints each failure with the line that replays it, and the verdict.
     pub(crate) fn run(mut self, from: u64, to: u64) -> ExitCode {
-        // What this process was before it became this program may have had children, such as a compiler.
+        // Subtract earlier children's CPU time: before `exec`, this process may have run a compiler.
         let (started, before) = (Instant::now(), fork::processor_time());
         let count = to - from + 1;
         let (args, case) = (self.args, self.case);
@@ -97,7 +97,7 @@ impl<'a> Many<'a> {
         self.tell(from, to, &cost)
     }
 
-    /// What one seed came to that was run by this very process, as one object.
+    /// Returns the JSON report for a single seed that ran in this process.
     pub(crate) fn alone(mut self, seed: u64, line: String, started: Instant) -> serde_json::Value {
         self.take(seed, Ended::Said(line));
         let wall = started.elapsed();
@@ -109,7 +109,7 @@ impl<'a> Many<'a> {
         self.json(seed, seed, &cost, &verdict)
     }
 
-    /// Takes note of how a seed ended.
+    /// Records a seed's result.
     fn take(&mut self, seed: u64, ended: Ended) {
         if seed.is_multiple_of(REPLAY_EVERY) {
             self.lines.insert(seed, ended.clone());
@@ -148,7 +148,7 @@ impl<'a> Many<'a> {
         self.reached.add(field(line, "reached"));
     }
 
-    /// Runs some of the seeds again, each by a new process of this program.
+    /// Replays the sampled seeds in fresh processes, and fails those whose results differ.
     fn replay(&mut self) {
         let case = self.case;
         let mut differing = Vec::new();
@@ -208,7 +208,7 @@ impl<'a> Many<'a> {
         ExitCode::from(code)
     }
 
-    /// Each check by its name; of what was violated the first line.
+    /// Groups the failures into a verdict with one entry per check.
     fn verdict(&self, missing: &[&str]) -> Verdict {
         let mut by_name: BTreeMap<String, Vec<Violation>> = BTreeMap::new();
         for failure in &self.failures {
@@ -283,7 +283,7 @@ impl<'a> Many<'a> {
         line
     }
 
-    /// Seeds in a minute of this time.
+    /// Returns the seeds completed per minute of `time`.
     fn rate(&self, time: Duration) -> u128 {
         let seeds = u128::from(self.total.passed) + self.failures.len() as u128;
         seeds * 60_000 / time.as_millis().max(1)
@@ -314,7 +314,7 @@ impl<'a> Many<'a> {
     }
 }
 
-/// What the simulation itself checks in every run; a violation begins with the name of its check.
+/// The simulator's own checks, which run for every seed. A violation's message starts with its check's name.
 const CHECKS: &[&str] = &[
     "raft.leader",
     "raft.log",
@@ -341,7 +341,7 @@ const CHECKS: &[&str] = &[
     "revocation.enforced",
 ];
 
-/// A problem without the figures of its seed.
+/// Strips the seed's statistics from a failure message.
 fn brief(what: &str) -> &str {
     what.split(" seed=").next().unwrap_or(what)
 }
@@ -380,7 +380,7 @@ fn junit(verdict: &Verdict) -> String {
     out + "</testsuite>\n"
 }
 
-/// How far it is, on a terminal.
+/// Prints progress if standard error is a terminal.
 fn progress(done: u64, of: u64) {
     if std::io::stderr().is_terminal() && (done.is_multiple_of(10) || done == of) {
         eprint!("\r{done} of {of} seeds");
@@ -390,8 +390,8 @@ fn progress(done: u64, of: u64) {
     }
 }
 
-/// The last line that a new process of this program prints for a run. A fork would not do: it begins with the
-/// addresses and the statics of its parent.
+/// Runs a case in a newly executed process and returns its last line. A fork would inherit the parent's addresses and
+/// statics, and could hide nondeterminism.
 fn replayed(case: &Case) -> String {
     let said = std::env::current_exe().and_then(|program| {
         Command::new(program)
@@ -420,7 +420,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_s_line_is_read_back() {
+    fn fields_are_parsed_from_result_line() {
         let line = "ok seed=7 digest=00ff ok=12 messages=90 reached=kill:2,power:1";
         assert_eq!(field(line, "ok"), "12");
         assert_eq!(field(line, "reached"), "kill:2,power:1");
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_verdict_is_xml_that_can_be_read() {
+    fn junit_output_counts_failures_and_escapes_text() {
         let violation = Violation {
             what: "a <b>".to_owned(),
             time: 1,

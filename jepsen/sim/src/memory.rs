@@ -1,32 +1,33 @@
-//! The memory of a seed's process. A run asks for a small piece a few million times and lives for a fraction of a
-//! second on one thread, so the allocator does as little as it can: pieces of a hundred sizes, a list of free ones for
-//! each, and what is used once stays with the process. Twelve of a hundred instructions of a run were the C library's.
+//! A minimal size-class allocator for the simulator's processes. It is never linked into the product.
 //!
-//! Invariant: where a piece lies never decides what a run does, as addresses differ from process to process anyway.
-//! Never linked into a product.
+//! A run makes millions of small allocations on one thread in a fraction of a second, and the C library's allocator
+//! would take 12 % of its instructions. This one has about 100 size classes with a free list each, and never returns
+//! memory to the kernel.
+//!
+//! Invariant: a run's behaviour never depends on addresses, which differ between processes anyway.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::UnsafeCell;
 use std::ptr::null_mut;
 
-/// Pieces up to [`FINE_MOST`] are multiples of this, and all lie at such.
+/// The alignment of all blocks, and the step between size classes up to [`FINE_MOST`].
 const STEP: usize = 16;
-/// Tasks want to lie at multiples of this (two lines of the cache): such pieces have lists of their own.
+/// The alignment that tasks need (two cache lines). Such blocks have their own free lists.
 const LINE: usize = 128;
-/// What is larger and wants to lie so is the C library's.
+/// Larger blocks with [`LINE`] alignment go to the system allocator.
 const LINE_MOST: usize = 32 << 10;
-/// Up to here sizes go in steps, above four of them double it.
+/// Up to this size, classes are [`STEP`] apart. Above it, there are four classes per doubling.
 const FINE_MOST: usize = 1024;
-/// What is larger is the C library's.
+/// Larger blocks go to the system allocator.
 const MOST: usize = 1 << 20;
 const FINE: usize = FINE_MOST / STEP;
 const SIZES: usize = FINE + 4 * (MOST / FINE_MOST).ilog2() as usize;
-/// Asked of the kernel at a time, in huge pages where it has such.
+/// Bytes requested from the kernel at a time, in huge pages if available.
 const CHUNK: usize = 8 << 20;
 const HUGE_PAGE: usize = 2 << 20;
 
-/// Which size a piece has that holds so many bytes.
+/// Returns the index and block size of the size class for `bytes`.
 const fn size_of(bytes: usize) -> (usize, usize) {
     if bytes <= FINE_MOST {
         let at = bytes.saturating_sub(1) / STEP;
@@ -39,22 +40,22 @@ const fn size_of(bytes: usize) -> (usize, usize) {
     (FINE + 4 * doublings + quarter - 4, (quarter + 1) << (log - 2))
 }
 
-/// A free piece holds the next one of its list.
+/// A free block, which stores the link to the next block of its free list.
 struct Free {
     next: *mut Free,
 }
 
 struct Heap {
     free: [*mut Free; SIZES],
-    /// Of those that lie at multiples of [`LINE`].
+    /// The free lists for blocks aligned to [`LINE`].
     aligned: [*mut Free; LINE_MOST / LINE],
-    /// What is left of the newest chunk.
+    /// The unused remainder of the newest chunk.
     rest: *mut u8,
     left: usize,
 }
 
 thread_local! {
-    // A piece that another thread gives back is that thread's from then on.
+    // A block freed by another thread joins that thread's heap.
     static HEAP: UnsafeCell<Heap> = const {
         UnsafeCell::new(Heap {
             free: [null_mut(); SIZES],
@@ -65,17 +66,17 @@ thread_local! {
     };
 }
 
-/// Hands out pieces of memory.
+/// The global allocator.
 pub(crate) struct Memory;
 
-/// Who has a piece, by its layout alone.
+/// Where a block is allocated, which depends only on its layout.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Home {
-    /// The list of this number, of pieces of this size.
+    /// A free list: its index and block size.
     Free(usize, usize),
-    /// The same, among the aligned ones.
+    /// A free list of aligned blocks: its index and block size.
     Aligned(usize, usize),
-    /// The C library.
+    /// The system allocator.
     System,
 }
 
@@ -92,13 +93,13 @@ fn home(layout: Layout) -> Home {
     }
 }
 
-/// Runs `body` on this thread's heap, which it must not use by any other way meanwhile: it may not allocate.
+/// Runs `body` on this thread's heap. `body` must not allocate, because that would alias the heap.
 fn with_heap<T>(body: impl FnOnce(&mut Heap) -> T) -> T {
-    // SAFETY: the only reference to it, for the time of `body`; only this thread can reach it.
+    // SAFETY: the heap is thread-local, and this is the only reference to it while `body` runs.
     HEAP.with(|heap| body(unsafe { &mut *heap.get() }))
 }
 
-/// Takes new memory from now on: what lies in the parent's pages would be copied page by page.
+/// Abandons the inherited free memory after a fork, because reusing it would trigger copy-on-write for each page.
 pub(crate) fn begin_anew() {
     with_heap(|heap| {
         heap.free = [null_mut(); SIZES];
@@ -107,20 +108,20 @@ pub(crate) fn begin_anew() {
     });
 }
 
-/// Takes the first piece of a list, if there is one.
+/// Takes the first block of a free list, if any.
 fn pop(list: &mut *mut Free) -> Option<*mut u8> {
     let free = *list;
     if free.is_null() {
         return None;
     }
-    // SAFETY: a piece in the list was given back, is as large as the list says, and was written by `push`.
+    // SAFETY: a block in the list is free, has the list's size, and its link was written by `push`.
     *list = unsafe { (*free).next };
     Some(free.cast())
 }
 
 fn push(list: &mut *mut Free, piece: *mut u8) {
     let free: *mut Free = piece.cast();
-    // SAFETY: the piece is nobody's any more, at least 16 bytes long, and aligned to that.
+    // SAFETY: the block is no longer in use, is at least 16 bytes long, and is 16-byte aligned.
     unsafe { (*free).next = *list };
     *list = free;
 }
@@ -143,7 +144,7 @@ impl Heap {
         }
     }
 
-    /// A piece of new memory, after so many bytes that are lost unless it takes a new chunk, which is aligned.
+    /// Cuts a new block from the current chunk after `lost` bytes of padding. A new chunk is aligned and needs none.
     fn carve(&mut self, size: usize, mut lost: usize) -> *mut u8 {
         if self.left < size + lost {
             if !self.grow() {
@@ -151,7 +152,7 @@ impl Heap {
             }
             lost = 0;
         }
-        // SAFETY: `left` bytes are there from `rest` on, and it is at least this sum.
+        // SAFETY: `left` bytes are mapped from `rest` on, and `left >= size + lost`.
         let piece = unsafe { self.rest.add(lost) };
         self.left -= size + lost;
         // SAFETY: as above.
@@ -159,23 +160,23 @@ impl Heap {
         piece
     }
 
-    /// A new chunk; what was left of the last one is lost.
+    /// Maps a new chunk, and abandons the remainder of the previous chunk.
     fn grow(&mut self) -> bool {
         let (rights, kind) = (
             libc::PROT_READ | libc::PROT_WRITE,
             libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE,
         );
-        // SAFETY: asks for memory at a place of the kernel's choice.
+        // SAFETY: an anonymous mapping at an address that the kernel chooses.
         let mapped = unsafe { libc::mmap(null_mut(), CHUNK + HUGE_PAGE, rights, kind, -1, 0) };
         if mapped == libc::MAP_FAILED {
             return false;
         }
         let start: *mut u8 = mapped.cast();
-        // SAFETY: less than a huge page further, and that much more than the chunk was mapped.
+        // SAFETY: the offset is less than a huge page, and the mapping has one extra huge page.
         self.rest = unsafe { start.add(start.align_offset(HUGE_PAGE)) };
         self.left = CHUNK;
         #[cfg(target_os = "linux")]
-        // SAFETY: advice about memory that was mapped above. Where it is not taken, pages are small.
+        // SAFETY: the range was mapped above. If the kernel ignores the advice, it uses small pages.
         unsafe {
             libc::madvise(self.rest.cast(), CHUNK, libc::MADV_HUGEPAGE);
         }
@@ -183,14 +184,14 @@ impl Heap {
     }
 }
 
-// SAFETY: a piece is at least as long as its layout and aligned as it says; whose it is depends on the layout alone. A
-// piece is in a list or in use, never both.
+// SAFETY: each block has at least its layout's size and alignment, and the layout alone determines its allocator. A
+// block is either in a free list or in use, never both.
 unsafe impl GlobalAlloc for Memory {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         match home(layout) {
             Home::Free(at, size) => with_heap(|heap| heap.take(at, size)),
             Home::Aligned(at, size) => with_heap(|heap| heap.take_aligned(at, size)),
-            // SAFETY: the caller's promise is the same.
+            // SAFETY: `System.alloc` has the same contract as this function.
             Home::System => unsafe { System.alloc(layout) },
         }
     }
@@ -199,7 +200,7 @@ unsafe impl GlobalAlloc for Memory {
         match home(layout) {
             Home::Free(at, _) => with_heap(|heap| push(&mut heap.free[at], piece)),
             Home::Aligned(at, _) => with_heap(|heap| push(&mut heap.aligned[at], piece)),
-            // SAFETY: by the same rule it came from there.
+            // SAFETY: a block with this layout was allocated by `System`.
             Home::System => unsafe { System.dealloc(piece, layout) },
         }
     }
@@ -208,12 +209,12 @@ unsafe impl GlobalAlloc for Memory {
         // SAFETY: the caller promises that the size is not too large for the alignment.
         let new = unsafe { Layout::from_size_align_unchecked(new_size, layout.align()) };
         match (home(layout), home(new)) {
-            // SAFETY: it came from there.
+            // SAFETY: the block was allocated by `System`.
             (Home::System, Home::System) => return unsafe { System.realloc(piece, layout, new_size) },
             (old, new) if old == new => return piece,
             _ => {}
         }
-        // SAFETY: two pieces that do not overlap, each as long as its layout says.
+        // SAFETY: the two blocks do not overlap, and each has its layout's size.
         unsafe {
             let moved = self.alloc(new);
             if !moved.is_null() {
@@ -232,7 +233,7 @@ mod tests {
     use crate::chance::Stream;
 
     #[test]
-    fn sizes_hold_what_they_are_for_and_rise() {
+    fn size_classes_fit_requests_and_increase() {
         let mut before = (0, 0);
         for bytes in 1..=MOST {
             let (at, size) = size_of(bytes);
@@ -249,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_in_use_share_nothing_and_keep_what_they_hold() {
+    fn live_blocks_never_overlap_and_keep_their_contents() {
         let mut draw = Stream::new(1, "memory");
         let mut held: Vec<(*mut u8, Layout, u8)> = Vec::new();
         for turn in 0..20_000_u32 {
@@ -258,7 +259,7 @@ mod tests {
             let align = 1 << draw.below(9);
             let layout = Layout::from_size_align(bytes, align).unwrap();
             let mark = turn as u8;
-            // SAFETY: what `alloc` gave is given back or moved once, with its layout, and used within it.
+            // SAFETY: each allocated block is freed or reallocated once with its layout, and accessed within bounds.
             unsafe {
                 if held.len() > 200 || draw.percent(40) && !held.is_empty() {
                     let at = usize::try_from(draw.below(held.len() as u64)).unwrap();

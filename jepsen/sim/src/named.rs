@@ -1,9 +1,9 @@
-//! Names of what was violated, so that `jepsen mutants` can tell whether the right check noticed.
+//! Maps problem messages to check names, so that `jepsen mutants` can verify that the expected check failed.
 //!
-//! A problem that comes from a shared checker begins with the name of its check, `workload.condition`. What the
-//! simulation finds by itself is known by words of its sentence.
+//! Messages from the shared checkers start with the check's name, `workload.condition`. The simulator's own messages
+//! are recognised by a phrase.
 
-/// Words of a sentence, and the check that says it. The first that fits counts.
+/// Phrases in problem messages, each with its check. The first match wins.
 const OWN: &[(&str, &str)] = &[
     ("does not replay", "sim.replays"),
     ("it hung", "sim.ends"),
@@ -31,7 +31,7 @@ const OWN: &[(&str, &str)] = &[
     ("was revoked at", "revocation.enforced"),
 ];
 
-/// The check that a problem violates; `sim.other` when nobody has given it a name.
+/// Returns the name of the check that a problem violates, or `sim.other` if none matches.
 pub(crate) fn check_of(problem: &str) -> &str {
     let first = problem.split([' ', ':']).next().unwrap_or("");
     let is_word = |word: &str| {
@@ -40,7 +40,7 @@ pub(crate) fn check_of(problem: &str) -> &str {
                 .bytes()
                 .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
     };
-    // Without a colon behind it what looks like a name is part of a sentence.
+    // A leading word that looks like a check name takes priority only if a colon follows it.
     let own = OWN.iter().find(|(words, _)| problem.contains(words));
     match (first.split_once('.'), own) {
         (_, Some((_, check))) if !problem[first.len()..].starts_with(':') => check,
@@ -50,7 +50,7 @@ pub(crate) fn check_of(problem: &str) -> &str {
     }
 }
 
-/// The checks that these problems violate, each once, in their order.
+/// Returns the distinct checks that these problems violate, in order, separated by commas.
 pub(crate) fn checks(problems: &[String]) -> String {
     let mut names: Vec<&str> = Vec::new();
     for name in problems.iter().map(|problem| check_of(problem)) {
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn problems_are_known_by_their_check() {
+    fn problem_messages_map_to_check_names() {
         for (problem, check) in [
             (
                 "lease.tokens-rise: fence 4 after 7 on run 01",

@@ -1,7 +1,7 @@
-//! The faults at work: every strike of the plan at its moment, whom it hits and how.
+//! Executes the fault plan: injects each fault at its time, and chooses its target and details.
 //!
-//! What a fault does belongs to the disk, the bus and the world; which kinds there are and when they strike, to
-//! `faults`. Invariant: a strike takes its details from its own stream, never from the run's.
+//! `faults` draws the plan, and the disk, bus and world implement the effects. Invariant: a fault draws its details
+//! from its own random stream, never from the run's.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::cluster::Cluster;
 use crate::faults::{Kind, Strike};
 use crate::world::Life;
 
-/// Longest stall of a disk, in virtual milliseconds; beyond the trust that a follower has in a silent leader.
+/// Longest disk stall, in virtual milliseconds. It exceeds the time for which a follower trusts a silent leader.
 const STALL_MS: u64 = 3_000;
-/// Replacements of a replica in one run, at most: ids are small numbers.
+/// Maximum replica replacements per run. Keeps replica ids small.
 const CHANGES: u64 = 3;
-/// How often it is looked whether the others have purged what a dead replica lacks.
+/// How many times to check whether the leader has purged the entries that a dead replica lacks.
 const LEFT_BEHIND: u64 = 4;
 
-/// Places at which a replica can be made to die; `palyra_platform::io_point` names them.
+/// The failpoints at which a replica can be crashed, as named in `palyra_platform::io_point` calls.
 pub(crate) const POINTS: [&str; 22] = [
     "vote.save",
     "vote.saved",
@@ -50,7 +50,7 @@ pub(crate) const POINTS: [&str; 22] = [
     "snapshot.flipped",
 ];
 
-/// Places that a replica passes while it catches up by a snapshot; the first four it passes only then.
+/// The failpoints passed while catching up from a snapshot. The first four are passed only then.
 static INSTALL: [&str; 7] = [
     "snapshot.receive",
     "snapshot.received",
@@ -61,7 +61,7 @@ static INSTALL: [&str; 7] = [
     "log.synced",
 ];
 
-/// Everything between birth and peace.
+/// Executes the whole fault plan, after bootstrap and before the final healing.
 pub(crate) async fn strike(cluster: &Rc<Cluster>) {
     cluster.world.arm_points(cluster.setup.points);
     let begin = platform::now();
@@ -116,12 +116,12 @@ async fn do_one(cluster: Rc<Cluster>, kind: Kind, victim: u64, mut draw: Stream)
         Kind::Power => cluster.kill(victim, true),
         Kind::PowerAll => {
             cluster.world.reach("power-all");
-            // Often while the disks are slow: what was said before it was written is lost everywhere.
+            // Often slow the disks first, so that anything acknowledged before its sync is lost on all replicas.
             if draw.below(2) == 0 {
                 let slow = draw.between(40, 200);
                 let members = cluster.members().into_iter();
                 members.for_each(|id| cluster.world.stall_disk(id, slow));
-                // And often while they vote.
+                // Often also start an election, so that votes are in flight.
                 if draw.percent(50)
                     && let Some((leader, _)) = cluster.leaders().first()
                 {
@@ -167,12 +167,12 @@ async fn do_one(cluster: Rc<Cluster>, kind: Kind, victim: u64, mut draw: Stream)
         Kind::StallDisk => cluster.world.stall_disk(victim, draw.between(100, STALL_MS)),
         Kind::HandOver => hand_over(cluster.clone(), victim).await,
         Kind::CatchUp => catch_up(cluster, victim, &mut draw).await,
-        // Those two are the plan's own business; the rest goes on all the time.
+        // The caller handles the first two kinds, and the others are continuous faults.
         Kind::Replace | Kind::RuinDisk | Kind::Loss | Kind::Repeat | Kind::Points | Kind::Drift => {}
     }
 }
 
-/// Leaves a replica behind until only a snapshot helps, and lets it die while it takes that in.
+/// Keeps a replica down until it needs a snapshot, then crashes it while it installs the snapshot.
 async fn catch_up(cluster: &Rc<Cluster>, victim: u64, draw: &mut Stream) {
     let status = |(life, replica): &(Life, Replica)| Cluster::status(*life, replica);
     let last = cluster
@@ -181,7 +181,7 @@ async fn catch_up(cluster: &Rc<Cluster>, victim: u64, draw: &mut Stream) {
         .and_then(status)
         .map_or(0, |status| status.last_log);
     cluster.kill(victim, draw.percent(50));
-    // Who starts everybody meanwhile would bring it back too early.
+    // Keep a concurrent heal from restarting the replica too early.
     cluster.hold(victim, true);
     let purged = |leader: &(Life, Replica)| {
         leader.0.replica() != victim && status(leader).is_some_and(|status| status.purged > last)
@@ -206,7 +206,7 @@ async fn catch_up(cluster: &Rc<Cluster>, victim: u64, draw: &mut Stream) {
 }
 
 fn skew(cluster: &Cluster, victim: u64, draw: &mut Stream) {
-    // Mostly as clocks are that nobody disciplines; now and then far more, if less than what a join token lives.
+    // Usually the error of an unsynchronised clock; sometimes far more, but less than a join token's TTL.
     let most = if draw.percent(10) { 1_800_000 } else { 4_000 };
     let ms = i64::try_from(draw.below(2 * most)).unwrap_or(0) - i64::try_from(most).unwrap_or(0);
     cluster.world.note(format_args!("skew r{victim} {ms} ms"));
@@ -214,7 +214,7 @@ fn skew(cluster: &Cluster, victim: u64, draw: &mut Stream) {
     cluster.world.skew(victim, ms);
 }
 
-/// Fails one operation of the victim's disk: it must end itself, and come back with what it had promised.
+/// Fails one disk operation. The replica must exit, and restart with everything that it acknowledged.
 fn break_disk(cluster: &Cluster, victim: u64, draw: &mut Stream) {
     let faults = [
         Fault::WriteFails,
@@ -231,7 +231,7 @@ fn break_disk(cluster: &Cluster, victim: u64, draw: &mut Stream) {
     disk.inject(*fault);
 }
 
-/// A disk without space: its replica ends, cannot be started, and is whole again when there is space.
+/// Fills a disk for `ms`. Its replica exits and cannot start, and must recover once there is space.
 async fn fill_disk(cluster: &Rc<Cluster>, victim: u64, ms: u64) {
     let Some(disk) = cluster.disk(victim) else { return };
     cluster.world.note(format_args!("disk of r{victim} is full"));
@@ -247,8 +247,7 @@ async fn fill_disk(cluster: &Rc<Cluster>, victim: u64, ms: u64) {
     }
 }
 
-/// Every block of a disk is damaged from now on: what it holds must never be served again, and only another replica
-/// helps.
+/// Corrupts every block of a disk permanently. Its data must never be served again, so the replica must be replaced.
 fn ruin(cluster: &Cluster, victim: u64) {
     cluster.world.note(format_args!("disk of r{victim} is ruined"));
     cluster.world.reach("disk-ruined");
@@ -257,7 +256,7 @@ fn ruin(cluster: &Cluster, victim: u64) {
     }
 }
 
-/// Lets the victim hand leadership over, if it leads.
+/// Makes replica `at` transfer leadership, if it is the leader.
 async fn hand_over(cluster: Rc<Cluster>, at: u64) {
     let Some((life, replica)) = cluster.replica(at) else {
         return;
@@ -271,7 +270,7 @@ async fn hand_over(cluster: Rc<Cluster>, at: u64) {
     }
 }
 
-/// Cuts a replica off, in one direction (0 out, 1 in) or in both.
+/// Cuts a replica's links: outbound if `how` is 0, inbound if it is 1, otherwise both.
 pub(crate) fn isolate(cluster: &Cluster, victim: u64, how: u64) {
     let (out, inward) = (how != 1, how != 0);
     cluster
@@ -303,7 +302,7 @@ fn cut_link(cluster: &Cluster, from: u64, draw: &mut Stream) {
     }
 }
 
-/// Cuts every link that a topology does not have.
+/// Partitions the replicas into halves, a bridge or a ring, according to `kind`.
 fn split(cluster: &Cluster, kind: Kind, draw: &mut Stream) {
     let mut members = cluster.members();
     draw.shuffle(&mut members);
@@ -311,7 +310,7 @@ fn split(cluster: &Cluster, kind: Kind, draw: &mut Stream) {
     cluster.world.note(format_args!("{} {members:?}", kind.name()));
     let sees = |a: usize, b: usize| match kind {
         Kind::Halves => (a < count / 2) == (b < count / 2),
-        // The first of them is the one in the middle.
+        // The first replica is the bridge between the two parts.
         Kind::Bridge => a == 0 || b == 0 || (a <= count / 2) == (b <= count / 2),
         _ => a.abs_diff(b) <= 1 || a.abs_diff(b) == count - 1,
     };
@@ -322,7 +321,7 @@ fn split(cluster: &Cluster, kind: Kind, draw: &mut Stream) {
     }
 }
 
-/// Clogs replicas one by one, and unclogs them in another order.
+/// Cuts replicas off one by one, then reconnects them in another order.
 async fn swizzle(cluster: &Rc<Cluster>, draw: &mut Stream) {
     let mut chosen = cluster.members();
     draw.shuffle(&mut chosen);

@@ -1,8 +1,8 @@
-//! What must hold between replicas, whatever clients saw: one state at an index, progress that never goes
-//! back, a quorum's age that is never younger than the truth; and at the end equal states that are sound in
-//! themselves. What Raft promises about logs and votes: see `raft`.
+//! The [`Oracle`] checks invariants across replicas, independently of what clients saw.
 //!
-//! Never here: faults, clients. What is judged here is judged from outside, by what replicas show to anybody.
+//! Replicas have the same state at each index, never go backwards, and never understate the time since their last
+//! quorum contact. Their final states are equal and satisfy the state machine's invariants. The oracle uses only what
+//! replicas expose publicly; `raft` checks logs and votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -15,7 +15,7 @@ use palyra_state::{Checksum, MemRead, Read};
 
 use crate::world::Life;
 
-/// What a replica shows at one moment.
+/// A replica's status at one moment.
 #[derive(Clone, Debug)]
 pub(crate) struct Glimpse {
     term: u64,
@@ -26,22 +26,22 @@ pub(crate) struct Glimpse {
 }
 
 impl Glimpse {
-    /// Whether it says that it leads.
+    /// Whether the replica considers itself leader.
     pub(crate) fn leads(&self) -> bool {
         self.leads
     }
 
-    /// Its term.
+    /// The replica's Raft term.
     pub(crate) fn term(&self) -> u64 {
         self.term
     }
 
-    /// How far it has applied the log.
+    /// The replica's applied index.
     pub(crate) fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// What of its status is compared.
+    /// Extracts the compared fields from a status.
     pub(crate) fn of(status: &Status) -> Glimpse {
         Glimpse {
             term: status.term,
@@ -53,26 +53,26 @@ impl Glimpse {
     }
 }
 
-/// Entries between two states of which all invariants are checked: that reads the whole of a state, and one replica's
-/// stands for all, since they are the same at each index.
+/// Log entries between full invariant checks. A check reads the whole state, and one replica is enough because all have
+/// the same state at each index.
 const STRIDE: u64 = 100;
 
-/// Remembers what replicas showed and finds contradictions.
+/// Records the replicas' statuses and detects contradictions between them.
 #[derive(Default)]
 pub(crate) struct Oracle {
-    /// The last index whose state was to be checked as a whole.
+    /// The last index selected for a full invariant check.
     checked: u64,
     hashes: BTreeMap<u64, (u64, Checksum)>,
     progress: BTreeMap<Life, (u64, u64)>,
     leaders: BTreeSet<(u64, u64)>,
-    /// By how many parts in a thousand clocks of replicas are wrong, at most.
+    /// The maximum clock drift of any replica, in parts per thousand.
     drift: u64,
-    /// The largest index that anybody was told of, by the virtual millisecond in which that was.
+    /// The highest index acknowledged to any client, by virtual millisecond.
     acknowledged: BTreeMap<u64, u64>,
 }
 
 impl Oracle {
-    /// For replicas whose clocks are wrong by at most so many parts in a thousand.
+    /// Creates an oracle for clocks that drift by at most `drift` parts per thousand.
     pub(crate) fn new(drift: u64) -> Oracle {
         Oracle {
             drift,
@@ -80,13 +80,13 @@ impl Oracle {
         }
     }
 
-    /// Somebody was told that this index is applied.
+    /// Records that a client received an acknowledgement at this index.
     pub(crate) fn acknowledged(&mut self, now_ms: u64, index: u64) {
         let before = self.acknowledged.last_key_value().map_or(0, |(_, index)| *index);
         self.acknowledged.insert(now_ms, before.max(index));
     }
 
-    /// Whether the state at this index is to be checked as a whole.
+    /// Whether a full invariant check is due at this index.
     pub(crate) fn is_due(&mut self, applied: u64) -> bool {
         let due = applied >= self.checked + STRIDE;
         if due {
@@ -95,12 +95,12 @@ impl Oracle {
         due
     }
 
-    /// Whether this shows a leader that was not seen before.
+    /// Whether this status shows a leader and term that were not seen before.
     pub(crate) fn leads(&mut self, id: u64, seen: &Glimpse) -> bool {
         seen.leads && self.leaders.insert((seen.term, id))
     }
 
-    /// Compares one glimpse with all before it; says what the replica did wrong.
+    /// Checks a status against all earlier statuses, and returns the violations.
     pub(crate) fn look(&mut self, life: Life, seen: &Glimpse, now_ms: u64) -> Vec<String> {
         let mut problems = Vec::new();
         let id = life.replica();
@@ -125,11 +125,11 @@ impl Oracle {
         problems
     }
 
-    /// A replica that says that a quorum stood behind its state so long ago has applied all that anybody was told of
-    /// before. The services of nodes are shut by this age, so that a revocation reaches a replica that is cut off.
+    /// Checks that a replica has applied everything acknowledged before its claimed last quorum contact. Replicas stop
+    /// serving nodes based on this age, which is how a revocation takes effect on a partitioned replica.
     fn too_young(&self, id: u64, seen: &Glimpse, now_ms: u64) -> Option<String> {
         let age = u64::try_from(seen.quorum_age?.as_millis()).unwrap_or(u64::MAX);
-        // A clock that is too slow shows less than has passed, by this much at most; two clocks may add to one age.
+        // Allow for a slow clock, which understates the age. Two clocks may contribute to one age.
         let slack = if self.drift == 0 {
             0
         } else {
@@ -157,7 +157,7 @@ pub(crate) fn state_of(view: &View) -> MemRead {
     pairs.into_iter().collect()
 }
 
-/// Rules of the state machine that a state breaks, as problems.
+/// Formats violated state machine invariants as problems.
 pub(crate) fn unsound(found: Vec<Violation>) -> Vec<String> {
     found
         .into_iter()
@@ -165,11 +165,11 @@ pub(crate) fn unsound(found: Vec<Violation>) -> Vec<String> {
         .collect()
 }
 
-/// Problems between and in the final states of all replicas: equal byte for byte, and each of them sound.
+/// Checks that the replicas' final states are byte-identical and satisfy the invariants.
 pub(crate) fn agreement(states: &[(u64, MemRead)]) -> Vec<String> {
     let mut problems = Vec::new();
     for (at, (id, state)) in states.iter().enumerate() {
-        // What is equal to the first is as sound as that one.
+        // A state equal to the first needs no separate invariant check.
         if at > 0 {
             if state.iter().eq(states[0].1.iter()) {
                 continue;
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_found() {
+    fn diverging_state_and_regressing_index_are_detected() {
         let (one, two) = (Life::of(1, 1), Life::of(2, 2));
         let mut oracle = Oracle::default();
         let mut look = |life, seen: Glimpse| oracle.look(life, &seen, 0).len();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn states_are_due_in_strides_whoever_shows_them() {
+    fn full_checks_are_due_once_per_stride() {
         let mut oracle = Oracle::default();
         let shown = [99, 100, 101, 260, 199, 359, 360];
         let due: Vec<u64> = shown.into_iter().filter(|index| oracle.is_due(*index)).collect();
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_age_that_is_too_young_is_found() {
+    fn understated_quorum_age_is_detected() {
         let mut oracle = Oracle::default();
         oracle.acknowledged(1_000, 7);
         oracle.acknowledged(2_000, 9);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn states_that_differ_are_found() {
+    fn differing_final_states_are_detected() {
         let mut other = MemRead::new();
         other.absorb(&Writes::from([(vec![0xee], Some(Bytes::from_static(b"x")))]));
         let found = agreement(&[(1, MemRead::new()), (2, other)]);

@@ -1,8 +1,7 @@
-//! Keys and certificates of a simulated cluster: its root, the key that seals keys, and each replica's authority, as
-//! real ones as in production, the same in each seed. What a replica's own disk would keep outlives its deaths here.
+//! The simulated cluster's real keys and certificates: the root CA, the KEK, and each replica's intermediate CA.
 //!
-//! Never here: certificates of devices and of the operator. Those are stand-ins (see `fleet`): the state machine and
-//! the control layer compare their bytes and times, and only TLS, which is left out, looks inside of them.
+//! They are the same in every seed and survive replica crashes. Device and operator certificates are placeholders (see
+//! `fleet`), because only TLS would parse them, and TLS is not simulated.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,20 +17,20 @@ use palyra_state::identity::NewCertificate;
 use crate::chance::Stream;
 use crate::world::EPOCH_MS;
 
-/// What is made here is made from sound input; anything else is a bug of the simulation, and ends the seed as one.
+/// The `expect` message for key generation. The inputs are valid, so a failure is a simulator bug.
 const SOUND: &str = "keys of a simulated cluster can be made";
-/// The cluster: of the same name in each seed, so that its papers are made once for all of them.
+/// The cluster id. It is the same in every seed, so keys and certificates are generated only once.
 pub(crate) const CLUSTER: Id = Id::from_bytes(*b"a simulated one.");
-/// Authorities that are made beforehand.
+/// Number of intermediate CAs generated in advance.
 const STOCKED: u64 = 6;
 
-/// An authority's certificate and its key.
+/// An intermediate CA's certificate and key.
 struct Stored {
     der: Vec<u8>,
     key: Arc<KeyPair>,
 }
 
-/// What the process that starts the seeds makes for all of them.
+/// The keys that the parent process generates once for all seeds.
 struct Stock {
     domain: TrustDomain,
     root: Root,
@@ -52,8 +51,8 @@ static STOCK: LazyLock<Stock> = LazyLock::new(|| {
     }
 });
 
-/// Has signatures made repeatably, and makes what all seeds share. On a thread of its own, for maps count on each
-/// thread how many there were, and a seed's is to begin at none.
+/// Makes signatures deterministic and generates the shared keys. Uses a separate thread, because hash maps derive their
+/// keys from a per-thread counter that must be untouched when a seed starts.
 pub(crate) fn warm_up() {
     palyra_pki::keys::sign_repeatably();
     let maker = std::thread::spawn(|| {
@@ -62,7 +61,7 @@ pub(crate) fn warm_up() {
     maker.join().expect(SOUND);
 }
 
-/// The same numbers in each seed and process.
+/// Returns an entropy source that is identical in every seed and process.
 fn numbers(purpose: &str) -> impl Entropy + use<> {
     let mut stream = Stream::new(0, purpose);
     move |out: &mut [u8]| {
@@ -83,10 +82,10 @@ fn stored(root: &Root, replica: u64) -> Arc<Stored> {
     })
 }
 
-/// The papers of the cluster.
+/// The cluster's keys and certificates.
 #[derive(Default)]
 pub(crate) struct Papers {
-    /// Of replicas beyond those that are stocked.
+    /// Intermediate CAs generated on demand, for replica ids above [`STOCKED`].
     more: RefCell<BTreeMap<u64, Arc<Stored>>>,
 }
 
@@ -101,7 +100,7 @@ impl Papers {
         STOCK.root.der().to_vec()
     }
 
-    /// The root's key as the state holds it.
+    /// Returns the root CA's key, sealed as it is in the replicated state.
     pub(crate) fn root_key_sealed(&self) -> Vec<u8> {
         let context = CLUSTER.to_string();
         let key = STOCK.root.key().to_pkcs8();
@@ -129,12 +128,12 @@ impl Papers {
         }
     }
 
-    /// The certificate of a replica's authority.
+    /// Returns the certificate of a replica's intermediate CA.
     pub(crate) fn authority(&self, replica: u64) -> Vec<u8> {
         self.stored(replica).der.clone()
     }
 
-    /// What a replica starts with.
+    /// Returns the keys that a replica starts with.
     pub(crate) fn keys(&self, replica: u64) -> Keys {
         let stored = self.stored(replica);
         let key = Arc::clone(&stored.key);
@@ -144,7 +143,7 @@ impl Papers {
         }
     }
 
-    /// A holder as TLS would show it to the control layer.
+    /// Builds the peer identity that TLS would pass to the control layer for this certificate.
     pub(crate) fn peer(&self, role: Role, name: &str, certificate: &NewCertificate) -> PeerIdentity {
         PeerIdentity {
             id: SpiffeId::new(STOCK.domain.clone(), role, name).expect(SOUND),

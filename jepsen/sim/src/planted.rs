@@ -1,19 +1,19 @@
-//! Bugs in the product's own code, for this run: `--planted NAME`, in a build with the feature `planted`.
+//! Enables a mutant (a deliberate bug in the product) with `--planted NAME`, in builds with the feature `planted`.
 //!
-//! The bug is chosen by the environment, so that whatever is executed for a replay has it as well. Never here: the
-//! bugs, which stand at their places in the product (`palyra_fault::planted`), and the list of them (jepsen/run).
+//! An environment variable selects the mutant, so replay processes inherit it. The mutants are in the product's code
+//! (`palyra_fault::planted`), and `jepsen/run` has the list.
 
 use std::process::ExitCode;
 
-/// Names the bug to whom this program executes.
+/// The environment variable that selects the mutant.
 const VARIABLE: &str = "PALYRA_PLANTED";
 
-/// The bug of this run.
+/// Returns the name of the active mutant, if any.
 pub(crate) fn name() -> Option<String> {
     std::env::var(VARIABLE).ok().filter(|name| !name.is_empty())
 }
 
-/// Sees to it that this process has the bug: begins anew with it when it has not. `Some`: that cannot be.
+/// Enables the mutant, re-executing this program if necessary. Returns an exit code if that is impossible.
 pub(crate) fn plant(bug: Option<&str>) -> Option<ExitCode> {
     let wanted = bug.map(str::to_owned).or_else(name)?;
     if !cfg!(feature = "planted") {

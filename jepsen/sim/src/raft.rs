@@ -1,38 +1,38 @@
-//! What Raft promises, checked at every write of every replica: the simulation holds the disks, so it sees each entry,
-//! vote and applied index when it is written, and knows what a loss of power would leave.
+//! Checks Raft's safety properties on every disk write. The simulator owns the disks, so it sees each entry, vote and
+//! applied index, and knows what would survive a power loss.
 //!
-//! - `raft.log`: one payload and one predecessor for each log id, on whatever replica, so logs that agree at one entry
-//!   agree before it; no hole.
-//! - `raft.committed`: what was applied anywhere stays what it is.
-//! - `raft.quorum`: when an entry is first applied, a quorum of the voters of its time, of both sets while they change,
-//!   has it durable.
-//! - `raft.complete`: who begins to lead has everything that was applied under earlier leaders.
-//! - `raft.leader`: a term of one leader belongs to one process; one that starts again has to be elected anew.
-//! - `raft.durable`: no durable entry of a leader without a durable vote for it or a later one; nobody leads without;
-//!   and nothing is purged that the state does not reflect as durably.
+//! - `raft.log`: each log id has the same payload and predecessor on every replica, so logs that agree at an entry
+//!   agree before it. Logs have no holes.
+//! - `raft.committed`: an entry applied anywhere never changes.
+//! - `raft.quorum`: when an entry is first applied, it is durable on a quorum of the voters at that time (of both sets,
+//!   in a joint configuration).
+//! - `raft.complete`: a new leader has every entry applied under earlier leaders.
+//! - `raft.leader`: a leader's term belongs to one process, so a restarted leader must be elected again.
+//! - `raft.durable`: a leader's entry is durable only with a durable vote for that leader or a later one. No replica
+//!   leads without a durable vote. No entry is purged before the state that reflects it is equally durable.
 //!
-//! openraft orders leaders by term and id: one replica after another may lead in the same term.
+//! openraft orders leaders by term and id, so several replicas may lead one after another in the same term.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use palyra_replica::inspect::{Place, Record};
+use palyra_replica::inspect::{LogPosition, Record};
 
 use crate::world::Life;
 
-/// A leader: term and id, in the order of elections.
+/// A leader's term and replica id. The tuple order is the order of election.
 type Leader = (u64, u64);
 
-fn leader(place: Place) -> Leader {
+fn leader(place: LogPosition) -> Leader {
     (place.term, place.replica)
 }
 
-/// What a disk holds of Raft, at one moment.
+/// The Raft state on a disk at one moment.
 #[derive(Clone, Debug, Default)]
 struct Held {
-    log: BTreeMap<u64, Place>,
+    log: BTreeMap<u64, LogPosition>,
     vote: Leader,
-    purged: Option<Place>,
-    applied: Option<Place>,
+    purged: Option<LogPosition>,
+    applied: Option<LogPosition>,
 }
 
 impl Held {
@@ -53,23 +53,23 @@ impl Held {
         }
     }
 
-    /// The last place that it has, as an entry or behind one that was purged.
-    fn last(&self) -> Option<Place> {
+    /// Returns the last log id, counting purged entries.
+    fn last(&self) -> Option<LogPosition> {
         self.log
             .last_key_value()
             .map(|(_, place)| *place)
             .max(self.purged)
     }
 
-    /// The place at an index, as far as it can be known.
-    fn at(&self, index: u64) -> Option<Place> {
+    /// Returns the log id at `index`, if it is known.
+    fn at(&self, index: u64) -> Option<LogPosition> {
         let purged = self.purged.filter(|place| place.index == index);
         self.log.get(&index).copied().or(purged)
     }
 
-    /// Whether it has this very entry, or what it did.
-    fn has(&self, place: Place) -> bool {
-        let behind = |upto: Option<Place>| upto.is_some_and(|upto| upto.index >= place.index);
+    /// Whether the disk has this entry, either in the log or already applied to the state.
+    fn has(&self, place: LogPosition) -> bool {
+        let behind = |upto: Option<LogPosition>| upto.is_some_and(|upto| upto.index >= place.index);
         match self.log.get(&place.index) {
             Some(found) => *found == place,
             None => behind(self.purged) || behind(self.applied),
@@ -82,20 +82,20 @@ impl Held {
 struct Disk {
     present: Held,
     durable: Held,
-    /// Written and not synced, batch by batch.
+    /// The unsynced batches, oldest first.
     pending: VecDeque<Vec<Record>>,
 }
 
-/// Watches all disks.
+/// Observes all disks and checks Raft's safety properties.
 #[derive(Debug, Default)]
 pub(crate) struct Raft {
     disks: BTreeMap<u64, Disk>,
-    /// Of each place that was ever written: a sum of its payload, and the place before it.
-    known: BTreeMap<Place, (u64, Option<Place>)>,
-    /// Voters by the place of the membership.
-    voters: BTreeMap<Place, Vec<BTreeSet<u64>>>,
-    /// What was applied anywhere.
-    committed: BTreeMap<u64, Place>,
+    /// For each log id ever written: its payload's checksum and the preceding log id.
+    known: BTreeMap<LogPosition, (u64, Option<LogPosition>)>,
+    /// The voter sets of each membership entry, by log id.
+    voters: BTreeMap<LogPosition, Vec<BTreeSet<u64>>>,
+    /// The log ids applied on any replica, by index.
+    committed: BTreeMap<u64, LogPosition>,
     leaders: BTreeMap<Leader, Life>,
     problems: Vec<String>,
 }
@@ -110,7 +110,7 @@ impl Raft {
         self.problems.push(format!("{check}: r{replica} {what}"));
     }
 
-    /// A replica wrote a batch.
+    /// Records and checks a batch that a replica wrote.
     pub(crate) fn wrote(&mut self, replica: u64, records: Vec<Record>) {
         let mut applied = None;
         for record in &records {
@@ -133,8 +133,8 @@ impl Raft {
         self.purged_is_applied(replica, |disk| &disk.present);
     }
 
-    /// An entry continues the log, and is the one that everybody has under this id.
-    fn appended(&mut self, replica: u64, place: Place, sum: u64) {
+    /// Checks that an entry continues the log and matches every other entry with the same log id.
+    fn appended(&mut self, replica: u64, place: LogPosition, sum: u64) {
         let present = &self.disks.entry(replica).or_default().present;
         let last = present.last();
         if last.is_some_and(|last| place.index != last.index + 1) {
@@ -152,7 +152,7 @@ impl Raft {
                 if differs {
                     let what = format!("has another payload at {place:?} than was written there before");
                     self.problem("raft.log", replica, &what);
-                } else if last.is_some_and(|last| last != before && before != Place::default()) {
+                } else if last.is_some_and(|last| last != before && before != LogPosition::default()) {
                     let what = format!("has {last:?} before {place:?}, another replica had {before:?}");
                     self.problem("raft.log", replica, &what);
                 }
@@ -160,8 +160,8 @@ impl Raft {
         }
     }
 
-    /// A replica applied everything up to this place: it is committed.
-    fn applied(&mut self, replica: u64, place: Place) {
+    /// Records that a replica applied the log up to `place`, and checks that the entry is really committed.
+    fn applied(&mut self, replica: u64, place: LogPosition) {
         if let Some(other) = self.committed.get(&place.index) {
             if *other != place {
                 let what = format!("applied {place:?}, but {other:?} had been applied there");
@@ -171,7 +171,7 @@ impl Raft {
         }
         let first = self.committed.last_key_value().map_or(0, |(index, _)| index + 1);
         let present = &self.disks.entry(replica).or_default().present;
-        let reached: Vec<Place> = (first..=place.index)
+        let reached: Vec<LogPosition> = (first..=place.index)
             .filter_map(|index| present.at(index))
             .collect();
         for one in reached {
@@ -184,26 +184,25 @@ impl Raft {
         }
     }
 
-    /// Why no quorum has this entry durable: of the voters as they were when it was committed, or as a membership has
-    /// them that lies behind it in some log and may have been in force already.
-    fn lacks_quorum(&self, place: Place) -> Option<String> {
+    /// Returns an explanation if no quorum has this entry durable. Accepts the voters at the entry's commit, or those
+    /// of a later membership entry in any log, which may already have been in force.
+    fn lacks_quorum(&self, place: LogPosition) -> Option<String> {
         let holders: BTreeSet<u64> = self
             .disks
             .iter()
             .filter(|(_, disk)| disk.durable.has(place))
             .map(|(id, _)| *id)
             .collect();
-        // Few entries name voters. What was committed later was written under a later leader, or later by the same.
-        let is_committed = |at: &Place| self.committed.get(&at.index) == Some(at);
+        // Find the latest committed membership up to this entry. Log id order matches commit order.
+        let is_committed = |at: &LogPosition| self.committed.get(&at.index) == Some(at);
         let mut named = self.voters.iter().rev();
         let since = named.find(|(at, _)| at.index <= place.index && is_committed(at));
         let before = since.map(|(_, voters)| voters);
-        // A leader goes by the newest voters of its log, as Raft has it, and openraft's (`append_membership`) counts by
-        // them in the step that appends them, before any disk has them: once both halves are committed, the change is
-        // over for it as soon as it proposes that, and what it commits then needs the new half alone.
+        // A Raft leader uses the newest voters in its log, and openraft (`append_membership`) switches before any disk
+        // has that entry. So once a joint configuration is committed, later commits may need only the new voters.
         let ends = since.filter(|(at, _)| at.index < place.index).and(before);
         let ended: Option<Vec<BTreeSet<u64>>> = ends.and_then(|sets| Some(vec![sets.last()?.clone()]));
-        let has = |at: &Place| {
+        let has = |at: &LogPosition| {
             let mut logs = self.disks.values().map(|disk| &disk.present.log);
             logs.any(|log| log.get(&at.index) == Some(at))
         };
@@ -229,7 +228,7 @@ impl Raft {
         }
     }
 
-    /// What a replica wrote is durable now.
+    /// Records that all of a replica's writes are now durable.
     pub(crate) fn synced(&mut self, replica: u64) {
         self.settle(replica, usize::MAX);
     }
@@ -242,7 +241,7 @@ impl Raft {
         }
         let newest = disk.durable.log.last_key_value().map(|(_, place)| *place);
         let vote = disk.durable.vote;
-        // The first membership of all stands for itself: nobody was elected to write it.
+        // The initial membership entry (term 0) is exempt, because no elected leader wrote it.
         if let Some(newest) = newest.filter(|newest| newest.term > 0 && leader(*newest) > vote) {
             let what = format!("has {newest:?} durable, and no vote after that for {vote:?}");
             self.problem("raft.durable", replica, &what);
@@ -258,7 +257,7 @@ impl Raft {
         disk.present = disk.durable.clone();
     }
 
-    /// A replica says that it leads.
+    /// Records and checks a replica's claim to be leader in `term`.
     pub(crate) fn leads(&mut self, life: Life, term: u64) {
         let (replica, mine) = (life.replica(), (term, life.replica()));
         match self.leaders.get(&mine) {
@@ -291,8 +290,8 @@ impl Raft {
 mod tests {
     use super::*;
 
-    fn place(term: u64, index: u64) -> Place {
-        Place {
+    fn place(term: u64, index: u64) -> LogPosition {
+        LogPosition {
             term,
             replica: term,
             index,
@@ -333,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_course_passes() {
+    fn valid_raft_history_passes() {
         let mut raft = three();
         raft.wrote(1, vec![Record::Applied(place(1, 1))]);
         raft.leads(Life::of(1, 1), 1);
@@ -353,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn two_payloads_and_two_predecessors_and_holes_are_found() {
+    fn conflicting_payload_or_predecessor_and_log_hole_are_detected() {
         let mut raft = three();
         raft.wrote(1, vec![entry(1, 2, 12)]);
         raft.wrote(2, vec![entry(1, 2, 99)]);
@@ -368,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_applied_stays_and_lies_on_a_quorum() {
+    fn applied_entry_must_be_unchanged_and_durable_on_quorum() {
         let mut raft = three();
         raft.wrote(1, vec![entry(1, 2, 12), Record::Applied(place(1, 2))]);
         assert_eq!(found(&mut raft), ["raft.quorum"], "nobody has it durable");
@@ -389,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_needs_both_halves_for_itself_and_the_new_one_after_it() {
+    fn joint_config_needs_both_quorums_and_later_entries_only_new_one() {
         let joint = |index| Record::Entry {
             place: place(1, index),
             voters: Some(vec![[1, 2, 3].into(), [2, 3, 4].into()]),
@@ -421,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn leaders_without_vote_election_or_entries_are_found() {
+    fn leader_without_vote_election_or_entries_is_detected() {
         let mut raft = three();
         raft.leads(Life::of(1, 1), 1);
         raft.leads(Life::of(1, 5), 1);
@@ -439,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_without_a_vote_and_purges_of_what_is_not_applied_are_found() {
+    fn entry_without_vote_and_purge_of_unapplied_entry_are_detected() {
         let mut raft = three();
         raft.wrote(1, vec![entry(2, 2, 12)]);
         raft.synced(1);

@@ -1,18 +1,18 @@
-//! What runs reached: every fault that struck and every rare path that was taken, counted by name.
+//! Coverage counters: every injected fault and every rare code path is counted by name in [`Reached`].
 //!
-//! A simulation that tests nothing passes as well. So each seed says what it reached, the summary adds it up, and a
-//! long range of seeds that never reached one of [`NEEDED`] does not count as passed.
+//! A simulation that exercises nothing would also pass. So each seed reports its counts, and a long range of seeds does
+//! not pass unless it reached every name in [`NEEDED`].
 
 use std::collections::BTreeMap;
 
 use crate::load::Workload;
 
-/// Seeds from which on every name of [`NEEDED`] must have been reached at least once.
+/// A range of at least this many seeds must reach every name in [`NEEDED`].
 pub(crate) const MANY_SEEDS: u64 = 100;
 
-/// What a range of seeds must reach: faults, and what only they lead to.
+/// The faults and fault-handling paths that a range of seeds must reach.
 pub(crate) const NEEDED: &[&str] = &[
-    // Faults that struck, not only ones that were asked for.
+    // Faults that took effect, not merely those that were planned.
     "kill",
     "power",
     "power-all",
@@ -47,14 +47,14 @@ pub(crate) const NEEDED: &[&str] = &[
     "log-truncated",
     "replica-joined",
     "replica-removed",
-    // What every client meets.
+    // Paths that every client takes.
     "outcome-unknown",
     "answered-on-retry",
     "command-refused",
     "read-failed",
 ];
 
-/// What the load must reach besides, by workload; a mix has all of it.
+/// Returns the additional paths that a workload must reach.
 fn by_load(workload: Workload) -> &'static [&'static [&'static str]] {
     match workload {
         Workload::Registry | Workload::Failover => &[],
@@ -110,10 +110,10 @@ const DISPATCHES: &[&str] = &[
 ];
 const WATCH: &[&str] = &["feed-moved"];
 
-/// Seeds from which on every name of [`RARE`] must have been reached, too.
+/// A range of at least this many seeds must also reach every name in [`RARE`].
 pub(crate) const VERY_MANY_SEEDS: u64 = 1_000;
 
-/// What takes more seeds to reach.
+/// Paths that few seeds reach.
 pub(crate) const RARE: &[&str] = &[
     "crash-at-snapshot.build",
     "crash-at-snapshot.receive",
@@ -127,7 +127,7 @@ pub(crate) const RARE: &[&str] = &[
 pub(crate) struct Reached(BTreeMap<String, u64>);
 
 impl Reached {
-    /// One more of this name.
+    /// Increments the counter `name`.
     pub(crate) fn note(&mut self, name: &str) {
         match self.0.get_mut(name) {
             Some(count) => *count += 1,
@@ -137,7 +137,7 @@ impl Reached {
         }
     }
 
-    /// `name:count,name:count`, as a seed's line carries it.
+    /// Encodes the counts as `name:count,name:count`, for a seed's result line.
     pub(crate) fn encode(&self) -> String {
         let pairs: Vec<String> = self
             .0
@@ -147,24 +147,24 @@ impl Reached {
         pairs.join(",")
     }
 
-    /// How often this was reached.
+    /// Returns the count for `name`.
     pub(crate) fn count(&self, name: &str) -> u64 {
         self.0.get(name).copied().unwrap_or(0)
     }
 
-    /// All of it.
+    /// Returns all counts.
     pub(crate) fn counts(&self) -> &BTreeMap<String, u64> {
         &self.0
     }
 
-    /// Adds what another seed said.
+    /// Adds the encoded counts of another seed.
     pub(crate) fn add(&mut self, encoded: &str) {
         for (name, count) in encoded.split(',').filter_map(|pair| pair.split_once(':')) {
             *self.0.entry(name.to_owned()).or_default() += count.parse::<u64>().unwrap_or(0);
         }
     }
 
-    /// What so many seeds had to reach, and did not.
+    /// Returns the names that a range of `seeds` seeds should have reached but did not.
     pub(crate) fn missing(&self, workload: Workload, seeds: u64) -> Vec<&'static str> {
         // These workloads have none of the register clients, which reach the common paths.
         let has_clients = !matches!(workload, Workload::Schedule | Workload::Task);
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_add_up_over_seeds_and_gaps_are_named() {
+    fn counts_add_up_and_missing_coverage_is_listed() {
         let mut one = Reached::default();
         one.note("kill");
         one.note("kill");

@@ -1,7 +1,7 @@
-//! Readers of the journal, in the words of `palyra_jepsen_check::journal`: pages and heads from every replica all the
-//! time, half of them from what the replica has alone, so that those which are cut off are read too.
+//! Journal readers for `palyra_jepsen_check::journal`. They continuously read pages and heads from every replica.
 //!
-//! Readers go on where they were, go back on purpose, and begin anew at the first row. Never here: judging.
+//! Half of the reads are local, so partitioned replicas are read too. A reader usually continues from its last cursor,
+//! and sometimes goes back or restarts from the first row.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::chance;
 use crate::cluster::{Cluster, Phase};
 use crate::tape::{self, place, told};
 
-/// Rows of one answer: more are left for the next.
+/// Maximum rows per response.
 const PAGE: usize = 40;
-/// Places that a reader remembers, to go back to.
+/// Number of earlier cursors that a reader keeps, to go back to.
 const PLACES: usize = 16;
 
 /// Reads until faults end.
@@ -54,7 +54,7 @@ pub(crate) async fn reader(cluster: Rc<Cluster>) {
     }
 }
 
-/// One read, of what a quorum has confirmed or of what the replica has alone. Answers what it said.
+/// Performs one read, linearizable or local at random, records it, and returns the response.
 async fn read(
     cluster: &Cluster,
     at: u64,
@@ -116,7 +116,7 @@ fn head(view: &dyn Read) -> Value {
     })
 }
 
-/// The heads of all replicas at the end.
+/// Reads every replica's journal head at the end of the run.
 pub(crate) async fn last_heads(cluster: &Cluster) {
     for id in cluster.members() {
         read(cluster, id, "head", json!({}), head).await;

@@ -1,11 +1,12 @@
-//! Devices that are revoked while they talk, and probers that show their certificates to every replica all the time,
-//! as TLS would: also to those that are cut off, that have just started, and whose clocks are wrong.
+//! Revokes active devices, while probers continuously present their certificates to every replica, including replicas
+//! that are partitioned, just restarted or have a wrong clock. `enrol` pairs the devices.
 //!
-//! What must hold. (a) When a revocation is answered as carried out everywhere, nobody accepts the certificate any
-//! more. (b) However it was answered: from `max_staleness` after anybody knew of it, nobody does; a replica that has
-//! missed it has missed the quorum for as long, and serves no node. (c) A session that was open then is served no
-//! more. (d) None of this by refusing everyone: at the end each replica accepts what is not revoked. Never here: who
-//! is let in, see `enrol`.
+//! The checks:
+//! - Once a revocation is reported as enforced everywhere, no replica accepts the certificate.
+//! - In any case, none accepts it later than `max_staleness` after the revocation was first known. A replica that
+//!   missed it has had no quorum contact for that long, and serves no node.
+//! - Sessions that were open are no longer served.
+//! - At the end every replica accepts devices that are not revoked, so rejecting everything does not pass.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -30,27 +31,27 @@ use crate::fleet;
 use crate::history::Deed;
 use crate::line::Line;
 
-/// Devices whose certificates are shown at any time: the newest ones.
+/// Number of devices being probed at any time; the newest are kept.
 const SHOWN: usize = 4;
-/// What may lie between a replica's clock of boot time and ours, in thousandths; beyond it drift is no drift.
+/// Allowance for drift between a replica's boot clock and true time, in parts per thousand.
 const DRIFT: u64 = 60;
-/// How long a healed replica may take until it serves nodes.
+/// Time within which a healed replica must serve nodes again.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 
-/// A device whose certificate is shown.
+/// A device whose certificate is being probed.
 struct Shown {
     device: Id,
     peer: PeerIdentity,
-    /// From this virtual millisecond on no replica may accept it, and why.
+    /// The virtual millisecond from which no replica may accept the device, and the reason.
     closed: Option<(u64, &'static str)>,
 }
 
-/// What probers know.
+/// The devices being probed, shared by all probers.
 #[derive(Default)]
 pub(crate) struct Probed(RefCell<BTreeMap<Id, Shown>>);
 
 impl Probed {
-    /// Shows a device's certificate from now on, and the oldest one no more.
+    /// Starts probing a device, and drops the oldest device if there are too many.
     fn show(&self, device: Id, peer: PeerIdentity) {
         let mut shown = self.0.borrow_mut();
         if shown.len() == SHOWN {
@@ -60,7 +61,7 @@ impl Probed {
         shown.insert(device, Shown { device, peer, closed });
     }
 
-    /// From `at` on it may not be accepted; the earliest moment counts.
+    /// Records that the device must be rejected from `at` on. The earliest time wins.
     fn close(&self, device: Id, at: u64, why: &'static str) {
         if let Some(shown) = self.0.borrow_mut().get_mut(&device)
             && shown.closed.is_none_or(|(before, _)| at < before)
@@ -81,23 +82,23 @@ impl Probed {
     }
 }
 
-/// What a replica makes of a certificate.
+/// A replica's decision about a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Probe {
     Accepted,
     Revoked,
     Stale,
-    /// For any other reason: it does not know the certificate yet, or its clock says that its time has not come.
+    /// Rejected for another reason: the replica does not know the certificate yet, or considers it not yet valid.
     Refused,
 }
 
 fn probe(control: &Control, peer: &PeerIdentity) -> Probe {
-    // As a listener does: the connection first, then the call on it.
+    // Like a real listener, check the connection first and then the call.
     let accepted = control.accept(peer, "10.1.0.9");
     let called = control.admit_node(peer);
     match called {
         Ok(_) if accepted.is_ok() => Probe::Accepted,
-        // Neither without the other, unless the state changed in between, which it does not here.
+        // Both checks should agree, because the state cannot change between them here.
         Ok(_) => Probe::Refused,
         Err(Error::Stale { .. }) => Probe::Stale,
         Err(Error::Rejected(reject)) if reject.kind() == Code::DeviceRevoked => Probe::Revoked,
@@ -105,25 +106,25 @@ fn probe(control: &Control, peer: &PeerIdentity) -> Probe {
     }
 }
 
-/// When a revocation that was known at `known` binds every replica.
+/// Returns the time by which every replica must enforce a revocation that was known at `known`.
 fn bound(cluster: &Cluster, known: u64) -> u64 {
     known + bound_ms(cluster)
 }
 
-/// How long after a revocation is known a replica may accept the device, at most.
+/// Returns the longest time for which a replica may accept a device after its revocation is known.
 pub(crate) fn bound_ms(cluster: &Cluster) -> u64 {
     let staleness = u64::try_from(cluster.timings.max_staleness.as_millis()).unwrap_or(u64::MAX);
     staleness + staleness * DRIFT / 1_000 + 1
 }
 
-/// Shows certificates to replicas until the run is over, and then sees that they are not refused for nothing.
+/// Presents certificates to random replicas and checks their decisions, until the run ends.
 pub(crate) async fn prober(cluster: Rc<Cluster>) {
     while cluster.phase.get() != Phase::Over {
         platform::sleep(Duration::from_millis(chance::between(20, 100))).await;
         let Some((device, peer)) = cluster.probed.any() else {
             continue;
         };
-        // Those that were removed and do not know it yet as well.
+        // Include replicas that were removed but are still running.
         let at = cluster.any_running();
         if chance::percent(10) {
             ran_out(&cluster, at, device, peer.clone()).await;
@@ -150,7 +151,7 @@ pub(crate) async fn prober(cluster: Rc<Cluster>) {
     }
 }
 
-/// A certificate that ran out long ago, by whatever clock, on a connection that is open still.
+/// Checks that a long-expired certificate is rejected on a connection that is already open.
 async fn ran_out(cluster: &Cluster, at: u64, device: Id, peer: PeerIdentity) {
     let over = PeerIdentity {
         not_before_ms: 1,
@@ -182,7 +183,7 @@ fn judge(cluster: &Cluster, at: u64, device: Id, invoked: u64, found: Probe) {
         }
         Probe::Revoked => {
             cluster.world.reach("probe-revoked");
-            // Whoever says so has applied it: it is committed.
+            // A replica that reports the revocation has applied it, so it is committed.
             let binds = bound(cluster, cluster.world.elapsed_ms());
             cluster
                 .probed
@@ -193,7 +194,7 @@ fn judge(cluster: &Cluster, at: u64, device: Id, invoked: u64, found: Probe) {
     }
 }
 
-/// The device registers, attaches, gets work, and is revoked while it goes on talking.
+/// Registers a device, usually attaches it and gives it a job, and revokes it while it keeps sending requests.
 pub(crate) async fn use_and_revoke(cluster: &Cluster, device: Id, by: u64) {
     let actor = fleet::node(device, by);
     let peer = fleet::node_peer(&cluster.papers, device, by);
@@ -227,7 +228,7 @@ pub(crate) async fn use_and_revoke(cluster: &Cluster, device: Id, by: u64) {
     }
 }
 
-/// [`revoke_anyhow`], with its place in the shared history.
+/// Calls [`revoke_anyhow`] and records the operation in the shared history.
 async fn revoke(cluster: &Cluster, device: Id) -> Option<bool> {
     let value = json!({"device": device.to_string()});
     let call = cluster.invoke("revoke", value, None, None);
@@ -246,8 +247,8 @@ fn answer(value: Value) -> Told {
     }
 }
 
-/// Revokes: as a command, or as an operator does who waits until it is carried out. `None` when nobody knows whether it
-/// was; otherwise whether it is carried out everywhere.
+/// Revokes a device, either with a plain command or with the operator call that waits for enforcement. Returns whether
+/// the revocation is enforced everywhere, or `None` if the outcome is unknown.
 async fn revoke_anyhow(cluster: &Cluster, device: Id) -> Option<bool> {
     if chance::percent(40) {
         let revoke = fleet::revoke(device);
@@ -299,7 +300,7 @@ async fn revoke_anyhow(cluster: &Cluster, device: Id) -> Option<bool> {
     Some(complete)
 }
 
-/// A session that was open is served no more: what is asked on it now is never answered.
+/// Checks that a revoked device's open session gets no response to a heartbeat.
 async fn is_closed(cluster: &Cluster, device: Id, mut line: Line) {
     let sequence = u64::MAX;
     line.say(Inbound::Heartbeat { sequence });
@@ -318,7 +319,7 @@ async fn is_closed(cluster: &Cluster, device: Id, mut line: Line) {
     }
 }
 
-/// At the end each replica serves nodes again.
+/// Checks that every replica serves nodes again at the end.
 pub(crate) async fn opens(cluster: &Rc<Cluster>, device: Id) {
     let peer = fleet::node_peer(&cluster.papers, device, 0);
     let end = platform::now() + OPEN_WITHIN;

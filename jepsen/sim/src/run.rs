@@ -1,6 +1,6 @@
-//! One seed: birth of the cluster, faults under load, heal and drain, and what must hold at the end.
+//! Runs one seed: bootstrap, load under faults, healing and draining, and the final checks.
 //!
-//! The seed draws everything, see `setup` and `faults`.
+//! The seed determines the configuration (`setup`) and the fault plan (`faults`).
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -39,18 +39,18 @@ use crate::world::{Life, World};
 
 /// Registers, each the label of one device.
 const REGISTERS: usize = 3;
-/// Writes and reads that each replica has to answer in the end.
+/// Number of writes and reads that each replica must serve at the end.
 const LAST_ASKED: usize = 5;
 /// Virtual time in which a healed cluster must finish what is open, and then agree and serve.
 const SETTLE: Duration = Duration::from_secs(60);
 
-/// Runs the whole of it on the paused runtime of this process.
+/// Runs the whole simulation on this process's paused Tokio runtime.
 pub(crate) async fn whole(world: &'static World, setup: Setup, workload: Workload) -> Rc<Cluster> {
     let cluster = Cluster::new(world, setup, workload.draw());
     world.note(format_args!("{} {:?}", workload.name(), cluster.load));
     spawn_local(cluster.clone().watch_over());
     let devices = birth(&cluster).await;
-    // What Raft did wrong by then is no reason to stop: it shows more of it.
+    // Continue after Raft violations during bootstrap, because the run will show more of their effects.
     if cluster
         .problems()
         .iter()
@@ -74,7 +74,7 @@ struct Devices {
     workers: Vec<(Id, KeyPair)>,
 }
 
-/// A cluster with its devices.
+/// Bootstraps the cluster, then pairs and registers its devices.
 async fn birth(cluster: &Rc<Cluster>) -> Devices {
     let fresh = |count: usize| (0..count).map(|_| fleet::fresh()).collect::<Vec<Id>>();
     let devices = Devices {
@@ -98,7 +98,7 @@ async fn birth(cluster: &Rc<Cluster>) -> Devices {
         .workers
         .iter()
         .map(|(id, key)| (*id, Some(Fingerprint::from_bytes(key.spki_sha256()))));
-    // What is refused here is noted as a problem, which ends the run.
+    // `insist` records a rejection as a problem, which ends the run.
     let pair = async |(device, key)| {
         for envelope in fleet::pair(device, key) {
             let _ = cluster.insist(envelope).await;
@@ -116,7 +116,7 @@ async fn birth(cluster: &Rc<Cluster>) -> Devices {
     devices
 }
 
-/// Those who ask for something, until faults end.
+/// Spawns the clients that send requests until the faults end.
 fn asking(cluster: &Rc<Cluster>, registers: &[Id], nodes: &[Id]) -> Vec<JoinHandle<()>> {
     let load = cluster.load;
     let mut busy = Vec::new();
@@ -147,7 +147,7 @@ fn asking(cluster: &Rc<Cluster>, registers: &[Id], nodes: &[Id]) -> Vec<JoinHand
     busy
 }
 
-/// Those who do what is asked, and look on, until everything is over.
+/// Spawns the nodes, workers and probers, which run until the end of the simulation.
 fn serving(cluster: &Rc<Cluster>, nodes: &[Id], workers: Vec<(Id, KeyPair)>) -> Vec<JoinHandle<()>> {
     let mut steady: Vec<JoinHandle<()>> = nodes
         .iter()
@@ -162,7 +162,7 @@ fn serving(cluster: &Rc<Cluster>, nodes: &[Id], workers: Vec<(Id, KeyPair)>) -> 
     steady
 }
 
-/// Load and faults, then peace, then the verdict.
+/// Runs the load under faults, heals the cluster, and runs the final checks.
 async fn live(cluster: &Rc<Cluster>, devices: Devices) {
     let Devices {
         registers,
@@ -180,7 +180,7 @@ async fn live(cluster: &Rc<Cluster>, devices: Devices) {
     cluster.phase.set(Phase::Drain);
     cluster.relieve(true);
     let keeper = spawn_local(keep_up(cluster.clone()));
-    // A cluster that is left alone answers everybody within their deadlines, and ends what was begun.
+    // A healed cluster must respond to every client in time, and finish all open work.
     ended(cluster, busy).await;
     finish_change(cluster).await;
     if !agents::drained(cluster, SETTLE).await {
@@ -220,7 +220,7 @@ async fn still_watching(cluster: &Cluster, tasks: Vec<JoinHandle<Watcher>>) -> V
     watchers
 }
 
-/// Everything is whole: a machine that is alone is let in, watchers see what there is to see, and heads are read.
+/// Runs the final operations on the healed cluster: one pairing, watcher catch-up, and reads of heads and members.
 async fn last_words(cluster: &Cluster, watchers: Vec<Watcher>) {
     if cluster.load.doors > 0 {
         enrol::alone_at_last(cluster).await;
@@ -234,7 +234,7 @@ async fn last_words(cluster: &Cluster, watchers: Vec<Watcher>) {
     }
 }
 
-/// Starts whoever is dead: a fault that was armed may strike late.
+/// Keeps restarting dead replicas, because a fault armed earlier may still trigger.
 pub(crate) async fn keep_up(cluster: Rc<Cluster>) {
     loop {
         cluster.start_all().await;
@@ -267,7 +267,7 @@ pub(crate) async fn finish_change(cluster: &Cluster) {
     }
 }
 
-/// Whether a replica answers so many writes, and as many reads, all at once.
+/// Whether a replica serves `times` concurrent writes, each followed by a read.
 async fn serves(cluster: &Cluster, at: u64, key: Id, times: usize) -> bool {
     let ask = |_| async move {
         let value = platform::random_u64() >> 1;
@@ -278,7 +278,7 @@ async fn serves(cluster: &Cluster, at: u64, key: Id, times: usize) -> bool {
     answered.into_iter().all(|answered| answered)
 }
 
-/// Waits until all replicas serve and have applied the same; then they serve more, and agree again.
+/// Waits until all replicas serve and have applied the same index, then repeats that with more requests.
 async fn settle(cluster: &Rc<Cluster>, keys: &[Id]) {
     let deadline = platform::now() + SETTLE;
     let mut times = 1;
@@ -292,7 +292,7 @@ async fn settle(cluster: &Rc<Cluster>, keys: &[Id]) {
             indexes.insert(cluster.look(id, |view| view.index()).await);
         }
         if serving && indexes.len() == 1 && !indexes.contains(&None) {
-            // What an earlier leader began is ended by the present one.
+            // The current leader must complete a membership change that an earlier leader started.
             let joint = |(life, leader): &(Life, Replica)| {
                 Cluster::status(*life, leader).is_some_and(|status| status.members.joint)
             };
@@ -317,8 +317,7 @@ async fn settle(cluster: &Rc<Cluster>, keys: &[Id]) {
     }
 }
 
-/// The states of all members at one index: whoever leads goes on with its own work, so that they are looked at again
-/// until nothing came in between.
+/// Returns all members' states at the same index. Retries until the indexes match, because the leader keeps writing.
 pub(crate) async fn final_states(cluster: &Cluster) -> Vec<(u64, MemRead)> {
     let end = platform::now() + SETTLE;
     loop {
@@ -344,7 +343,7 @@ pub(crate) async fn final_states(cluster: &Cluster) -> Vec<(u64, MemRead)> {
     }
 }
 
-/// What must hold at the end: equal states, their invariants, and a history that the journal agrees with.
+/// Runs the final checks: equal states, their invariants, and agreement between the history and the journal.
 async fn check(cluster: &Cluster, times: &Times) {
     let states = final_states(cluster).await;
     let mut problems = oracle::agreement(&states);
@@ -374,7 +373,7 @@ async fn check(cluster: &Cluster, times: &Times) {
     }
 }
 
-/// Counts what only the journal shows of the paths that were taken.
+/// Counts the coverage paths that are visible only in the journal.
 fn note_paths(cluster: &Cluster, rows: &[Row]) {
     let reach = |name: &str| cluster.world.reach(name);
     for row in rows {

@@ -1,7 +1,6 @@
-//! Runs: an operator has them granted and approved, starts them, and sometimes takes them back; at the end each must
-//! have come to its one end.
+//! An operator that gets runs granted and approved, starts them, and sometimes cancels them.
 //!
-//! Never here: who does the work, see `workers`.
+//! Each run must have exactly one final state at the end. The workers that execute the runs are in `workers`.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use crate::fleet;
 use crate::history::Deed;
 use crate::tape::kind;
 
-/// An operator who has work done under leases, until faults end.
+/// Starts and sometimes cancels runs until the faults end.
 pub(crate) async fn operator(cluster: Rc<Cluster>) {
     while cluster.phase.get() == Phase::Faults {
         platform::sleep(Duration::from_millis(chance::between(50, 500))).await;
@@ -36,7 +35,7 @@ pub(crate) async fn operator(cluster: Rc<Cluster>) {
     }
 }
 
-/// A run that may be started.
+/// Requests a grant for a new run and decides its approval. Returns the run's id unless that fails.
 async fn granted(cluster: &Cluster) -> Option<Id> {
     let (run, approval) = (fleet::fresh(), fleet::fresh());
     let create = fleet::grant(run, approval);
@@ -45,7 +44,7 @@ async fn granted(cluster: &Cluster) -> Option<Id> {
         return None;
     };
     if created.state() == GrantState::Pending {
-        // Two who decide at once: it is decided once.
+        // Race two decisions; only one may take effect.
         let decide = async |allow| {
             let decide = fleet::decide(approval, allow);
             noted(cluster, cluster.any_member(), decide, Deed::Plain("decide")).await
@@ -77,12 +76,12 @@ async fn cancel(cluster: &Cluster, run: Id) {
     let envelope = fleet::cancel_run(run);
     let value = json!({"run": run.to_string()});
     let call = cluster.invoke("cancel-run", value, Some(at), Some(envelope.request_id));
-    // Whether there was anything to take back is not told apart.
+    // The history does not record whether the run was still cancellable.
     let answer = cluster.ask(at, envelope).await;
     cluster.complete(&call, kind(&answer.outcome), Answer::default());
 }
 
-/// Waits until no run is open; false when that takes too long. Virtual time.
+/// Waits until no run is open. Returns false after `limit` of virtual time.
 pub(crate) async fn ended(cluster: &Cluster, limit: Duration) -> bool {
     let end = platform::now() + limit;
     while platform::now() < end {
@@ -98,7 +97,7 @@ pub(crate) async fn ended(cluster: &Cluster, limit: Duration) -> bool {
     false
 }
 
-/// What became of each run, as the history says it at its end.
+/// Appends each run's final state to the history.
 pub(crate) fn close(cluster: &Cluster, state: &dyn palyra_state::Read) {
     let started: Vec<Id> = {
         let tape = cluster.tape.borrow();

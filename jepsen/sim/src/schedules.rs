@@ -1,7 +1,7 @@
-//! The workload `schedule`: a thousand schedules through changes of leader, jumps of clocks and a stop of all replicas.
+//! The `schedule` workload: 1,000 schedules run through leader changes, clock jumps and a stop of all replicas.
 //!
-//! It strikes its own faults in place of the seed's plan, because its checks need to know the majority's clock: at
-//! most one clock differs from it. The node of the jobs is away, so they end by their deadlines and slots overlap.
+//! It injects its own faults instead of the seed's plan, because its checks must know the majority's clock: at most one
+//! clock differs from it. The jobs' node is offline, so jobs end at their deadlines and occurrences overlap.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,19 +23,19 @@ use crate::{chance, fleet, history, nemesis, oracle, run};
 
 const SCHEDULES: u64 = 1_000;
 const LEADER_CHANGES: u64 = 50;
-/// Longer than two of the longest interval, so that each schedule misses a slot.
+/// Duration of the full stop. It exceeds twice the longest interval, so each schedule misses an occurrence.
 const STOP_MS: u64 = 130_000;
-/// The jump of all clocks together, which is taken back later.
+/// The size of a simultaneous jump of all clocks, which is later reverted.
 const JUMP_MS: i64 = 20_000;
-/// The time that a healed cluster gets for the slots that are due.
+/// Time allowed for a healed cluster to handle the due occurrences.
 const CALM_MS: u64 = 15_000;
 
 /// The clock of the majority.
 #[derive(Default)]
 struct Clock {
-    /// Its distance from the true time.
+    /// The clock's offset from true time, in milliseconds.
     shift: Cell<i64>,
-    /// The latest time that it has shown.
+    /// The highest time that the clock has shown.
     latest: Cell<u64>,
     /// `latest` when a replica was first seen to have applied a log index.
     seen: RefCell<BTreeMap<u64, u64>>,
@@ -76,7 +76,7 @@ async fn sleep(ms: u64) {
     platform::sleep(Duration::from_millis(ms)).await;
 }
 
-/// Everything after the cluster's birth.
+/// Runs the workload and its checks on a bootstrapped cluster.
 pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
     for id in cluster.members() {
         let _ = cluster.insist(fleet::announce_level(id)).await;
@@ -152,7 +152,7 @@ async fn create(cluster: &Cluster, number: u64, device_id: Id, wall_ms: u64) -> 
     )
 }
 
-/// Returns the span in which no replica ran.
+/// Injects the workload's faults. Returns the time range in which no replica ran.
 async fn strike(cluster: &Rc<Cluster>, clock: &Clock, accounts: &BTreeMap<String, Account>) -> Range<u64> {
     let (world, mut stop, mut shift) = (cluster.world, 0..0, 0);
     let set_clocks = |ms| cluster.members().into_iter().for_each(|id| world.skew(id, ms));
@@ -173,7 +173,7 @@ async fn strike(cluster: &Rc<Cluster>, clock: &Clock, accounts: &BTreeMap<String
         } else if round == jump_at + 3 {
             shift = 0;
         } else if round == jump_at + 6 {
-            // Replicas go on from their last measurement for some seconds after the clocks were set back.
+            // Replicas extrapolate from their last measurement for a few seconds after the clocks are set back.
             clock.read(cluster);
             clock.shift.set(0);
         }
@@ -190,7 +190,7 @@ async fn strike(cluster: &Rc<Cluster>, clock: &Clock, accounts: &BTreeMap<String
             cluster.problem("healed, but no other replica leads".into());
             break;
         }
-        // No measurement lasts long enough to meet this wrong clock and the next.
+        // Wait, so that no single clock measurement sees both this wrong clock and the next.
         set_clocks(shift);
         sleep(1_100).await;
         repeat_firing(cluster, accounts).await;
@@ -229,7 +229,7 @@ async fn depose(cluster: &Rc<Cluster>) -> Option<u64> {
     new
 }
 
-/// Proposes a schedule's last firing again, as a leader does whose view is old.
+/// Proposes a schedule's last firing again, as a leader with a stale view would.
 async fn repeat_firing(cluster: &Cluster, accounts: &BTreeMap<String, Account>) {
     let (at, name) = (cluster.any_member(), format!("s{}", chance::below(SCHEDULES)));
     let Account { first, every, .. } = accounts[&name];
@@ -260,7 +260,7 @@ async fn repeat_firing(cluster: &Cluster, accounts: &BTreeMap<String, Account>) 
     }
 }
 
-/// Enters the journal's rows and the waiting slots into the accounts, and compares firings with jobs.
+/// Adds the journalled and waiting occurrences to `accounts`, and checks the firings against the submitted jobs.
 fn enter(cluster: &Cluster, state: &MemRead, clock: &Clock, accounts: &mut BTreeMap<String, Account>) {
     let (mut jobs, mut fired) = (Vec::new(), Vec::new());
     let mut add = |name: &str, path: &str, entry: Entry| {

@@ -1,7 +1,7 @@
-//! The configuration of a run: every seed draws its own, and says it in its trace.
+//! A run's configuration ([`Setup`]). Each seed draws its own and prints it in the trace.
 //!
-//! Swarm testing: a run in which everything happens a little finds less than many runs in each of which something
-//! happens a lot. Never here: what happens when, see `faults`.
+//! This is swarm testing: many runs that each stress something find more bugs than runs with a little of everything.
+//! The timing of faults is in `faults`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,48 +14,48 @@ use crate::chance::Stream;
 use crate::faults::{Kind, Plan};
 use crate::load::Workload;
 
-/// How the network is.
+/// The baseline network behaviour.
 #[derive(Clone, Debug)]
 pub(crate) struct Net {
-    /// Longest usual time of a message, in virtual milliseconds.
+    /// Maximum normal latency of a message, in virtual milliseconds.
     pub(crate) latency_ms: u64,
-    /// Of a hundred messages, so many take forty times as long: they overtake nothing in their stream, but others do.
+    /// Percentage of messages with up to 40 times the latency. Messages on other streams overtake them.
     pub(crate) late_percent: u64,
-    /// Of a hundred messages, so many are lost.
+    /// Percentage of messages that are lost.
     pub(crate) loss_percent: u64,
-    /// Of a hundred calls, so many arrive twice.
+    /// Percentage of calls that are duplicated.
     pub(crate) repeat_percent: u64,
 }
 
 /// The configuration of a run.
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
-    /// Replicas at the cluster's birth.
+    /// Number of replicas at bootstrap.
     pub(crate) replicas: u64,
     pub(crate) timing: Timing,
     pub(crate) compaction: Compaction,
     pub(crate) net: Net,
-    /// Longest usual time of a sync, in virtual milliseconds.
+    /// Maximum normal duration of a sync, in virtual milliseconds.
     pub(crate) sync_ms: u64,
-    /// Named places in the code that wait or die now and then: the seed for which they are drawn.
+    /// The seed that selects the failpoints that randomly delay or crash. `None` disables them.
     pub(crate) points: Option<u64>,
-    /// How many parts in a thousand a replica's clocks and timers are too fast; negative: too slow.
+    /// Each replica's clock and timer drift, in parts per thousand. Positive is fast.
     pub(crate) drift: BTreeMap<u64, i64>,
     pub(crate) plan: Plan,
 }
 
-/// Ids that replicas can have in one run.
+/// The highest replica id in a run.
 pub(crate) const IDS: u64 = 15;
 
 impl Setup {
-    /// Draws it.
+    /// Draws the configuration for a case.
     pub(crate) fn draw(case: &Case) -> Setup {
         let plan = Plan::draw(case);
         let mut draw = Stream::new(case.seed, "setup");
         let replicas = *draw.pick(&[1, 3, 3, 3, 3, 3, 3, 3, 5, 5]).unwrap_or(&3);
         let election_min = draw.between(250, 600);
         let timing = Timing {
-            // As production has it: a few of them may be lost.
+            // As in production, a few heartbeats can be lost before an election starts.
             heartbeat: Duration::from_millis(election_min / draw.between(3, 4)),
             election_min: Duration::from_millis(election_min),
             election_max: Duration::from_millis(election_min + draw.between(150, 500)),
@@ -65,7 +65,7 @@ impl Setup {
             snapshot_every: draw.between(10, 200),
             keep: draw.between(0, 50),
             purge_batch: draw.between(1, 16),
-            // The state of a run has some ten or hundred thousand.
+            // A run's state is tens to hundreds of kilobytes, so a snapshot usually has several chunks.
             chunk_bytes: usize::try_from(draw.between(2_000, 60_000)).unwrap_or(0),
         };
         let mut net = Net {
@@ -82,7 +82,7 @@ impl Setup {
         }
         let sync_ms = draw.between(1, 8);
         let points = plan.uses(Kind::Points).then_some(case.seed);
-        // Far beyond any real crystal: what holds only while clocks agree must not be a matter of safety.
+        // Far more drift than real hardware has, because safety must not depend on clocks agreeing.
         let most = *draw.pick(&[1, 10, 50]).unwrap_or(&1);
         let mut drift = BTreeMap::new();
         for id in 1..=IDS {
@@ -104,7 +104,7 @@ impl Setup {
         .suited_to(case.workload)
     }
 
-    /// Schedules need a successor for each leader, clocks that the checks know, and room for a state of megabytes.
+    /// Adapts the setup for schedules, which need at least three replicas, no drift, and room for megabytes of state.
     fn suited_to(mut self, workload: Workload) -> Setup {
         if workload == Workload::Schedule {
             self.replicas = self.replicas.max(3);

@@ -1,8 +1,7 @@
-//! From a run that fails to a smaller one that fails in the same way: without each kind of fault that it does not need,
-//! and over the shortest time.
+//! Shrinks a failing run: removes the fault kinds that the failure does not need, then shortens the run.
 //!
-//! Each trial is a run in a process of its own. Leaving something out changes everything that comes after it, so a
-//! smaller run may fail for another reason: only the same words count.
+//! Each attempt runs in its own process. Removing a fault changes everything after it, so a smaller run may fail for
+//! another reason. Only failures with the same message count.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -14,7 +13,7 @@ use crate::faults::{Kind, Plan};
 use crate::fork::{self, Ended};
 use crate::simulate;
 
-/// Shrinks a case and prints the line that replays what is left.
+/// Shrinks a case and prints the command that replays the smallest failing run.
 pub(crate) fn run(case: &Case, jobs: usize) -> ExitCode {
     let Some(whole) = try_all(std::slice::from_ref(case), jobs, |_| true).pop() else {
         println!("seed {} passes: there is nothing to shrink", case.seed);
@@ -41,14 +40,14 @@ pub(crate) fn run(case: &Case, jobs: usize) -> ExitCode {
         best = smaller;
     }
     if try_all(std::slice::from_ref(&best), jobs, same).is_empty() {
-        // None of the faults that it uses left out, and the seed's own time: that is the run itself.
+        // The shrunk case does not fail in the same way, so fall back to the original.
         best = case.clone();
     }
     println!("smallest: {}", best.replay());
     ExitCode::from(1)
 }
 
-/// The same without one of its kinds, for each of them.
+/// Returns one variant of the case for each fault kind, with that kind removed.
 fn without_one(case: &Case) -> Vec<Case> {
     let kinds = case.only.clone().unwrap_or_default();
     let leave = |kind: &Kind| {
@@ -62,7 +61,7 @@ fn without_one(case: &Case) -> Vec<Case> {
     kinds.iter().map(leave).collect()
 }
 
-/// The same over shorter times, the shortest first: up to just after each strike.
+/// Returns shorter variants of the case, shortest first, ending just after each fault and at each half second.
 fn horizons(case: &Case) -> Vec<Case> {
     let plan = Plan::draw(case);
     let mut ends: BTreeSet<u64> = plan.strikes.iter().map(|strike| strike.at_ms + 1).collect();
@@ -75,7 +74,7 @@ fn horizons(case: &Case) -> Vec<Case> {
     ends.into_iter().map(over).collect()
 }
 
-/// Those of the cases that fail as wanted, in their order, up to the first.
+/// Runs cases until one fails with a message that `wanted` accepts. Returns those failures in the cases' order.
 fn try_all(cases: &[Case], jobs: usize, wanted: impl Fn(&str) -> bool) -> Vec<(Case, String)> {
     let mut found: Vec<(u64, String)> = Vec::new();
     let run = |at: u64| simulate(&cases[usize::try_from(at).unwrap_or(0)], false);
@@ -89,7 +88,7 @@ fn try_all(cases: &[Case], jobs: usize, wanted: impl Fn(&str) -> bool) -> Vec<(C
         if let Some(what) = what.filter(|what| wanted(what)) {
             found.push((at, what));
         }
-        // Those that run already may be earlier ones.
+        // Start no more cases. Those still running finish, and may come earlier in the list.
         if found.is_empty() {
             ControlFlow::Continue(())
         } else {
@@ -107,7 +106,7 @@ fn brief(line: &str) -> String {
     what.trim_start_matches("FAIL ").to_owned()
 }
 
-/// The first words of a problem without ids and numbers: what makes two failures the same.
+/// Returns the first words of a failure without ids and numbers, to compare failures.
 fn essence(what: &str) -> Vec<&str> {
     let plain = |word: &&str| {
         word.bytes()
@@ -121,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_the_same_whatever_their_numbers() {
+    fn failures_that_differ_only_in_numbers_match() {
         let one = brief("FAIL r2 has another state at index 51 than r1 had (3 problems) seed=4 ok=1");
         assert_eq!(one, "r2 has another state at index 51 than r1 had");
         assert_eq!(
@@ -132,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn trials_are_smaller() {
+    fn shrink_candidates_are_smaller() {
         let case = Case {
             seed: 9,
             only: Some([Kind::Kill, Kind::Power].into()),

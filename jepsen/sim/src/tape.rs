@@ -1,9 +1,8 @@
-//! The history of a run in the form of `palyra_jepsen_check`, on the clock of the simulation: what the shared checkers
-//! judge. Each module that plays a part of a workload writes its operations here, in the words of the workload's module
-//! there.
+//! Records a run's history in the format of `palyra_jepsen_check`, with virtual time, for the shared checkers.
 //!
-//! Never here: `history`, which has each command in the one order in which the simulation runs. Invariants: an
-//! operation goes in before it is sent and ends after its answer was heard; each has a process of its own.
+//! Each workload records the operations that its checker's module defines. The simulator's own, separate history is in
+//! `history`. An operation is recorded before it is sent and completed after its response arrives, and each operation
+//! has its own process.
 
 use palyra_jepsen_check::Kind;
 use palyra_jepsen_check::history::{Answer as Told, Pending};
@@ -14,7 +13,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Answer, Cluster};
 use crate::history::{Asked, Deed, Outcome};
 
-/// How an operation ended, in the words of the shared history.
+/// Converts an outcome to the shared history's event kind.
 pub(crate) fn kind(outcome: &Outcome) -> Kind {
     match outcome {
         Outcome::Ok(_) | Outcome::Told | Outcome::Quiet(_) => Kind::Ok,
@@ -23,7 +22,7 @@ pub(crate) fn kind(outcome: &Outcome) -> Kind {
     }
 }
 
-/// An answer that says no more than this.
+/// Builds a response that has only this value.
 pub(crate) fn told(value: Value) -> Told {
     Told {
         value,
@@ -31,12 +30,12 @@ pub(crate) fn told(value: Value) -> Told {
     }
 }
 
-/// A cursor.
+/// Formats a journal cursor as JSON.
 pub(crate) fn place(cursor: Cursor) -> Value {
     json!([cursor.index, cursor.ordinal])
 }
 
-/// A row of the journal.
+/// Formats a journal row as JSON.
 pub(crate) fn row(row: &Row) -> Value {
     json!({
         "index": row.index,
@@ -53,7 +52,7 @@ pub(crate) fn row(row: &Row) -> Value {
 }
 
 impl Cluster {
-    /// A call, under a process of its own.
+    /// Records an invocation under a new process.
     pub(crate) fn invoke(&self, f: &str, value: Value, at: Option<u64>, request: Option<Id>) -> Pending {
         let (node, request) = (at.map(|at| format!("r{at}")), request.map(|id| id.to_string()));
         self.world.note(format_args!("{f} {value} {node:?}"));
@@ -63,7 +62,7 @@ impl Cluster {
         tape.invoke(now, process, f, value, node, request)
     }
 
-    /// It has ended.
+    /// Records a completion and adds it to the trace.
     pub(crate) fn complete(&self, pending: &Pending, kind: Kind, answer: Told) {
         self.world.note(format_args!(
             "{:?} {kind:?} {} {:?}",
@@ -72,19 +71,19 @@ impl Cluster {
         self.complete_unsaid(pending, kind, answer);
     }
 
-    /// It has ended, with so much to say that the trace has had it in another form or not at all.
+    /// Records a completion without tracing it, for responses that are too large or already traced.
     pub(crate) fn complete_unsaid(&self, pending: &Pending, kind: Kind, answer: Told) {
         let now = self.world.elapsed_ns();
         self.tape.borrow_mut().complete(now, pending, kind, answer);
     }
 
-    /// Something that took no time.
+    /// Records an instantaneous, successful operation.
     pub(crate) fn happened(&self, f: &str, value: Value) {
         let call = self.invoke(f, value.clone(), None, None);
         self.complete_unsaid(&call, Kind::Ok, told(value));
     }
 
-    /// A command as clients send it, in both histories: `value` is what is asked, and `more` adds what its answer says.
+    /// Sends a command and records it in both histories. `value` is the request, and `more` adds response fields.
     pub(crate) async fn send(
         &self,
         at: u64,
@@ -104,7 +103,7 @@ impl Cluster {
         answer
     }
 
-    /// What became of a command.
+    /// Records a command's completion in the shared history.
     pub(crate) fn sent(
         &self,
         call: &Pending,
@@ -132,8 +131,8 @@ impl Cluster {
         self.complete(call, kind, answer);
     }
 
-    /// The journal as the replicas have it at the end. Where states are equal byte for byte one of them is read from
-    /// its first row, and the others from its last.
+    /// Records each replica's final journal. If the states are identical, only the first replica's rows are recorded,
+    /// and the others are read from its last cursor.
     pub(crate) fn close_journal(&self, states: &[(u64, MemRead)], are_equal: bool) {
         let mut last = None;
         for (id, state) in states {

@@ -1,9 +1,9 @@
-//! The workload `task`: tasks run through the real driver and model relay, against the simulated [`provider`] and one
+//! The `task` workload: tasks run through the real driver and model relay, against the simulated [`provider`] and one
 //! node, under the seed's faults.
 //!
 //! - `task.whole-answer`: a task succeeds only with the provider's complete answer, after both of its jobs.
 //! - `task.job-once`: a tool call starts at most one job, and every job is on a tape.
-//! - `task.ends`: once the faults are over, every task ends before its deadline.
+//! - `task.ends`: once the faults are over, every task finishes before its deadline.
 //! - `model.within-budget`: the charged tokens do not exceed the budget.
 //! - `model.all-charged`: every request and token that the provider bills is charged, and no reservation remains.
 
@@ -35,7 +35,7 @@ const NAME: &str = "sim";
 /// The time that a healed cluster gets: enough for a task's turns with backoff, and for a lost reservation to expire.
 const SETTLE: Duration = Duration::from_secs(300);
 
-/// Everything after the cluster's bootstrap.
+/// Runs the workload and its checks on a bootstrapped cluster.
 pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
     // Four in ten seeds run out of tokens.
     let limit = if chance::percent(40) {

@@ -1,10 +1,8 @@
-//! Watchers of the journal, in the words of `palyra_jepsen_check::watch`: at one replica while that is there, or
-//! moving; some with a filter, some slow, some new, and all of them leave a good stream now and then, to go on
-//! after the last cursor that they were given, or before it on purpose.
+//! Journal watchers for `palyra_jepsen_check::watch`: stationary or roaming, some filtered, slow or starting at *now*.
 //!
-//! Half of them read the replica's own feed, which every follower inside the product lives on, the others the feed of
-//! the control plane, as operators do. At the end, when everything is whole, each reads on until it has seen all.
-//! Never here: judging.
+//! Each occasionally closes a healthy stream, and resumes from its last cursor or deliberately from an earlier one.
+//! Half read the replica's internal feed, as the product's own components do, and half read the control plane's feed,
+//! as operators do. After healing, each watcher reads until it has caught up.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,15 +23,15 @@ use crate::fleet;
 use crate::tape::{place, told};
 use crate::world::Life;
 
-/// How long a watcher waits for a row before it looks whether it goes elsewhere.
+/// How long a watcher waits for a row before it considers moving to another replica.
 const PATIENCE: Duration = Duration::from_millis(200);
-/// How often a stream that works is left.
+/// The chance, in percent per read, that a watcher closes a healthy stream.
 const LEAVES_PERCENT: u64 = 3;
-/// Streams that are opened at the end by one watcher, at most: everything is whole.
+/// Maximum number of streams that a watcher opens for its final catch-up.
 const LAST_TRIES: usize = 40;
 const HEARTBEAT_MS: u64 = 1_000;
 
-/// Where a watcher begins.
+/// Where a watcher's next stream starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum After {
     First,
@@ -41,24 +39,24 @@ enum After {
     Cursor(Cursor),
 }
 
-/// A watcher, over all of its streams.
+/// A watcher's state, which persists across its streams.
 pub(crate) struct Watcher {
     cluster: Rc<Cluster>,
     name: String,
     roams: bool,
     slow: bool,
-    /// It reads the replica's own feed, which has no filter.
+    /// Whether the watcher reads the replica's internal feed, which has no filter.
     inside: bool,
     action: &'static str,
     subject: String,
     at: u64,
     after: After,
-    /// Where it was some time ago, to go back to.
+    /// An earlier cursor to go back to.
     earlier: Option<Cursor>,
     opened: u64,
 }
 
-/// Where rows come from.
+/// The feed that a stream reads.
 enum Source {
     Inside(Box<Feed>),
     Control(Box<Events>),
@@ -68,25 +66,25 @@ enum Source {
 struct Stream {
     number: u64,
     life: Life,
-    /// Gone while its next message is awaited.
+    /// `None` while a read is in progress.
     source: Option<Source>,
     pending: Option<Pending>,
 }
 
-/// What a stream said.
+/// The result of reading from a stream.
 enum Said {
     Rows(Vec<Row>, Cursor),
     CaughtUp(Cursor),
     Heartbeat(Cursor),
     Gap(Cursor, u64),
-    /// Nothing yet.
+    /// No item arrived before the timeout.
     Nothing,
-    /// It is over.
+    /// The stream has closed.
     End,
 }
 
 impl Watcher {
-    /// The `number`th watcher; `keys` are registers, of which some watchers want to know one.
+    /// Creates watcher number `number`. Some watchers filter for the first register in `keys`.
     pub(crate) fn new(cluster: &Rc<Cluster>, number: usize, roams: bool, keys: &[Id]) -> Watcher {
         let inside = number.is_multiple_of(2);
         let (mut action, mut subject) = ("", String::new());
@@ -130,7 +128,7 @@ impl Watcher {
                     platform::sleep(Duration::from_millis(chance::between(100, 1_200))).await;
                 }
                 if chance::percent(LEAVES_PERCENT) {
-                    // Some go back, and must be told the same again.
+                    // Sometimes go back; the same rows must be delivered again.
                     if let Some(earlier) = self.earlier.filter(|_| chance::percent(40)) {
                         self.after = After::Cursor(earlier);
                     }
@@ -142,7 +140,7 @@ impl Watcher {
         self
     }
 
-    /// Everything is whole: reads on until there is no more.
+    /// Reads from the healed cluster until the watcher has caught up.
     pub(crate) async fn see_all(mut self) {
         for _ in 0..LAST_TRIES {
             self.at = self.cluster.any_member();
@@ -153,7 +151,7 @@ impl Watcher {
             loop {
                 match self.next(&mut stream, Duration::from_millis(1)).await {
                     Said::CaughtUp(_) => return self.close(stream),
-                    // The replica's own feed says no more when it has said all.
+                    // The internal feed has no caught-up message; it just goes quiet.
                     Said::Nothing if self.inside => return self.close(stream),
                     Said::End => break,
                     _ => {}
@@ -230,7 +228,7 @@ impl Watcher {
         Some((life, Source::Control(Box::new(events))))
     }
 
-    /// What comes next, within so long. What is awaited is one operation of the history, however often it is asked for.
+    /// Waits up to `patience` for the next item. Repeated waits for one item are a single operation in the history.
     async fn next(&mut self, stream: &mut Stream, patience: Duration) -> Said {
         let Some(source) = stream.source.take() else {
             return Said::End;
@@ -240,7 +238,7 @@ impl Watcher {
             .pending
             .take()
             .unwrap_or_else(|| self.cluster.invoke("next", asked.clone(), Some(self.at), None));
-        // In a task of the replica: its end is the stream's.
+        // Read in a task of the replica, so that the stream closes if the replica dies.
         let task = platform::scope_sync(stream.life.tag(), || platform::spawn(heard(source, patience)));
         let said = match task.await {
             Ok((source, said)) => {
@@ -264,7 +262,7 @@ impl Watcher {
         said
     }
 
-    /// Leaves a stream.
+    /// Closes a stream, and records its pending read as failed.
     fn close(&self, stream: Stream) {
         if let Some(pending) = stream.pending {
             let value = json!({"watcher": self.name, "stream": stream.number});
@@ -272,7 +270,7 @@ impl Watcher {
         }
     }
 
-    /// Remembers where it is.
+    /// Advances the watcher's cursor past `item`.
     fn went(&mut self, item: &Said) {
         let cursor = match item {
             Said::Rows(_, cursor) | Said::CaughtUp(cursor) | Said::Heartbeat(cursor) => *cursor,
@@ -292,7 +290,7 @@ impl Watcher {
         self.after = After::Cursor(cursor);
     }
 
-    /// A message as the history has it.
+    /// Formats a stream item as a history value.
     fn item(&self, stream: u64, item: &Said) -> Value {
         let mut value = json!({"watcher": self.name, "stream": stream});
         match item {
@@ -315,7 +313,7 @@ impl Watcher {
     }
 }
 
-/// What the checker compares: the hash stands for the rest.
+/// Formats the row fields that the checker compares. The hash covers the rest.
 fn short(row: &Row) -> Value {
     json!({
         "index": row.index,

@@ -1,11 +1,9 @@
-//! Workers that attest and hold leases over real sessions, by clocks of their own, and write to a resource that looks
-//! at fences.
+//! Simulated workers that attest, hold leases over real sessions with their own clocks, and write to a fenced resource.
 //!
-//! A worker holds a lease from its first confirmed renewal until its own, conservative end: the moment at which it
-//! sent the newest confirmed renewal, plus what was left of the lease, less what its clock may be wrong by. Now and
-//! then its process stands still, and what it had begun writes on afterwards without a look at the clock: that is
-//! what fences are for. It says all that it does in the history, in the words of `palyra_jepsen_check::lease`, which
-//! judges it. Never here: who starts runs, see `runs`.
+//! A worker holds a lease from its first confirmed renewal until its conservative expiry: the send time of the newest
+//! confirmed renewal, plus the remaining TTL, minus the possible clock error. Sometimes the worker pauses and then
+//! writes without checking the clock, which fencing tokens must catch. It records its operations for
+//! `palyra_jepsen_check::lease`. `runs` starts the runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -31,55 +29,55 @@ use crate::fleet;
 use crate::held::{Lease, Stage, answer, clean, refused, succeeded};
 use crate::line::{Broken, Line};
 
-/// How wrong a worker's clock may run, in millionths, and what it takes off each lease for it: twice as much.
+/// A worker's maximum clock drift, in parts per million. The worker shortens each lease by twice this.
 const RHO_PPM: u64 = 10_000;
 const MILLION: u64 = 1_000_000;
 const MS: u64 = 1_000_000;
-/// How often a worker looks at what it has.
+/// How often a worker checks its leases.
 const TICK: Duration = Duration::from_millis(40);
-/// A word that was not answered for so long is said again.
+/// A message without a response is resent after this long.
 const AGAIN: u64 = 900 * MS;
-/// Slots of a worker.
+/// Number of slots per worker.
 pub(crate) const SLOTS: u32 = 2;
 
-/// A word that waits for its answer.
+/// A lease message that awaits its response.
 struct Said {
     lease: Id,
     stage: Stage,
     pending: Pending,
 }
 
-/// A renewal that waits for its answer.
+/// A renewal that awaits its response.
 struct Wish {
     sent: u64,
     pending: BTreeMap<Id, Pending>,
 }
 
-/// A worker, over all of its sessions.
+/// A worker's state, which persists across its sessions.
 struct Worker {
     cluster: Rc<Cluster>,
     device: Id,
     key: KeyPair,
-    /// How fast its clock runs, in millionths.
+    /// The rate of the worker's clock, in parts per million of true time.
     rate: u64,
     line: Option<Line>,
     reported: bool,
     admitted: bool,
     leases: BTreeMap<Id, Lease>,
-    /// Leases of which it has said, in whatever life, that nothing is left: its word may arrive late.
+    /// Leases reported as cleaned up, even before a restart. The report may still be in flight.
     said_clean: BTreeSet<Id>,
-    /// Leases of an earlier life, with their fences, and when it will say that nothing is left of them.
+    /// Leases from before a restart, each with its fencing token and the time at which to report its cleanup.
     unclean: BTreeMap<Id, (u64, u64)>,
     said: BTreeMap<Id, Said>,
     wishes: BTreeMap<u64, Wish>,
     sequence: u64,
     beats: u64,
     beats_at: Instant,
-    /// The report of this session.
+    /// This session's `report` operation, while it awaits a response.
     report: Option<Pending>,
 }
 
-/// A worker's life, until the run is over.
+/// Runs a worker until the simulation ends.
 pub(crate) async fn worker(cluster: Rc<Cluster>, device: Id, key: KeyPair) {
     let mut worker = Worker {
         cluster,
@@ -133,12 +131,12 @@ impl Worker {
         self.says(fleet::fresh(), Statement::Report { held });
     }
 
-    /// The line is gone: what was not answered is unknown, and said again in the next session.
+    /// Handles a lost connection: unanswered messages get unknown outcomes and are resent in the next session.
     fn leave(&mut self) {
         self.line = None;
         self.reported = false;
         self.admitted = false;
-        // They are named again to the next session.
+        // The cluster lists the unclean leases again in the next session.
         self.unclean.clear();
         if let Some(report) = self.report.take() {
             self.cluster.complete(&report, Kind::Info, Answer::default());
@@ -156,7 +154,7 @@ impl Worker {
         }
     }
 
-    /// Nobody knows.
+    /// Completes an operation with an unknown outcome.
     fn unknown(&self, pending: &Pending) {
         self.cluster.complete(pending, Kind::Info, Answer::default());
     }
@@ -216,7 +214,7 @@ impl Worker {
             1 => self.leave(),
             2 => self.die(),
             _ => {
-                // The process stands still, in the middle of its work.
+                // Pause the process in the middle of its work.
                 self.cluster.world.reach("worker-paused");
                 platform::sleep(Duration::from_millis(pause)).await;
                 let begun: Vec<Id> = self.leases.keys().copied().collect();
@@ -299,7 +297,7 @@ impl Worker {
         self.leases.insert(offer.lease_id, lease);
     }
 
-    /// Its own time: what is left of a renewal that was sent at `sent`, by a clock that may be wrong.
+    /// Returns the conservative expiry for a renewal sent at `sent`, as measured by the worker's drifting clock.
     fn own_end(&self, sent: u64, remaining_ms: u64) -> u64 {
         let own = remaining_ms.saturating_mul(MS) / MILLION * (MILLION - 2 * RHO_PPM);
         sent.saturating_add(own / self.rate * MILLION)
@@ -379,7 +377,7 @@ impl Worker {
         }
     }
 
-    /// The cluster says that a lease is over.
+    /// Handles the cluster's notice that a lease has ended.
     fn told_over(&mut self, id: Id, fence: u64, reason: &str) {
         if self.leases.contains_key(&id) {
             return self.ends(id, fence);
@@ -387,13 +385,13 @@ impl Worker {
         if reason == "unclean" && self.said_clean.contains(&id) {
             self.says_clean(id, fence);
         } else if reason == "unclean" {
-            // Before it has said that nothing is left nothing may be given to it, and it takes its time to look.
+            // Delay the cleanup report. The cluster must assign this worker nothing until then.
             let say_at = self.now() + chance::between(0, 3_000) * MS;
             self.unclean.entry(id).or_insert((fence, say_at));
         }
     }
 
-    /// It is over, whatever its worker wants: all of it dies, and then it is cleaned up.
+    /// Stops the lease's work unconditionally and starts its cleanup.
     fn ends(&mut self, id: Id, fence: u64) {
         self.stop(id);
         if let Some(lease) = self.leases.get_mut(&id)
@@ -416,7 +414,7 @@ impl Worker {
         self.cluster.complete(&stop, Kind::Ok, Answer::default());
     }
 
-    /// One write of a lease's work, whatever the clock says.
+    /// Writes to the fenced resource under a lease, without checking the lease's expiry.
     fn write(&mut self, id: Id) {
         let Some(lease) = self
             .leases
@@ -437,7 +435,7 @@ impl Worker {
         self.cluster.complete(&write, kind, Answer::default());
     }
 
-    /// Works, and stops what is over by its own clock.
+    /// Advances each running lease: does work, finishes it, or stops it if it has expired by the worker's clock.
     fn look(&mut self) {
         let now = self.now();
         let ids: Vec<Id> = self.leases.keys().copied().collect();
@@ -467,7 +465,7 @@ impl Worker {
         }
     }
 
-    /// A worker that was stopped with a result in its hand: it says it when it wakes up, whatever became of the lease.
+    /// Simulates a worker that pauses with a finished result and reports it late, whatever happened to the lease.
     fn wakes_late(&mut self, id: Id, now: u64) {
         self.stop(id);
         if let Some(lease) = self.leases.get_mut(&id) {
@@ -476,7 +474,7 @@ impl Worker {
         }
     }
 
-    /// Says what is to be said.
+    /// Sends the renewals and other lease messages that are due.
     fn speak(&mut self) {
         if !self.reported || self.line.is_none() {
             return;
@@ -504,7 +502,7 @@ impl Worker {
         }
     }
 
-    /// Says that nothing is left of an earlier life.
+    /// Sends the due cleanup reports for leases from before a restart.
     fn clean_up(&mut self, now: u64) {
         let due = |(_, (_, at)): &(&Id, &(u64, u64))| *at <= now;
         let due: Vec<Id> = self.unclean.iter().filter(due).map(|(id, _)| *id).collect();
@@ -526,7 +524,7 @@ impl Worker {
         self.says(fleet::fresh(), Statement::Cleaned(named, clean()));
     }
 
-    /// It dies with all that it runs, and comes back knowing nothing.
+    /// Crashes the worker: its runs stop, and it restarts without its leases.
     fn die(&mut self) {
         self.cluster.world.reach("worker-died");
         self.leave();
@@ -556,7 +554,7 @@ impl Worker {
         self.send(FromWorker::Renew { sequence, leases });
     }
 
-    /// The word of a lease's stage, for the first time or again.
+    /// Sends or resends the message for the lease's current stage.
     fn say_stage(&mut self, id: Id) {
         let Some(lease) = self.leases.get(&id) else { return };
         let (stage, request) = (lease.stage, lease.request);
@@ -581,7 +579,7 @@ impl Worker {
             }
         };
         if let Some(before) = self.said.remove(&request) {
-            // Not answered: the same is said again.
+            // The previous attempt got no response, so its outcome is unknown.
             self.unknown(&before.pending);
         }
         let at = self.line.as_ref().map(|line| line.at);

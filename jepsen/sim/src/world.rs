@@ -1,7 +1,7 @@
-//! The simulated world behind `palyra-platform`: which task belongs to which replica, what its clocks show,
-//! and where an `io_point` delays or crashes it.
+//! The [`World`] implements the hooks of `palyra-platform`: it tracks which task belongs to which replica, simulates
+//! each replica's clocks, and delays or crashes replicas at failpoints (`io_point`).
 //!
-//! Invariant: everything here is decided by the seed, in the order in which the one thread asks.
+//! Invariant: every decision depends only on the seed and on the order of calls from the single thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use palyra_platform::{Hooks, Instant, IoVerdict};
+use palyra_platform::{Hooks, Instant, IoOutcome};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
@@ -23,61 +23,61 @@ use crate::setup::{IDS, Setup};
 /// Unix time at which every simulation begins, in milliseconds: 2026-01-01.
 pub(crate) const EPOCH_MS: u64 = 1_767_225_600_000;
 
-/// One process of a replica, from its start to its end: the tag of all its tasks. A replica that starts again
-/// is another life, so that nothing that an earlier one left behind can speak for it, or end it.
+/// Identifies one process of a replica, and tags all of its tasks. A restart gets a new `Life`, so leftovers of the
+/// previous process cannot act for the new process or kill it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Life(u64);
 
-/// Lives are numbered in steps of this; what is below it is the replica's id.
+/// A `Life` is its sequence number times this step, plus the replica's id.
 const LIFE_STEP: u64 = 16;
 
 impl Life {
-    /// The `number`th life of all, of this replica.
+    /// Builds the id of a replica's process. `number` counts process starts across all replicas.
     pub(crate) fn of(replica: u64, number: u64) -> Life {
         Life(number * LIFE_STEP + replica)
     }
 
-    /// The replica whose life it is.
+    /// Returns the id of the replica that this process runs.
     pub(crate) fn replica(self) -> u64 {
         self.0 % LIFE_STEP
     }
 
-    /// As the tag of tasks.
+    /// Returns the tag for this process's tasks.
     pub(crate) fn tag(self) -> u64 {
         self.0
     }
 }
 
-/// A replica that died by itself, and why.
+/// A replica's crash and its reason.
 #[derive(Clone, Debug)]
 pub(crate) struct Death {
-    /// The life that ended.
+    /// The process that crashed.
     pub(crate) life: Life,
     pub(crate) reason: String,
-    /// An injected crash; any other death is a finding.
+    /// Whether the crash was injected. Any other crash is a violation.
     pub(crate) injected: bool,
 }
 
-/// When a replica is to crash.
+/// A countdown to an injected crash.
 #[derive(Clone, Copy, Debug)]
 struct Fuse {
-    /// At the how manieth io point from now.
+    /// Number of failpoints left until the crash.
     left: u64,
-    /// Only points of this name count; any when there is none.
+    /// If set, only failpoints with this name count.
     at: Option<&'static str>,
 }
 
 #[derive(Default)]
 struct Inner {
-    /// The living, with their tasks.
+    /// The running processes and their tasks.
     tasks: BTreeMap<Life, Vec<AbortHandle>>,
     lives: u64,
     skew_ms: BTreeMap<u64, i64>,
     fuses: BTreeMap<u64, Fuse>,
-    /// Who first writes that the members change dies soon after.
+    /// Whether to crash the next replica that writes a membership change.
     change_kills: bool,
     stall_ms: BTreeMap<u64, u64>,
-    /// Lives that an injected crash is about to end.
+    /// Processes that an injected crash is about to kill.
     crashing: BTreeSet<Life>,
     deaths: Vec<Death>,
     panics: Vec<String>,
@@ -87,11 +87,11 @@ struct Inner {
     /// Virtual milliseconds that a sync may take at most.
     sync_ms: u64,
     points: Points,
-    /// Strikes so far.
+    /// Number of planned faults injected so far.
     strikes: u64,
 }
 
-/// Named places that do something of their own now and then. Each is on in a quarter of the seeds.
+/// Failpoints that randomly yield, delay or crash. Each is enabled in a quarter of the seeds.
 #[derive(Default)]
 struct Points {
     seed: Option<u64>,
@@ -99,7 +99,7 @@ struct Points {
     crashes: u64,
 }
 
-/// What a passage of a named place comes to.
+/// What happens when a task passes a failpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Passage {
     Straight,
@@ -108,9 +108,9 @@ enum Passage {
     Dies,
 }
 
-/// Of a hundred passages of a place that is on, so many do something.
+/// The chance, in percent, that an enabled failpoint triggers.
 const POINT_PERCENT: u64 = 5;
-/// Most deaths that they cause in a run: busy places are passed thousands of times.
+/// Maximum random failpoint crashes per run. Hot failpoints are passed thousands of times.
 const POINT_DEATHS: u64 = 4;
 
 impl Points {
@@ -137,7 +137,7 @@ impl Points {
 }
 
 impl Inner {
-    /// What happens to this life at this place.
+    /// Decides what happens to this process at the failpoint `name`.
     fn pass(&mut self, life: Life, name: &'static str) -> Passage {
         if !self.tasks.contains_key(&life) {
             return Passage::Straight;
@@ -165,7 +165,7 @@ impl Inner {
             self.reached.note("point-struck");
             return passage;
         }
-        // Only what waits for the disk takes time: an apply that slept would reorder nothing and slow everything.
+        // Only disk writes and syncs take time. Delaying apply would slow the run without reordering anything.
         if !name.starts_with("log.s") && !name.starts_with("log.w") {
             return Passage::Straight;
         }
@@ -183,8 +183,8 @@ impl Inner {
     }
 }
 
-/// Whether a failure is that of a disk that the run itself broke: the twin of the engine names its injected
-/// errors, and no other disk is there to be full.
+/// Whether a failure comes from an injected disk fault. The in-memory engine marks injected errors, and only a
+/// simulated disk can be full.
 pub(crate) fn by_broken_disk(reason: &str) -> bool {
     reason.contains("injected") || reason.contains("no space is left")
 }
@@ -193,7 +193,7 @@ fn ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What is lost when a time is scaled there and back.
+/// The rounding error of scaling a duration and scaling it back.
 const ROUNDING: Duration = Duration::from_nanos(1);
 
 fn scaled(time: Duration, by: u64, of: u64) -> Duration {
@@ -201,7 +201,7 @@ fn scaled(time: Duration, by: u64, of: u64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// What a clock that is `parts` in a thousand too fast shows of a time. Most are right.
+/// Converts a true duration to that of a clock running `parts` per thousand fast.
 fn local_of(time: Duration, parts: i64) -> Duration {
     if parts == 0 {
         return time;
@@ -209,8 +209,7 @@ fn local_of(time: Duration, parts: i64) -> Duration {
     scaled(time, 1_000_u64.saturating_add_signed(parts), 1_000)
 }
 
-/// The time after which such a clock shows `local`. Never too early: who wakes up before its moment goes to sleep
-/// again, at once and for ever.
+/// Converts a drifting clock's duration to true time. Rounds up, because a task woken early would spin forever.
 fn true_of(local: Duration, parts: i64) -> Duration {
     if parts == 0 {
         return local;
@@ -218,7 +217,7 @@ fn true_of(local: Duration, parts: i64) -> Duration {
     scaled(local, 1_000, 1_000_u64.saturating_add_signed(parts)) + ROUNDING
 }
 
-/// Mixes bytes into a digest, eight at a time. Enough to tell two runs apart, no more.
+/// Mixes bytes into a digest, eight at a time. Not cryptographic: it only has to distinguish two runs.
 fn mixed(digest: u64, bytes: &[u8]) -> u64 {
     let one = |digest: u64, word: u64| {
         (digest ^ word)
@@ -238,10 +237,10 @@ fn mixed(digest: u64, bytes: &[u8]) -> u64 {
     )
 }
 
-/// The one world of this process.
+/// The simulated environment. Each process has exactly one.
 pub(crate) struct World {
     inner: Mutex<Inner>,
-    /// How many parts in a thousand the clocks and timers of each replica are too fast, by its id.
+    /// Each replica's clock and timer drift in parts per thousand, indexed by replica id.
     drift: Vec<i64>,
     start: tokio::time::Instant,
     died: Notify,
@@ -250,7 +249,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// A world that begins now, on a paused runtime.
+    /// Creates a world that starts now. The Tokio runtime must be paused.
     pub(crate) fn new(trace: bool, broken: Option<Break>, setup: &Setup) -> Self {
         let mut inner = Inner {
             trace,
@@ -273,18 +272,18 @@ impl World {
         }
     }
 
-    /// Who watches what replicas write.
+    /// Returns the Raft safety checker, which observes disk writes.
     pub(crate) fn raft(&self) -> MutexGuard<'_, Raft> {
         self.raft.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is broken on purpose.
+    /// Returns the active deliberate defect, if any.
     pub(crate) fn broken(&self) -> Option<Break> {
         self.broken
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        // One thread; a poisoned lock only means that a replica's task ended inside of it.
+        // There is one thread, so a poisoned lock only means that a replica's task panicked while holding it.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -298,8 +297,7 @@ impl World {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Notes what happened. Its time goes into the digest that two runs of one seed must share; its words are made only
-    /// for a trace, on standard output.
+    /// Records an event. Its time feeds the determinism digest; its text is formatted and printed only when tracing.
     pub(crate) fn note(&self, event: fmt::Arguments<'_>) {
         let at = self.elapsed_ms();
         let mut inner = self.inner();
@@ -309,45 +307,45 @@ impl World {
         }
     }
 
-    /// Takes bytes into the digest that are too many for the trace: messages and what is written to disks.
+    /// Feeds bytes that are not traced, such as messages and disk writes, into the digest.
     pub(crate) fn absorb<'a>(&self, parts: impl IntoIterator<Item = &'a [u8]>) {
         let mut inner = self.inner();
         inner.digest = parts.into_iter().fold(inner.digest, mixed);
     }
 
-    /// Counts that this was reached; see [`crate::reach`].
+    /// Increments a coverage counter; see [`crate::reach`].
     pub(crate) fn reach(&self, name: &str) {
         self.inner().reached.note(name);
     }
 
-    /// What was reached so far.
+    /// Returns the coverage counters.
     pub(crate) fn reached(&self) -> Reached {
         self.inner().reached.clone()
     }
 
-    /// Digest of all notes so far.
+    /// Returns the digest of the run so far, which two runs of one seed must share.
     pub(crate) fn digest(&self) -> u64 {
         self.inner().digest
     }
 
-    /// From now on named places do something of their own; which, is drawn from this seed.
+    /// Enables random failpoints, selected by `seed`. `None` disables them.
     pub(crate) fn arm_points(&self, seed: Option<u64>) {
         self.inner().points.seed = seed;
     }
 
-    /// A fault of the plan strikes.
+    /// Counts an injected fault of this kind.
     pub(crate) fn struck(&self, kind: Kind) {
         let mut inner = self.inner();
         inner.strikes += 1;
         inner.reached.note(&format!("struck-{}", kind.name()));
     }
 
-    /// Strikes of the plan so far.
+    /// Returns the number of planned faults injected so far.
     pub(crate) fn strikes(&self) -> u64 {
         self.inner().strikes
     }
 
-    /// By how many parts in a thousand the clocks of replicas are wrong, at most.
+    /// Returns the largest clock drift of any replica, in parts per thousand.
     pub(crate) fn worst_drift(&self) -> u64 {
         let worst = self.drift.iter().map(|parts| parts.unsigned_abs()).max();
         worst.unwrap_or(0)
@@ -374,7 +372,7 @@ impl World {
         jumped || self.worst_drift() > 0
     }
 
-    /// Lets a replica crash at its `left`th io point from now, of those named `at` if that is given.
+    /// Makes a replica crash at its `left`th failpoint from now, counting only those named `at` if given.
     pub(crate) fn crash_at_io_point(&self, replica: u64, left: u64, at: Option<&'static str>) {
         self.note(format_args!(
             "r{replica} will crash at io point {left} {}",
@@ -383,12 +381,12 @@ impl World {
         self.inner().fuses.insert(replica, Fuse { left, at });
     }
 
-    /// Lets the next replica that writes a change of the members die before it can write its end, mostly.
+    /// Makes the next replica that starts a membership change crash, usually before it completes the change.
     pub(crate) fn kill_in_change(&self) {
         self.inner().change_kills = true;
     }
 
-    /// A replica has written that the members change.
+    /// Called when a replica writes a joint configuration. Arms the crash that `kill_in_change` requested.
     pub(crate) fn change_begun(&self, replica: u64) {
         if std::mem::take(&mut self.inner().change_kills) {
             self.reach("change-cut-short");
@@ -396,13 +394,13 @@ impl World {
         }
     }
 
-    /// Lets the next sync of a replica take this many milliseconds.
+    /// Makes a replica's next sync take `ms` milliseconds.
     pub(crate) fn stall_disk(&self, replica: u64, ms: u64) {
         self.note(format_args!("disk of r{replica} stalls for {ms} ms"));
         self.inner().stall_ms.insert(replica, ms);
     }
 
-    /// No more crashes and stalls.
+    /// Cancels all pending crashes and stalls, and disables random failpoints.
     pub(crate) fn steady(&self) {
         let mut inner = self.inner();
         inner.fuses.clear();
@@ -411,7 +409,7 @@ impl World {
         inner.points.seed = None;
     }
 
-    /// A new life of a replica that is dead.
+    /// Registers a new process for a replica that is not running.
     pub(crate) fn begin(&self, replica: u64) -> Life {
         let mut inner = self.inner();
         inner.lives += 1;
@@ -420,12 +418,12 @@ impl World {
         life
     }
 
-    /// Whether this life has not ended yet.
+    /// Whether this process is still running.
     pub(crate) fn lives(&self, life: Life) -> bool {
         self.inner().tasks.contains_key(&life)
     }
 
-    /// Ends every task of a life at its await point, as SIGKILL would.
+    /// Aborts every task of a process at its await point, as SIGKILL would.
     pub(crate) fn kill(&self, life: Life) {
         let tasks = {
             let mut inner = self.inner();
@@ -437,7 +435,7 @@ impl World {
         }
     }
 
-    /// Waits until a replica has died by itself since the last call.
+    /// Waits until a replica has crashed since the last call.
     pub(crate) async fn died(&self) {
         self.died.notified().await;
     }
@@ -447,7 +445,7 @@ impl World {
         std::mem::take(&mut self.inner().deaths)
     }
 
-    /// A panic anywhere is a finding.
+    /// Records a panic. Any panic is a violation.
     pub(crate) fn panicked(&self, what: String) {
         self.inner().panics.push(what);
     }
@@ -464,8 +462,8 @@ impl Hooks for World {
         let mut inner = self.inner();
         let Some(tasks) = inner.tasks.get_mut(&life) else {
             drop(inner);
-            // Spawned by what the end of a task runs, or for a caller who has not noticed: the dead do
-            // nothing.
+            // A dead process must do nothing. This spawn came from a dropped task, or from a caller unaware of the
+            // death.
             return task.abort();
         };
         if tasks.len() % 256 == 255 {
@@ -482,7 +480,7 @@ impl Hooks for World {
     }
 
     fn boot_ms(&self, tag: Option<u64>) -> u64 {
-        // Each machine counts from its own boot: whoever compares the clocks of two finds them hours apart.
+        // Each machine counts from its own boot, so comparing two machines' boot clocks is off by hours.
         let machine = tag.map_or(0, |t| Life(t).replica());
         (1 + machine * 7) * 3_600_000 + ms(self.drifted(machine, self.start.elapsed()))
     }
@@ -501,7 +499,7 @@ impl Hooks for World {
         chance::fill(buf);
     }
 
-    fn io_point(&self, tag: Option<u64>, name: &'static str) -> Option<BoxFuture<'static, IoVerdict>> {
+    fn io_point(&self, tag: Option<u64>, name: &'static str) -> Option<BoxFuture<'static, IoOutcome>> {
         let life = Life(tag?);
         let mut inner = self.inner();
         if name == "snapshot.flipped" {
@@ -517,9 +515,9 @@ impl Hooks for World {
                 Passage::Straight => {}
                 Passage::Yields => tokio::task::yield_now().await,
                 Passage::Waits(delay) => tokio::time::sleep(Duration::from_millis(delay)).await,
-                Passage::Dies => return IoVerdict::Crash,
+                Passage::Dies => return IoOutcome::Crash,
             }
-            IoVerdict::Continue
+            IoOutcome::Continue
         }))
     }
 
@@ -552,7 +550,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_sleeps_by_a_clock_that_is_wrong_never_wakes_before_its_moment() {
+    fn sleep_on_drifting_clock_never_wakes_early() {
         let mut draw = Stream::new(1, "clocks");
         for _ in 0..100_000 {
             let local = Duration::from_nanos(draw.below(100_000_000_000));

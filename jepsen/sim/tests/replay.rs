@@ -1,10 +1,10 @@
-//! The simulation put to the test itself: a seed is the same run in every process, what is broken on purpose is found,
-//! and a run in which nothing strikes is refused.
+//! Tests of the simulator itself: seeds are deterministic across processes, deliberate defects are detected, and a run
+//! without faults does not pass.
 #![allow(clippy::unwrap_used)]
 
 use std::process::Command;
 
-/// Exit code and standard output.
+/// Runs `jepsen-sim` and returns its exit code and standard output.
 fn sim(arguments: &str) -> (i32, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_jepsen-sim"))
         .args(arguments.split_whitespace())
@@ -17,7 +17,7 @@ fn sim(arguments: &str) -> (i32, String) {
 }
 
 #[test]
-fn a_seed_is_the_same_run_in_another_process() {
+fn same_seed_gives_same_trace_in_another_process() {
     let one = sim("--seed 7 --trace");
     let other = sim("--seed 7 --trace");
     assert_eq!(one.0, 0, "{}", one.1);
@@ -43,14 +43,14 @@ fn a_seed_is_the_same_run_in_another_process() {
 }
 
 #[test]
-fn seeds_that_ran_in_forks_are_replayed_by_new_processes() {
+fn forked_seed_is_replayed_in_fresh_process() {
     let (code, text) = sim("--seeds 49..50");
     assert_eq!(code, 0, "{text}");
     assert!(text.contains(" replayed=1/1 "), "{text}");
 }
 
 #[test]
-fn what_is_broken_on_purpose_is_found() {
+fn deliberate_defects_are_detected() {
     for name in [
         "ack-before-sync",
         "lose-vote",
@@ -69,7 +69,7 @@ fn what_is_broken_on_purpose_is_found() {
 }
 
 #[test]
-fn each_workload_runs_by_its_name_and_is_replayed_with_it() {
+fn each_workload_passes_and_replays() {
     for name in [
         "registry",
         "pairing",
@@ -88,7 +88,7 @@ fn each_workload_runs_by_its_name_and_is_replayed_with_it() {
 }
 
 #[test]
-fn a_resource_that_looks_at_no_fence_is_found() {
+fn resource_ignoring_fencing_tokens_is_detected() {
     let (code, text) = sim("--workload lease --seeds 1..200 --first --break ignore-fence");
     assert_eq!(code, 1, "{text}");
     assert!(text.contains("lease.fenced-resource"), "{text}");
@@ -97,7 +97,7 @@ fn a_resource_that_looks_at_no_fence_is_found() {
 
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
-fn a_run_in_which_nothing_strikes_is_refused() {
+fn range_without_faults_fails_coverage_check() {
     let (code, text) = sim("--seeds 1..100 --break no-faults");
     assert_eq!(code, 2, "{text}");
     assert!(
@@ -107,7 +107,7 @@ fn a_run_in_which_nothing_strikes_is_refused() {
 }
 
 #[test]
-fn a_failing_seed_shrinks_to_a_line_that_fails_in_the_same_way() {
+fn failing_seed_shrinks_to_command_that_still_fails() {
     let (_, text) = sim("--seeds 1..60 --first --break ack-before-sync");
     let seed = text
         .split("first: seed ")
@@ -127,7 +127,7 @@ fn a_failing_seed_shrinks_to_a_line_that_fails_in_the_same_way() {
 }
 
 #[test]
-fn the_verdict_is_told_in_three_forms() {
+fn verdict_is_available_as_text_json_and_junit() {
     let (code, text) = sim("--seeds 1..2 -o json");
     assert_eq!(code, 0, "{text}");
     let verdict: serde_json::Value = serde_json::from_str(&text).unwrap();
@@ -152,7 +152,7 @@ fn the_verdict_is_told_in_three_forms() {
 }
 
 #[test]
-fn what_makes_no_sense_is_a_usage_error() {
+fn invalid_arguments_exit_with_usage_error() {
     for wrong in [
         "--seeds 9..3",
         "",

@@ -1,16 +1,15 @@
-//! A preload shim that shows a process another wall clock: `LD_PRELOAD=libjepsen_skew.so JEPSEN_SKEW=PAGE palyrad ...`.
+//! A preload library that skews a process's wall clock: `LD_PRELOAD=libjepsen_skew.so JEPSEN_SKEW=PAGE palyrad ...`.
 //!
-//! It takes the place of the C library's functions that read `CLOCK_REALTIME` or wait for a moment of it, and of no
-//! others: `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` stay true, because shifting them under a running process breaks
-//! every absolute deadline that it has already handed to the kernel. Offset and drift come from a page of memory that
-//! it shares with the harness ([`page`]), so a jump takes effect with the next call. Without a page, or with one that
-//! is not ours or damaged, the machine's own time is shown.
+//! It replaces only the C library functions that read `CLOCK_REALTIME` or wait for a deadline on it. `CLOCK_MONOTONIC`
+//! and `CLOCK_BOOTTIME` are unchanged, because shifting them would break the absolute deadlines that the process has
+//! already given the kernel. Offset and drift come from a memory page shared with the harness ([`page`]), so a jump
+//! takes effect on the next call. If the page is missing or invalid, the process sees the real time.
 //!
-//! A wait until a moment of the wall clock is handed to the kernel as the true moment at which the shown clock will be
-//! there; a jump during such a wait does not move it, which a real step of the clock would. Waits that name a duration
-//! (all of Rust's, and `tokio`'s) are not touched. Never linked into a product or into the harness.
+//! A wall-clock deadline is converted to real time before it reaches the kernel. Unlike a real clock step, a jump
+//! during the wait does not move the deadline. Relative waits (all of Rust's and Tokio's) are unaffected. The library
+//! is never linked into the product or the harness.
 #![allow(unsafe_code, unreachable_pub)]
-// The symbols are not exported from the crate's own tests, or they would replace the clock that runs these.
+// The crate's unit tests do not export the symbols, which would replace the test runner's own clock.
 #![cfg_attr(test, allow(dead_code))]
 
 pub mod page;
@@ -25,7 +24,7 @@ use libc::{c_int, clockid_t, time_t, timespec, timeval};
 
 use page::{MAGIC, PAGE_LEN, Setting};
 
-/// The words of [`page`], as they lie in memory.
+/// The memory layout described in [`page`].
 #[repr(C)]
 struct Page {
     magic: AtomicU64,
@@ -41,7 +40,7 @@ struct Page {
 static PAGE: AtomicPtr<Page> = AtomicPtr::new(null_mut());
 
 const SECOND: i64 = 1_000_000_000;
-/// How often a setting that does not fit its sum is read again: the writer needs nanoseconds for 32 bytes.
+/// How often to reread a setting whose checksum is wrong. The writer needs only nanoseconds for its 32 bytes.
 const TRIES: u32 = 10_000;
 
 /// Runs when the library is loaded, before the program's own code.
@@ -50,18 +49,18 @@ static LOADED: extern "C" fn() = map_page;
 
 extern "C" fn map_page() {
     let name = c"JEPSEN_SKEW";
-    // SAFETY: the name ends with a zero; nobody else runs yet who could change the environment.
+    // SAFETY: the name is NUL-terminated, and no other thread exists yet to change the environment.
     let path = unsafe { libc::getenv(name.as_ptr()) };
     if path.is_null() {
         return;
     }
-    // SAFETY: `path` is a string of the environment.
+    // SAFETY: `path` is a NUL-terminated string from the environment.
     let file = unsafe { libc::open(path, libc::O_RDWR | libc::O_CLOEXEC) };
     if file < 0 {
         return;
     }
     let page = map(file);
-    // SAFETY: the descriptor is ours; a mapping outlives it.
+    // SAFETY: this function owns the descriptor, and the mapping stays valid after it is closed.
     unsafe { libc::close(file) };
     let Some(page) = page else {
         return;
@@ -71,9 +70,9 @@ extern "C" fn map_page() {
 }
 
 fn map(file: c_int) -> Option<&'static Page> {
-    // SAFETY: `stat` is plain data, for which zeros are a value, and is ours to be written.
+    // SAFETY: `stat` is plain data, for which all zeros is a valid value.
     let mut stat: libc::stat = unsafe { std::mem::zeroed() };
-    // SAFETY: see above.
+    // SAFETY: `stat` is a writable local variable.
     if unsafe { libc::fstat(file, &raw mut stat) } != 0 || stat.st_size < PAGE_LEN as libc::off_t {
         return None;
     }
@@ -83,14 +82,14 @@ fn map(file: c_int) -> Option<&'static Page> {
     if memory == libc::MAP_FAILED {
         return None;
     }
-    // SAFETY: page-aligned, at least as long as `Page`, never unmapped, and all its words are atomics.
+    // SAFETY: the mapping is page-aligned, large enough for `Page` and never unmapped, and all fields are atomics.
     let page = unsafe { &*memory.cast::<Page>() };
     (page.magic.load(Ordering::Relaxed) == MAGIC).then_some(page)
 }
 
-/// The page and its setting, if there is a fault to show.
+/// Returns the page and its setting, or `None` if the clock is not skewed.
 fn fault() -> Option<(&'static Page, Setting)> {
-    // SAFETY: what is stored there is a mapping that is never undone.
+    // SAFETY: the pointer is null or points to a mapping that is never unmapped.
     let page = unsafe { PAGE.load(Ordering::Acquire).as_ref() }?;
     for _ in 0..TRIES {
         let setting = Setting {
@@ -106,7 +105,7 @@ fn fault() -> Option<(&'static Page, Setting)> {
     None
 }
 
-/// Replaces a true moment by the one that is shown.
+/// Converts a real time to the skewed time, in place.
 fn skew(time: &mut timespec) {
     if let Some((page, setting)) = fault() {
         let shown = setting.shown(nanoseconds(time));
@@ -127,10 +126,10 @@ fn moment(nanoseconds: i64) -> timespec {
     }
 }
 
-/// The wall clock as it is shown.
+/// Reads the skewed wall clock.
 fn wall(clock: clockid_t) -> timespec {
     let mut time = moment(0);
-    // SAFETY: `time` is ours to be written. The wall clock can always be read.
+    // SAFETY: `time` is a writable local variable. Reading the wall clock cannot fail.
     unsafe { real::clock_gettime(clock, &raw mut time) };
     skew(&mut time);
     time
@@ -142,19 +141,19 @@ fn wall(clock: clockid_t) -> timespec {
 /// As the original: `time` must be valid for a write.
 #[cfg_attr(not(test), unsafe(no_mangle))]
 pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
-    // SAFETY: passed on as promised by the caller.
+    // SAFETY: the caller guarantees that `time` is valid for a write.
     let result = unsafe { real::clock_gettime(clock, time) };
     if result == 0 && (clock == libc::CLOCK_REALTIME || clock == libc::CLOCK_REALTIME_COARSE) {
-        // SAFETY: the original has just written there, and said so.
+        // SAFETY: the original call succeeded, so it has just written to `time`.
         skew(unsafe { &mut *time });
     }
     result
 }
 
-/// Stands in for the C library's `gettimeofday(2)`. The time zone has been empty for decades.
+/// Replaces the C library's `gettimeofday(2)`. The obsolete time zone is set to zero.
 ///
 /// # Safety
-/// As the original: `time` must be null or valid for a write, `zone` too.
+/// As for the original: `time` and `zone` must each be null or valid for a write.
 #[cfg_attr(not(test), unsafe(no_mangle))]
 pub unsafe extern "C" fn gettimeofday(time: *mut timeval, zone: *mut c_void) -> c_int {
     if !zone.is_null() {
@@ -163,7 +162,7 @@ pub unsafe extern "C" fn gettimeofday(time: *mut timeval, zone: *mut c_void) -> 
     }
     if !time.is_null() {
         let shown = wall(libc::CLOCK_REALTIME);
-        // SAFETY: the caller promises room for it.
+        // SAFETY: the caller guarantees that a non-null `time` is valid for a write.
         unsafe {
             time.write(timeval {
                 tv_sec: shown.tv_sec,
@@ -182,22 +181,22 @@ pub unsafe extern "C" fn gettimeofday(time: *mut timeval, zone: *mut c_void) -> 
 pub unsafe extern "C" fn time(time: *mut time_t) -> time_t {
     let shown = wall(libc::CLOCK_REALTIME_COARSE).tv_sec;
     if !time.is_null() {
-        // SAFETY: the caller promises room for it.
+        // SAFETY: the caller guarantees that a non-null `time` is valid for a write.
         unsafe { time.write(shown) };
     }
     shown
 }
 
-/// Stands in for C11's `timespec_get`. Its only base that every system has is 1, the wall clock.
+/// Replaces C11's `timespec_get`. Supports only base 1 (`TIME_UTC`), the one base that every system has.
 ///
 /// # Safety
-/// As the original: `time` must be valid for a write.
+/// As for the original: `time` must be valid for a write.
 #[cfg_attr(not(test), unsafe(no_mangle))]
 pub unsafe extern "C" fn timespec_get(time: *mut timespec, base: c_int) -> c_int {
     if base != 1 {
         return 0;
     }
-    // SAFETY: the caller promises room for it.
+    // SAFETY: the caller guarantees that `time` is valid for a write.
     unsafe { time.write(wall(libc::CLOCK_REALTIME)) };
     base
 }
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_page_there_is_no_fault() {
+    fn clock_is_not_skewed_without_page() {
         assert!(fault().is_none());
         let mut now = moment(5);
         skew(&mut now);

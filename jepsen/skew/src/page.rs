@@ -1,21 +1,21 @@
-//! The page through which a harness tells a process how wrong its wall clock is, and hears that it was read.
+//! The shared memory page through which the harness sets a process's clock skew and sees that the clock was read.
 //!
-//! One file, two users: the shim maps it, the harness includes this very source file (linking the shim would replace
-//! the harness's own clock). The layout is eight 64-bit words in the machine's byte order:
+//! The harness includes this source file directly, because linking the preload library (the shim) would replace the
+//! harness's own clock. The layout is eight 64-bit words in native byte order:
 //!
 //! | word | written by | meaning |
 //! |---|---|---|
 //! | 0 | harness | [`MAGIC`] |
 //! | 1, 2, 3 | harness | [`Setting`]: offset, drift, since |
-//! | 4 | harness | [`Setting::sum`] of the three |
-//! | 5 | shim | how often it answered with a clock that is not the machine's |
-//! | 6 | shim | the last moment it showed, nanoseconds since the Unix epoch |
-//! | 7 | shim | processes that have mapped the page |
+//! | 4 | harness | the checksum of words 1 to 3, [`Setting::sum`] |
+//! | 5 | shim | number of reads that returned a skewed time |
+//! | 6 | shim | the last skewed time returned, in nanoseconds since the Unix epoch |
+//! | 7 | shim | number of processes that have mapped the page |
 //!
-//! A setting is believed only together with its sum, so one write of words 1 to 4 needs no lock: a reader that
-//! meets half of it sees that, and looks again. A page that stays broken means: no fault, the machine's own time.
+//! Writing words 1 to 4 needs no lock: a reader detects a torn write by the checksum and reads again. If the checksum
+//! stays wrong, the process sees the real time.
 
-/// Length of the file; a page of memory, for that is what is mapped.
+/// Length of the file in bytes: one memory page.
 pub const PAGE_LEN: usize = 4096;
 /// The first word: `jepsenSK`.
 pub const MAGIC: u64 = u64::from_be_bytes(*b"jepsenSK");
@@ -23,7 +23,7 @@ pub const MAGIC: u64 = u64::from_be_bytes(*b"jepsenSK");
 pub const SETTING_AT: usize = 8;
 /// Where the shim's counters begin, in bytes.
 pub const SEEN_AT: usize = 40;
-/// Names the page's file to the shim.
+/// The environment variable that holds the path of the page's file.
 pub const VARIABLE: &str = "JEPSEN_SKEW";
 
 const BILLION: i128 = 1_000_000_000;
@@ -33,14 +33,14 @@ const BILLION: i128 = 1_000_000_000;
 pub struct Setting {
     /// Nanoseconds ahead of the true time.
     pub offset: i64,
-    /// Nanoseconds that it gains in each true second; negative when it is slow.
+    /// Nanoseconds that the clock gains per real second; negative if it is slow.
     pub drift: i64,
     /// The true time at which the drift began, nanoseconds since the Unix epoch.
     pub since: i64,
 }
 
 impl Setting {
-    /// What the clock shows at a true moment; both in nanoseconds since the Unix epoch.
+    /// Converts a real time to the skewed time. Both are nanoseconds since the Unix epoch.
     #[must_use]
     pub fn shown(&self, real: i64) -> i64 {
         let elapsed = i128::from(real) - i128::from(self.since);
@@ -48,8 +48,8 @@ impl Setting {
         clamp(i128::from(real) + i128::from(self.offset) + gained)
     }
 
-    /// The true moment at which the clock shows `shown`: the inverse of [`Setting::shown`], to a nanosecond. A clock
-    /// that stands still or runs backwards never gets anywhere: then the offset alone counts.
+    /// Converts a skewed time to real time: the inverse of [`Setting::shown`], to a nanosecond. If the clock is stopped
+    /// or runs backwards, only the offset is applied.
     #[must_use]
     pub fn real(&self, shown: i64) -> i64 {
         let rate = BILLION + i128::from(self.drift);
@@ -61,7 +61,7 @@ impl Setting {
         clamp(i128::from(self.since) + elapsed)
     }
 
-    /// Tells a whole setting from half of one.
+    /// Returns the checksum that detects a partly written setting.
     #[must_use]
     pub fn sum(&self) -> u64 {
         let words = [self.offset, self.drift, self.since];
@@ -71,7 +71,7 @@ impl Setting {
         })
     }
 
-    /// Words 1 to 4: what the harness writes at [`SETTING_AT`], in one go.
+    /// Encodes words 1 to 4, which the harness writes at [`SETTING_AT`] in a single write.
     #[must_use]
     pub fn encode(&self) -> [u8; 32] {
         let mut bytes = [0; 32];
@@ -83,7 +83,7 @@ impl Setting {
     }
 }
 
-/// The whole file as a harness makes it: no fault yet.
+/// Returns the initial contents of the file, with no skew.
 #[must_use]
 pub fn blank() -> Vec<u8> {
     let mut page = vec![0; PAGE_LEN];
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shown_moment_leads_back_to_the_true_one() {
+    fn skewed_time_converts_back_to_real_time() {
         let drifts = [-999_999_999, -500_000_000, -1, 0, 1, 250_000_000, 4_000_000_000];
         let offsets = [-3_600_000_000_000, 0, 7, 86_400_000_000_000];
         for (drift, offset) in drifts.into_iter().flat_map(|d| offsets.map(|o| (d, o))) {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_overflows() {
+    fn extreme_settings_do_not_overflow() {
         let wild = Setting {
             offset: i64::MAX,
             drift: i64::MAX,
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_setting_has_another_sum() {
+    fn partly_written_setting_has_different_checksum() {
         let old = Setting::default();
         let new = Setting {
             offset: 3_600_000_000_000,

@@ -1,4 +1,4 @@
-//! The functions whose place the shim takes: the next ones of their name in the order of the loader, usually the C
+//! Looks up the original functions that this library replaces, with `dlsym(RTLD_NEXT)`. They are usually the C
 //! library's, which read the clock without entering the kernel.
 
 use std::ffi::{CStr, c_void};
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 
 use libc::{c_int, clockid_t, timespec};
 
-/// One of them, looked up at its first use.
+/// An original function, looked up on first use.
 pub(crate) struct Next {
     name: &'static CStr,
     found: AtomicPtr<c_void>,
@@ -21,13 +21,13 @@ impl Next {
         }
     }
 
-    /// Its address; null when nobody has it.
+    /// Returns the function's address, or null if no library defines it.
     pub(crate) fn address(&self) -> *mut c_void {
         let known = self.found.load(Ordering::Relaxed);
         if !known.is_null() {
             return known;
         }
-        // SAFETY: the name ends with a zero. Two threads that look at once find the same.
+        // SAFETY: the name is NUL-terminated. Concurrent lookups return the same address.
         let found = unsafe { libc::dlsym(libc::RTLD_NEXT, self.name.as_ptr()) };
         self.found.store(found, Ordering::Relaxed);
         found
@@ -41,7 +41,7 @@ static CLOCK_GETTIME: Next = Next::new(c"clock_gettime");
 pub(crate) unsafe fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
     let address = CLOCK_GETTIME.address();
     if address.is_null() {
-        // SAFETY: the same call, straight to the kernel; 0 or -1 fits.
+        // SAFETY: the system call has the same contract. Its result, 0 or -1, fits a `c_int`.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as c_int;
     }
     // SAFETY: the function of that name has this type.

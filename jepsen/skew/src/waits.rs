@@ -1,7 +1,7 @@
-//! Waits until a moment of the wall clock: the moment that the process means is handed on as the true one.
+//! Replaces the functions that wait for a wall-clock deadline, converting the deadline from skewed to real time.
 //!
-//! C++ programs wait this way (RocksDB does, with `pthread_cond_timedwait`). Without it, a clock that is an hour ahead
-//! would make each of those waits an hour long.
+//! C++ code waits this way, such as RocksDB with `pthread_cond_timedwait`. Without the conversion, a clock that is an
+//! hour ahead would add an hour to each wait.
 
 use std::ffi::c_void;
 
@@ -10,23 +10,23 @@ use libc::{c_int, clockid_t, timespec};
 use crate::real::Next;
 use crate::{fault, moment, nanoseconds};
 
-/// Deadlines below this count from the boot of a machine, not from 1970: a `pthread_cond_t` may be on either clock, and
-/// does not say which. It is the year 2001; no machine is up for 31 years.
+/// Deadlines below this many seconds (the year 2001) are taken as time since boot. A `pthread_cond_t` does not reveal
+/// which clock it uses, and no machine is up for 31 years.
 const EPOCH_FLOOR: i64 = 1_000_000_000;
 
-/// The true moment that stands for `deadline`; `None` when it is to be handed on as it is.
+/// Converts a skewed deadline to real time. Returns `None` if it should be passed on unchanged.
 fn true_deadline(deadline: *const timespec) -> Option<timespec> {
-    // SAFETY: null, or a time that the caller of the C function promised to be readable.
+    // SAFETY: the C caller guarantees that `deadline` is null or readable.
     let deadline = unsafe { deadline.as_ref() }?;
     if deadline.tv_sec < EPOCH_FLOOR || !(0..1_000_000_000).contains(&deadline.tv_nsec) {
         return None;
     }
     let (_, setting) = fault()?;
-    // A moment before 1970 is one that has passed, and the kernel refuses negative times.
+    // Clamp to 1970: an earlier deadline has passed anyway, and the kernel rejects negative times.
     Some(moment(setting.real(nanoseconds(deadline)).max(0)))
 }
 
-/// A function of the C library whose last argument is a deadline, and whose answer is an error number.
+/// Defines a replacement for a C function that takes a deadline as its last argument and returns an error number.
 macro_rules! wait_until {
     ($(#[$doc:meta])* $name:ident, $symbol:literal, ($($argument:ident: $type:ty),*)) => {
         $(#[$doc])*
@@ -72,14 +72,14 @@ wait_until!(
     pthread_rwlock_timedwrlock, c"pthread_rwlock_timedwrlock", (lock: *mut c_void)
 );
 wait_until!(
-    /// Stands in for `sem_timedwait(3)`, which answers -1 and sets `errno`; both pass through.
+    /// Replaces `sem_timedwait(3)`. Its return value of -1 and its `errno` are passed through.
     sem_timedwait, c"sem_timedwait", (semaphore: *mut c_void)
 );
 
-/// Stands in for `clock_nanosleep(2)`: with `TIMER_ABSTIME` on the wall clock, `request` is a moment.
+/// Replaces `clock_nanosleep(2)`. `request` is converted only for `TIMER_ABSTIME` on the wall clock.
 ///
 /// # Safety
-/// As the original.
+/// As for the original.
 #[cfg_attr(not(test), unsafe(no_mangle))]
 pub unsafe extern "C" fn clock_nanosleep(
     clock: clockid_t,

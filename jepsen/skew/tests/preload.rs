@@ -1,5 +1,5 @@
-//! The shim in a real process: this test program runs itself once more with the library preloaded, and asks that copy
-//! what its clocks say, line by line, so that no test depends on how fast anything is.
+//! Tests the library in a real process. The test program runs a copy of itself with the library preloaded, and queries
+//! that copy's clocks line by line, so no test depends on the machine's speed.
 #![allow(clippy::unwrap_used)]
 
 #[allow(dead_code, unreachable_pub)]
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use page::{SEEN_AT, SETTING_AT, Setting, VARIABLE};
 
 const HOUR: i64 = 3_600_000_000_000;
-/// More than any two readings in one test are apart, and far less than any offset that is tested.
+/// The comparison tolerance: longer than any test takes, and far smaller than any tested offset.
 const SLACK: i64 = HOUR / 4;
 
 fn library() -> PathBuf {
@@ -36,7 +36,7 @@ fn real() -> i64 {
     nanoseconds(SystemTime::now())
 }
 
-/// A process with the shim, and its page.
+/// A child process with the library preloaded, and its shared page.
 struct Helper {
     child: Child,
     to: ChildStdin,
@@ -76,7 +76,7 @@ impl Helper {
             .unwrap();
     }
 
-    /// The words that the shim writes: answers, last moment shown, processes.
+    /// Returns the words that the library writes: the read count, the last skewed time and the process count.
     fn seen(&self) -> [i64; 3] {
         let mut bytes = [0; 24];
         self.page.read_exact_at(&mut bytes, SEEN_AT as u64).unwrap();
@@ -106,8 +106,7 @@ impl Drop for Helper {
     }
 }
 
-/// Waits for `duration` in a way of Rust's that ends by time alone, and says for how long it did by the monotonic
-/// clock.
+/// Waits for `duration` with Rust's `Condvar` timeout, and returns the elapsed monotonic nanoseconds.
 fn wait(duration: Duration) -> i64 {
     let started = Instant::now();
     let never = Arc::new((Mutex::new(()), Condvar::new()));
@@ -117,7 +116,7 @@ fn wait(duration: Duration) -> i64 {
     i64::try_from(started.elapsed().as_nanos()).unwrap()
 }
 
-/// Waits in the way of C++ until the wall clock shows a moment that is `nanoseconds` ahead. Answers as [`wait`].
+/// Waits for a wall-clock deadline `nanoseconds` ahead, as C++ does. Returns the elapsed time like [`wait`].
 #[allow(unsafe_code)]
 fn wait_until(nanoseconds: i64) -> i64 {
     let started = Instant::now();
@@ -129,7 +128,7 @@ fn wait_until(nanoseconds: i64) -> i64 {
     let mut mutex = libc::PTHREAD_MUTEX_INITIALIZER;
     let mut condition = libc::PTHREAD_COND_INITIALIZER;
     let (mutex, condition) = (&raw mut mutex, &raw mut condition);
-    // SAFETY: both live in this frame and are nobody else's; the mutex is held where the wait wants it.
+    // SAFETY: the mutex and condition variable are local to this frame, and the mutex is locked before the wait.
     let ended = unsafe {
         assert_eq!(libc::pthread_mutex_lock(mutex), 0);
         loop {
@@ -148,7 +147,7 @@ fn shell(command: &str) -> i64 {
     String::from_utf8(output.stdout).unwrap().trim().parse().unwrap()
 }
 
-/// The other side of [`Helper`]; an empty test when nobody asks for it.
+/// The child's side of [`Helper`]. Does nothing when run as an ordinary test.
 #[test]
 fn helper() {
     if std::env::var_os("JEPSEN_SKEW_HELPER").is_none() {
@@ -173,7 +172,7 @@ fn ahead(shown: i64) -> i64 {
 }
 
 #[test]
-fn a_jump_takes_effect_at_once_in_both_directions() {
+fn forward_and_backward_jumps_take_effect_immediately() {
     let mut helper = Helper::start(&page::blank());
     assert!(ahead(helper.ask("wall")).abs() < SLACK, "no fault yet");
     assert_eq!(helper.seen()[0], 0, "and none counted");
@@ -195,7 +194,7 @@ fn a_jump_takes_effect_at_once_in_both_directions() {
 }
 
 #[test]
-fn every_way_to_ask_for_the_wall_clock_sees_it() {
+fn child_process_inherits_skew() {
     let mut helper = Helper::start(&page::blank());
     helper.set(Setting {
         offset: -9 * HOUR,
@@ -208,9 +207,9 @@ fn every_way_to_ask_for_the_wall_clock_sees_it() {
 }
 
 #[test]
-fn drift_grows_with_the_true_time() {
+fn drift_accumulates_with_real_time() {
     let mut helper = Helper::start(&page::blank());
-    // A thousand true seconds ago it began to gain 9 seconds in each.
+    // The clock has gained 9 seconds per second for the last 1,000 real seconds.
     helper.set(Setting {
         offset: 0,
         drift: 9_000_000_000,
@@ -221,7 +220,7 @@ fn drift_grows_with_the_true_time() {
 }
 
 #[test]
-fn monotonic_clocks_and_waits_are_not_touched() {
+fn monotonic_clock_and_relative_waits_are_unaffected() {
     let mut helper = Helper::start(&page::blank());
     let mut last = helper.ask("monotonic");
     for offset in [HOUR, -HOUR, 1000 * HOUR] {
@@ -239,7 +238,7 @@ fn monotonic_clocks_and_waits_are_not_touched() {
 }
 
 #[test]
-fn waits_for_a_moment_of_the_wall_clock_last_as_long_as_they_should() {
+fn wall_clock_deadline_waits_keep_their_duration() {
     let mut helper = Helper::start(&page::blank());
     for offset in [-HOUR, HOUR] {
         helper.set(Setting {
@@ -253,7 +252,7 @@ fn waits_for_a_moment_of_the_wall_clock_last_as_long_as_they_should() {
 }
 
 #[test]
-fn a_page_that_is_not_ours_or_broken_shows_the_true_time() {
+fn invalid_page_leaves_clock_unskewed() {
     let mut foreign = page::blank();
     foreign[0] ^= 1;
     let mut torn = page::blank();

@@ -1,9 +1,9 @@
-//! The rules at work: frames go in, and come out when they are due. Time is a number that the caller brings, chance
-//! comes from a seed, so what happens is a function of what went in.
+//! The [`Engine`] applies link rules to frames and queues them until they are due. It is deterministic: the caller
+//! supplies the time, and randomness comes from a seed.
 //!
-//! Invariants: a frame leaves in the order of its due time, of equal ones in the order of arrival; a link that neither
-//! reorders nor has its rule changed keeps its order; nothing is held that is not bounded by its link's `queue`; each
-//! frame that went in is counted once as delivered, cut, lost, overflowed or (while it waits) queued, its copies apart.
+//! Invariants: frames leave in order of due time, then of arrival. A link keeps its order unless it reorders or its
+//! rule changes. A link holds at most `queue` frames. Apart from duplicates, each frame is counted once: as delivered,
+//! cut, lost, overflowed or still queued.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -16,35 +16,35 @@ use rand::{Rng, SeedableRng};
 use crate::frame::{self, Mac};
 use crate::rule::{Damage, Rule};
 
-/// A socket of the switch, counted from 0 in the order in which they were attached.
+/// A switch port, numbered from 0 in order of attachment.
 pub type Port = usize;
 
-/// What became of the frames of one directed link.
+/// Frame statistics of one directed link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Frames that were to pass.
+    /// Frames offered to the link.
     pub frames: u64,
-    /// Their bytes.
+    /// Total bytes of those frames.
     pub bytes: u64,
-    /// Frames that came out, copies included.
+    /// Frames delivered, including duplicates.
     pub delivered: u64,
-    /// Stopped because the link was cut, also those under way at that moment.
+    /// Frames dropped because the link was cut, including those in flight at that moment.
     pub cut: u64,
-    /// Dropped by chance.
+    /// Frames dropped at random.
     pub lost: u64,
-    /// Held back for others to overtake them.
+    /// Frames held back so that later frames overtake them.
     pub reordered: u64,
-    /// Copied.
+    /// Frames that were duplicated.
     pub duplicated: u64,
-    /// Damaged.
+    /// Frames that were corrupted.
     pub corrupted: u64,
-    /// Dropped because too many were under way.
+    /// Frames dropped because the link's queue was full.
     pub overflowed: u64,
-    /// Came out later than they went in, because of a delay, jitter, a rate, or to be overtaken.
+    /// Frames delivered late because of delay, jitter, a rate limit or reordering.
     pub slowed: u64,
     /// Nanoseconds that delivered frames were held, in total.
     pub held_ns: u64,
-    /// Nanoseconds by which the worst delivery was later than it was due: the machine's fault, not the rule's.
+    /// The longest time by which a delivery missed its due time, in nanoseconds. Caused by machine load, not the rule.
     pub late_ns_max: u64,
 }
 
@@ -55,7 +55,7 @@ impl Counters {
         Duration::from_nanos(self.held_ns.checked_div(self.delivered).unwrap_or(0))
     }
 
-    /// What happened since an earlier reading; the worst lateness is that of all time.
+    /// Returns the change since an earlier reading. `late_ns_max` remains the all-time maximum.
     #[must_use]
     pub fn since(&self, earlier: &Counters) -> Counters {
         Counters {
@@ -106,15 +106,15 @@ impl Add for Counters {
 struct Link {
     rule: Rule,
     counters: Counters,
-    /// Frames under way.
+    /// Number of frames in flight.
     queued: usize,
-    /// When the sender has put the last bit on a link with a rate.
+    /// On a rate-limited link, when the last queued frame finishes sending.
     busy_until: u64,
-    /// When the last frame that keeps the order arrives.
+    /// The due time of the last in-order frame.
     last_due: u64,
 }
 
-/// A frame under way. Ordered by when it is due, then by when it came.
+/// A frame in flight, ordered by due time and then by arrival.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Held {
     due: u64,
@@ -125,16 +125,16 @@ struct Held {
     frame: Vec<u8>,
 }
 
-/// A frame that has to be put out now.
+/// A frame that is due for delivery.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// Through which port.
+    /// The destination port.
     pub to: Port,
-    /// What.
+    /// The frame's bytes.
     pub frame: Vec<u8>,
 }
 
-/// The switch as data.
+/// The switch's state and logic, without I/O.
 pub struct Engine {
     ports: usize,
     /// Row `from`, column `to`; grown with the ports.
@@ -159,7 +159,7 @@ impl Engine {
         }
     }
 
-    /// One port more; its links let everything through.
+    /// Adds a port. Its links initially pass every frame.
     pub fn attach(&mut self) -> Port {
         let port = self.ports;
         self.ports += 1;
@@ -176,17 +176,17 @@ impl Engine {
         self.ports
     }
 
-    /// Sets the rule of a directed link. Frames under way keep the time that they were given, but a cut stops them.
+    /// Sets the rule of a directed link. Frames in flight keep their due time, but a cut drops them.
     ///
     /// # Errors
-    /// The rule makes no sense, or there is no such port.
+    /// The rule is invalid, or a port does not exist.
     pub fn set(&mut self, from: Port, to: Port, rule: Rule) -> Result<(), String> {
         rule.check()?;
         let ports = self.ports;
         let link = self.links.get_mut(from).and_then(|row| row.get_mut(to));
         let link =
             link.ok_or_else(|| format!("no link from port {from} to {to}: there are {ports} ports"))?;
-        // A backlog of a slower time must not go on after it.
+        // Clear the backlog when the rate limit is removed.
         if rule.rate.is_none() {
             link.busy_until = 0;
         }
@@ -194,28 +194,28 @@ impl Engine {
         Ok(())
     }
 
-    /// The rule of a directed link; the default for ports that are not there.
+    /// Returns the rule of a directed link, or the default rule if a port does not exist.
     #[must_use]
     pub fn rule(&self, from: Port, to: Port) -> Rule {
         let link = self.links.get(from).and_then(|row| row.get(to));
         link.map(|link| link.rule).unwrap_or_default()
     }
 
-    /// What became of the frames of a directed link so far.
+    /// Returns the frame statistics of a directed link.
     #[must_use]
     pub fn counters(&self, from: Port, to: Port) -> Counters {
         let link = self.links.get(from).and_then(|row| row.get(to));
         link.map(|link| link.counters).unwrap_or_default()
     }
 
-    /// Of all links together.
+    /// Returns the frame statistics summed over all links.
     #[must_use]
     pub fn total(&self) -> Counters {
         let links = self.links.iter().flatten();
         links.fold(Counters::default(), |sum, link| sum + link.counters)
     }
 
-    /// A frame came in at a port, at `now` nanoseconds.
+    /// Accepts a frame that arrived at port `from` at time `now`, in nanoseconds.
     pub fn accept(&mut self, now: u64, from: Port, frame: &[u8]) {
         let Some((to, source)) = frame::addresses(frame).filter(|_| from < self.ports) else {
             return;
@@ -286,7 +286,7 @@ impl Engine {
         }
     }
 
-    /// When a frame of that length arrives: the link sends one after the other at its rate, then it travels.
+    /// Returns a frame's due time: queueing and sending at the link's rate, plus delay and jitter.
     fn due(&mut self, now: u64, from: Port, to: Port, length: usize) -> u64 {
         let rule = self.links[from][to].rule;
         let jitter = nanoseconds(rule.jitter);
@@ -311,7 +311,7 @@ impl Engine {
             link.counters.reordered += 1;
             return due + nanoseconds(rule.reorder_by);
         }
-        // Without a fault, a frame must not wait for those that were given more time by a rule that is over.
+        // Once the fault is removed, new frames must not wait behind frames that the old rule delayed.
         if rule.delay.is_zero() && rule.jitter.is_zero() && rule.rate.is_none() {
             return due;
         }
@@ -319,13 +319,13 @@ impl Engine {
         link.last_due
     }
 
-    /// When the next frame is due; `None` when nothing is under way.
+    /// Returns when the next frame is due, or `None` if no frame is in flight.
     #[must_use]
     pub fn next_due(&self) -> Option<u64> {
         self.held.peek().map(|Reverse(held)| held.due)
     }
 
-    /// Takes the next frame that is due at `now`. Ask until there is none.
+    /// Removes the next frame that is due at `now`. Call it until it returns `None`.
     pub fn take(&mut self, now: u64) -> Option<Delivery> {
         while self.next_due().is_some_and(|due| due <= now) {
             let Reverse(held) = self.held.pop()?;

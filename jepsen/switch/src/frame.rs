@@ -1,4 +1,4 @@
-//! As much of Ethernet, IP, TCP and UDP as it takes to switch frames and to damage them on purpose.
+//! Minimal parsing of Ethernet, IP, TCP and UDP, enough to switch frames and to corrupt them deliberately.
 
 /// A hardware address.
 pub type Mac = [u8; 6];
@@ -11,7 +11,7 @@ const IPV6: [u8; 2] = [0x86, 0xdd];
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// Where a frame goes, and where it comes from; `None` when it is too short to say.
+/// Returns a frame's destination and source addresses, or `None` if the frame is too short.
 #[must_use]
 pub fn addresses(frame: &[u8]) -> Option<(Mac, Mac)> {
     let to = frame.get(..6)?.try_into().ok()?;
@@ -19,22 +19,22 @@ pub fn addresses(frame: &[u8]) -> Option<(Mac, Mac)> {
     (frame.len() >= HEADER).then_some((to, from))
 }
 
-/// Whether an address means more than one receiver.
+/// Whether the address is a multicast or broadcast address.
 #[must_use]
 pub fn is_group(mac: Mac) -> bool {
     mac[0] & 1 == 1
 }
 
-/// What a transport protocol carries in a frame.
+/// The byte offsets of a TCP segment or UDP datagram within a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Transport {
-    /// Where its header begins; its checksum counts 16-bit words from there.
+    /// Offset of the transport header. The checksum sums 16-bit words from here.
     begin: usize,
-    /// Where its checksum is.
+    /// Offset of the checksum.
     checksum: usize,
-    /// Where the content begins and ends. Short frames are padded after the end.
+    /// Start and end of the payload. Short frames have padding after it.
     content: (usize, usize),
-    /// Of UDP: an absent checksum is zero.
+    /// True for UDP, where a zero checksum means that there is none.
     may_lack_checksum: bool,
 }
 
@@ -47,7 +47,7 @@ fn transport(frame: &[u8]) -> Option<Transport> {
     let (protocol, begin, end) = match frame.get(12..14)? {
         kind if kind == IPV4 => {
             let length = usize::from(frame.get(HEADER)? & 0x0f) * 4;
-            // A fragment carries part of a checksum's bytes; nothing here sends any.
+            // Skip IP fragments, whose checksum covers other frames too. The harness sends none.
             if word(frame, HEADER + 6)? & 0x3fff != 0 {
                 return None;
             }
@@ -73,7 +73,7 @@ fn transport(frame: &[u8]) -> Option<Transport> {
     })
 }
 
-/// Turns one bit after the Ethernet header, chosen by `draw`. False when there is none.
+/// Flips one bit after the Ethernet header, chosen by `draw`. Returns false if nothing follows the header.
 pub fn damage(frame: &mut [u8], draw: u64) -> bool {
     let Some(bytes) = frame.get_mut(HEADER..).filter(|bytes| !bytes.is_empty()) else {
         return false;
@@ -82,8 +82,8 @@ pub fn damage(frame: &mut [u8], draw: u64) -> bool {
     true
 }
 
-/// Turns one bit of what a TCP segment or UDP datagram carries and makes its checksum fit. False, and the frame as it
-/// was, when it carries nothing.
+/// Flips one bit of a TCP or UDP payload and updates the checksum to match. Returns false, and leaves the frame
+/// unchanged, if there is no such payload.
 pub fn damage_sealed(frame: &mut [u8], draw: u64) -> bool {
     let Some(transport) = transport(frame) else {
         return false;
@@ -110,7 +110,7 @@ pub fn damage_sealed(frame: &mut [u8], draw: u64) -> bool {
     true
 }
 
-/// The 16-bit word of the checksum's sum in which a byte lies; a last odd byte is padded with zero.
+/// Returns the 16-bit checksum word that contains byte `at`. A final odd byte is padded with zero.
 fn covered(frame: &[u8], transport: &Transport, at: usize) -> u16 {
     let first = at - (at - transport.begin) % 2;
     let second = if first + 1 < transport.content.1 {
@@ -121,7 +121,7 @@ fn covered(frame: &[u8], transport: &Transport, at: usize) -> u16 {
     u16::from_be_bytes([frame[first], second])
 }
 
-/// A checksum after one word under it has changed (RFC 1624, equation 3).
+/// Updates a checksum after one word has changed (RFC 1624, equation 3).
 fn update(checksum: u16, before: u16, after: u16) -> u16 {
     let sum = u32::from(!checksum) + u32::from(!before) + u32::from(after);
     let folded = (sum & 0xffff) + (sum >> 16);
@@ -146,7 +146,7 @@ pub(crate) mod tests {
         [2, 0, 0, 0, 0, last]
     }
 
-    /// An IPv4 frame with a right checksum in its transport header, padded as Ethernet pads short ones.
+    /// Builds an IPv4 frame with a correct transport checksum, padded to Ethernet's minimum length.
     pub(crate) fn ipv4(protocol: u8, content: &[u8]) -> Vec<u8> {
         let header = if protocol == TCP { 20 } else { 8 };
         let mut segment = vec![0; header];
@@ -172,7 +172,7 @@ pub(crate) mod tests {
         frame
     }
 
-    /// From the definition, over the pseudo header; the checksum's own field must be zero, or the answer is zero.
+    /// Computes the transport checksum with the pseudo header. Returns 0 if the segment already has a valid checksum.
     fn checksum(ip: &[u8], segment: &[u8]) -> u16 {
         let mut bytes = ip[12..20].to_vec();
         bytes.extend([0, ip[9]]);
@@ -197,7 +197,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn sealed_damage_changes_one_bit_of_the_content_and_the_checksum_still_holds() {
+    fn sealed_damage_flips_one_payload_bit_and_keeps_checksum_valid() {
         for protocol in [TCP, UDP] {
             for content in [b"a".as_slice(), b"even", b"odd", &[0xff; 1001], &[0; 64]] {
                 let whole = ipv4(protocol, content);
@@ -220,7 +220,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_carries_nothing_is_left_alone() {
+    fn sealed_damage_skips_frames_without_payload() {
         let arp = [mac(255).as_slice(), &mac(1), &[0x08, 0x06], &[0; 46]].concat();
         for whole in [ipv4(TCP, b""), arp, vec![0; 3], Vec::new()] {
             let mut frame = whole.clone();
@@ -230,7 +230,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn visible_damage_leaves_the_addresses_and_breaks_what_is_checked() {
+    fn visible_damage_changes_frame_but_not_addresses() {
         for draw in 0..2000 {
             let whole = ipv4(TCP, &[7; 40]);
             let mut frame = whole.clone();
@@ -242,7 +242,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn lengths_that_lie_are_no_transport() {
+    fn sealed_damage_skips_truncated_frames_and_invalid_lengths() {
         let whole = ipv4(UDP, &[1; 100]);
         for length in 0..whole.len() {
             let mut frame = whole[..length].to_vec();

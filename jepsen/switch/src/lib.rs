@@ -1,12 +1,11 @@
-//! A network switch whose links fail on command, between TAP devices of network namespaces.
+//! A userspace network switch between the TAP devices of network namespaces, whose links fail on command.
 //!
-//! The kernel here has no `netem`, so frames take a way through this process: [`tap`] gives each namespace a device,
-//! [`engine`] decides what becomes of a frame by the [`rule::Rule`] of its directed link, and [`switch`] is the one
-//! thread that moves frames. The engine is data with virtual time and a seed; sockets, clocks and threads are only in
-//! `tap` and `switch`. A frame is delivered late, twice, damaged or not at all, and each of these is counted: a fault
-//! whose counter stands still did not happen.
+//! It needs no `netem` in the kernel. [`tap`] gives each namespace a device, [`engine`] applies each directed link's
+//! [`rule::Rule`], and [`switch`] runs the single thread that moves frames. The engine is deterministic; I/O, clocks
+//! and threads are only in `tap` and `switch`. Every delayed, duplicated, corrupted or dropped frame is counted, so the
+//! harness can confirm that a fault really happened.
 //!
-//! What never lives here: names of replicas, and anything that runs outside of namespaces of its own.
+//! The crate knows nothing about replicas, and runs only inside the harness's own namespaces.
 
 pub mod engine;
 pub mod frame;

@@ -1,46 +1,46 @@
-//! What a directed link does to the frames that pass it.
+//! A [`Rule`] describes how a directed link delays, drops, duplicates, reorders or corrupts frames.
 
 use std::time::Duration;
 
-/// How a frame is damaged: one bit of it is turned.
+/// Where a corrupted frame has its one flipped bit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Damage {
-    /// Somewhere after the Ethernet header. The receiver's kernel finds a wrong checksum and drops it: a loss.
+    /// Anywhere after the Ethernet header. The receiver's kernel sees a bad checksum and drops the frame.
     #[default]
     Visible,
-    /// In what a TCP segment or UDP datagram carries, with the checksum made to fit: the receiver's program gets it,
-    /// and whatever protects the content has to notice. Frames that carry nothing pass unharmed.
+    /// In the TCP or UDP payload, with the checksum updated to match. The data reaches the program, whose own integrity
+    /// check must detect it. Frames without a payload pass unchanged.
     Sealed,
 }
 
 /// The rule of one directed link. The default lets everything through at once.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rule {
-    /// Nothing passes.
+    /// Whether the link drops every frame.
     pub cut: bool,
-    /// Each frame arrives this much later.
+    /// The fixed delay added to each frame.
     pub delay: Duration,
-    /// And up to this much later again, drawn evenly; order is kept.
+    /// The maximum extra delay, drawn uniformly. Jitter does not reorder frames.
     pub jitter: Duration,
     /// Percentage of frames that later ones overtake.
     pub reorder: f64,
-    /// How much longer a frame is held that others shall overtake.
+    /// The extra delay of a frame that is reordered.
     pub reorder_by: Duration,
-    /// Percentage of frames that vanish.
+    /// Percentage of frames that are dropped.
     pub loss: f64,
     /// Percentage of frames that arrive twice.
     pub duplicate: f64,
     /// Percentage of frames that are damaged.
     pub corrupt: f64,
-    /// How.
+    /// The kind of corruption.
     pub damage: Damage,
-    /// Bytes a second; `None` for as fast as it goes.
+    /// The rate limit in bytes per second; `None` for unlimited.
     pub rate: Option<u64>,
-    /// Frames that may be under way; what comes on top is dropped, and counted.
+    /// Maximum number of frames in flight. Further frames are dropped and counted.
     pub queue: usize,
 }
 
-/// A second of a busy link between two replicas; a link with `rate` should have fewer, or it delays by minutes.
+/// The default queue length: one second of a busy replica link. Use less with `rate`, or frames wait for minutes.
 pub const QUEUE: usize = 65_536;
 
 impl Default for Rule {
@@ -62,10 +62,10 @@ impl Default for Rule {
 }
 
 impl Rule {
-    /// Why this can't be a rule: a percentage that is none, a rate or a queue of nothing.
+    /// Validates the rule, for example that percentages are in range and that the rate and queue are not zero.
     ///
     /// # Errors
-    /// One line that names the field.
+    /// A one-line message that names the invalid field.
     pub fn check(&self) -> Result<(), String> {
         let percentages = [
             ("reorder", self.reorder),
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_that_make_no_sense_are_refused_by_name() {
+    fn invalid_rule_is_rejected_with_field_name() {
         let cases = [
             (
                 Rule {

@@ -1,8 +1,8 @@
-//! The thread that moves frames between devices, and the handle that tells it how.
+//! A [`Switch`] runs and controls the thread that moves frames between TAP devices.
 //!
-//! Invariants: one thread touches the devices; it holds the engine's lock only while it computes, never while it reads
-//! or writes; a change of rules wakes it at once. When a device fails in a way that is not a network's, the thread ends
-//! and [`Switch::health`] says why: a broken harness is no verdict about anybody.
+//! Only that thread touches the devices. It never holds the engine's lock during I/O, and a rule change wakes it at
+//! once. If a device fails unexpectedly, the thread exits and [`Switch::health`] reports why, so that a harness failure
+//! is not mistaken for a verdict.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -19,7 +19,7 @@ use crate::engine::{Counters, Delivery, Engine, Port};
 use crate::rule::Rule;
 use crate::tap::{FRAME_MAX, Tap};
 
-/// Frames that are taken from one device before the others have their turn.
+/// Maximum number of frames read from one device before moving to the next.
 const BATCH: usize = 64;
 
 struct Shared {
@@ -32,7 +32,7 @@ struct Shared {
     epoch: Instant,
 }
 
-/// A running switch. It ends, and takes its devices with it, when this is dropped.
+/// A running switch. Dropping it stops the thread and removes its devices.
 pub struct Switch {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -43,10 +43,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Switch {
-    /// Starts the thread, with no device yet. The seed decides about chance, not about the timing of threads.
+    /// Starts the thread, without devices. The seed determines the random faults, but not thread timing.
     ///
     /// # Errors
-    /// The machine has no descriptor or thread left.
+    /// The system is out of file descriptors or threads.
     pub fn start(seed: u64) -> io::Result<Switch> {
         let shared = Arc::new(Shared {
             engine: Mutex::new(Engine::new(seed)),
@@ -72,7 +72,7 @@ impl Switch {
         })
     }
 
-    /// Plugs a device in. Its port is its place in the order of attachment.
+    /// Attaches a device and returns its port. Ports are numbered in order of attachment.
     pub fn attach(&self, tap: Tap) -> Port {
         let mut taps = lock(&self.shared.taps);
         taps.push(Arc::new(tap));
@@ -98,13 +98,13 @@ impl Switch {
         lock(&self.shared.engine).rule(from, to)
     }
 
-    /// What became of the frames of a directed link so far.
+    /// Returns the frame statistics of a directed link.
     #[must_use]
     pub fn counters(&self, from: Port, to: Port) -> Counters {
         lock(&self.shared.engine).counters(from, to)
     }
 
-    /// Of all links together.
+    /// Returns the frame statistics summed over all links.
     #[must_use]
     pub fn total(&self) -> Counters {
         lock(&self.shared.engine).total()
@@ -116,10 +116,10 @@ impl Switch {
         self.shared.refused.load(Ordering::Relaxed)
     }
 
-    /// Whether the thread still works.
+    /// Checks that the switch's thread is still running.
     ///
     /// # Errors
-    /// Why it has ended.
+    /// The reason why the thread exited.
     pub fn health(&self) -> Result<(), String> {
         match lock(&self.shared.failure).as_ref() {
             Some(why) => Err(format!("the switch has ended: {why}")),
@@ -131,7 +131,7 @@ impl Switch {
     }
 
     fn wake(&self) {
-        // A full counter wakes as well.
+        // Ignore EAGAIN: a saturated eventfd is already readable.
         let _ = self.shared.wake.write(1);
     }
 }
@@ -167,7 +167,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Puts out what is due, in batches.
+    /// Sends all due frames, in batches.
     fn deliver(&self, taps: &[Arc<Tap>], due: &mut Vec<Delivery>) -> io::Result<()> {
         loop {
             {
@@ -188,7 +188,7 @@ impl Shared {
         }
     }
 
-    /// Waits for frames, for a change, or for the moment when the next frame is due.
+    /// Waits for incoming frames, a rule change or the next due time. Returns the readable ports.
     fn readable(&self, taps: &[Arc<Tap>]) -> io::Result<Vec<Port>> {
         let next = lock(&self.engine).next_due();
         let timeout = next.map(|due| Duration::from_nanos(due.saturating_sub(self.now())).into());
@@ -211,7 +211,7 @@ impl Shared {
     }
 }
 
-/// Room for a batch, kept from one to the next.
+/// Reusable buffers for one batch of frames.
 struct Frames {
     buffers: Vec<[u8; FRAME_MAX]>,
     lengths: Vec<usize>,

@@ -1,6 +1,6 @@
-//! A TAP device in a network namespace: the end of a cable whose other end is this process.
+//! A [`Tap`] is a virtual Ethernet device in a network namespace, whose frames this process reads and writes.
 //!
-//! The only unsafe code of this crate is here: one `ioctl`.
+//! This module has the crate's only unsafe code, for one `ioctl`.
 #![allow(unsafe_code)]
 
 use std::fs::{File, OpenOptions};
@@ -11,29 +11,29 @@ use std::path::Path;
 
 use nix::sched::{CloneFlags, setns};
 
-/// Bytes of the longest frame that a device with the usual MTU sends, with room for two tags.
+/// The longest frame at the standard MTU, in bytes, with room for two VLAN tags.
 pub const FRAME_MAX: usize = 1522;
 
 const DEVICE: &str = "/dev/net/tun";
 
-/// The device. It is gone when this is dropped.
+/// A TAP device. Dropping it removes the device.
 pub struct Tap {
     file: File,
     name: String,
 }
 
 impl Tap {
-    /// Makes the device `name` in the namespace of the file at `namespace` (`/run/netns/r1`). It is down and has no
-    /// address yet: `ip -n r1 addr add ... dev NAME; ip -n r1 link set NAME up`.
+    /// Creates the device `name` in the network namespace at `namespace`, such as `/run/netns/r1`. The device is down
+    /// and has no address until `ip -n r1 addr add ... dev NAME; ip -n r1 link set NAME up`.
     ///
     /// # Errors
-    /// The namespace is not there, the device cannot be opened (no root, no TUN in this kernel), or the name is taken
-    /// or longer than 15 bytes. The error says which.
+    /// The namespace does not exist, the device cannot be opened (no root, or no TUN in this kernel), or the name is
+    /// taken or longer than 15 bytes. The error says which.
     pub fn open(namespace: &Path, name: &str) -> io::Result<Tap> {
         let place = File::open(namespace)
             .map_err(|error| said(&error, &format!("no namespace {}", namespace.display())))?;
         let name = name.to_owned();
-        // A thread of its own enters the namespace, so that nothing else of this process ever leaves its own.
+        // Enter the namespace on a separate thread, so that the rest of the process stays in its own namespace.
         let thread = std::thread::Builder::new().name(format!("tap-{name}"));
         let made = thread.spawn(move || {
             setns(&place, CloneFlags::CLONE_NEWNET)
@@ -44,13 +44,13 @@ impl Tap {
             .map_err(|_| io::Error::other("the thread that makes a TAP device has panicked"))?
     }
 
-    /// Makes it in the namespace of the calling thread.
+    /// Creates the device `name` in the calling thread's network namespace.
     ///
     /// # Errors
-    /// As [`Tap::open`].
+    /// As for [`Tap::open`].
     pub fn here(name: &str) -> io::Result<Tap> {
         let bytes = name.as_bytes();
-        // SAFETY: plain data, for which zeros are a value.
+        // SAFETY: `ifreq` is plain data, for which all zeros is a valid value.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         if bytes.is_empty() || bytes.len() >= request.ifr_name.len() {
             let why = format!("`{name}` is no name of a device: 1 to 15 bytes");
@@ -78,16 +78,16 @@ impl Tap {
         })
     }
 
-    /// Its name in its namespace.
+    /// Returns the device's name in its namespace.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Takes a frame that the namespace has sent; `None` when there is none at the moment.
+    /// Reads a frame that the namespace has sent and returns its length, or `None` if no frame is waiting.
     ///
     /// # Errors
-    /// Those of the device. A device that is down has nothing to give, which is no error.
+    /// The device's I/O errors. A device that is down returns `None` instead.
     pub fn receive(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         match (&self.file).read(buffer) {
             Ok(length) => Ok(Some(length)),
@@ -96,11 +96,11 @@ impl Tap {
         }
     }
 
-    /// Gives a frame to the namespace. False when the device is down or full, or finds the frame malformed: a
-    /// switch's frame is lost then, as on any network.
+    /// Sends a frame into the namespace. Returns false, and drops the frame, if the device is down or full or rejects
+    /// the frame as malformed.
     ///
     /// # Errors
-    /// Those of the device.
+    /// The device's other I/O errors.
     pub fn send(&self, frame: &[u8]) -> io::Result<bool> {
         match (&self.file).write(frame) {
             Ok(_) => Ok(true),
@@ -117,7 +117,7 @@ impl AsFd for Tap {
     }
 }
 
-/// What the device answers before it is up, and when its namespace has taken it down.
+/// Whether the error means that the device is down.
 fn down(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),

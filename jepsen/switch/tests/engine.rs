@@ -1,4 +1,4 @@
-//! The rules as data: frames, a seed and virtual time go in; what comes out, and what is counted, is compared.
+//! Tests the engine's link rules with virtual time, by checking the delivered frames and the counters.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ fn broadcast(from: u8) -> Vec<u8> {
     bytes
 }
 
-/// Three ports whose addresses 1, 2 and 3 are known.
+/// Creates an engine with three ports and the learned addresses 1, 2 and 3.
 fn engine() -> Engine {
     let mut engine = Engine::new(7);
     for port in 0..3 {
@@ -32,7 +32,7 @@ fn engine() -> Engine {
     engine
 }
 
-/// What is due at a moment: port and content.
+/// Returns the port and payload of each frame that is due at `now`.
 fn drain(engine: &mut Engine, now: u64) -> Vec<(usize, Vec<u8>)> {
     let all = std::iter::from_fn(|| engine.take(now));
     all.map(|delivery| (delivery.to, delivery.frame[14..].to_vec()))
@@ -43,8 +43,8 @@ fn send(engine: &mut Engine, now: u64, content: &[u8]) {
     engine.accept(now, 0, &frame(2, 1, content));
 }
 
-/// Everything that comes out of the link from port 0 to 1, with its time, when `count` numbered frames go in, one each
-/// `gap` nanoseconds.
+/// Sends `count` numbered frames from port 0 to port 1, `gap` nanoseconds apart. Returns each delivery's time and
+/// number, and the link's counters.
 fn through(rule: Rule, count: u32, gap: u64) -> (Vec<(u64, u32)>, Counters) {
     let mut engine = engine();
     let before = engine.counters(0, 1);
@@ -80,7 +80,7 @@ fn percent_of(part: u64, whole: u64) -> u64 {
 }
 
 #[test]
-fn it_learns_who_is_where() {
+fn switch_learns_addresses_and_floods_unknown_ones() {
     let mut engine = Engine::new(0);
     for _ in 0..3 {
         engine.attach();
@@ -96,7 +96,7 @@ fn it_learns_who_is_where() {
     engine.accept(0, 0, b"short");
     engine.accept(0, 9, &frame(1, 2, b"no such port"));
     assert_eq!(drain(&mut engine, 0), []);
-    // A machine that is plugged in elsewhere is found there.
+    // The switch relearns an address that moves to another port.
     engine.accept(0, 2, &broadcast(1));
     drain(&mut engine, 0);
     engine.accept(0, 1, &frame(1, 2, b"moved"));
@@ -150,7 +150,7 @@ fn delay_is_exact_and_jitter_keeps_the_order() {
 }
 
 #[test]
-fn reordered_frames_are_overtaken() {
+fn reorder_rule_lets_later_frames_overtake() {
     let rule = Rule {
         reorder: 20.0,
         reorder_by: Duration::from_millis(10),
@@ -164,7 +164,7 @@ fn reordered_frames_are_overtaken() {
 }
 
 #[test]
-fn loss_duplication_and_damage_come_as_often_as_asked() {
+fn loss_duplication_and_corruption_match_configured_rates() {
     let rule = Rule {
         loss: 30.0,
         duplicate: 10.0,
@@ -188,7 +188,7 @@ fn loss_duplication_and_damage_come_as_often_as_asked() {
 }
 
 #[test]
-fn sealed_damage_spares_what_it_cannot_seal() {
+fn sealed_damage_skips_frames_that_are_not_tcp_or_udp() {
     let rule = Rule {
         corrupt: 100.0,
         damage: Damage::Sealed,
@@ -200,7 +200,7 @@ fn sealed_damage_spares_what_it_cannot_seal() {
 }
 
 #[test]
-fn a_slow_link_sends_at_its_rate_and_drops_what_does_not_fit() {
+fn rate_limited_link_paces_frames_and_drops_overflow() {
     // 1014 bytes a millisecond.
     let rule = Rule {
         rate: Some(1_014_000),
@@ -222,7 +222,7 @@ fn a_slow_link_sends_at_its_rate_and_drops_what_does_not_fit() {
 }
 
 #[test]
-fn a_cut_stops_what_is_under_way_and_one_direction_only() {
+fn cut_drops_in_flight_frames_in_one_direction_only() {
     let mut engine = engine();
     let slow = Rule {
         delay: Duration::from_millis(5),
@@ -247,7 +247,7 @@ fn a_cut_stops_what_is_under_way_and_one_direction_only() {
 }
 
 #[test]
-fn lateness_is_the_callers_and_is_told() {
+fn late_delivery_is_recorded_in_counters() {
     let mut engine = engine();
     send(&mut engine, 0, b"due at once");
     assert_eq!(drain(&mut engine, 3 * MS).len(), 1);
@@ -255,7 +255,7 @@ fn lateness_is_the_callers_and_is_told() {
 }
 
 #[test]
-fn the_same_seed_and_frames_give_the_same_run() {
+fn same_seed_and_frames_give_same_deliveries() {
     let rule = Rule {
         jitter: Duration::from_millis(9),
         reorder: 5.0,
@@ -269,7 +269,7 @@ fn the_same_seed_and_frames_give_the_same_run() {
 }
 
 #[test]
-fn rules_for_links_that_are_not_there_are_refused() {
+fn unknown_port_and_invalid_rule_are_rejected() {
     let mut engine = engine();
     assert!(
         engine

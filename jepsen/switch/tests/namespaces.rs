@@ -1,6 +1,5 @@
-//! The switch between real devices of real namespaces. Each test runs itself once more under `unshare -n -m`, so
-//! nothing of the machine's own network is touched and the kernel takes all of it away; where that is not allowed the
-//! test says that it is skipped.
+//! Tests the switch with real devices and namespaces. Each test re-runs itself under `unshare -n -m`, so the host's
+//! network is untouched and the kernel cleans up. Where that is not allowed, the test reports a skip.
 #![allow(clippy::unwrap_used)]
 
 use std::fs::File;
@@ -13,10 +12,10 @@ use nix::sched::{CloneFlags, setns};
 use palyra_jepsen_switch::{Counters, Damage, Rule, Switch, Tap};
 
 const INSIDE: &str = "JEPSEN_SWITCH_INSIDE";
-/// Longer than anything here takes, and only ever waited for by a test that fails.
+/// A timeout that only a failing test reaches.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// True inside of the namespaces. Outside, runs the test of that name inside, and insists that it passes.
+/// Returns true inside the namespaces. Outside, re-runs `test` inside them, asserts that it passes, and returns false.
 fn inside(test: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -27,7 +26,7 @@ fn inside(test: &str) -> bool {
         .args(["test", "-r", "/dev/net/tun"])
         .output();
     if !allowed.is_ok_and(|output| output.status.success()) {
-        // Past the capture of the test harness, so that it is counted.
+        // Bypass the test harness's output capture, so that the skip is counted.
         let why = "this machine allows no network namespaces, or has no /dev/net/tun";
         let _ = writeln!(std::io::stdout(), "skipped: {test}: {why}");
         return false;
@@ -69,7 +68,7 @@ fn pair() -> Switch {
              ip -n {name} link set tap0 address 02:00:00:00:00:0{address} up"
         ));
     }
-    // Who has which address is settled here, not in the time that a test measures.
+    // Add static ARP entries, so that address resolution does not affect the measured times.
     sh(
         "ip -n a neigh replace 10.77.0.2 lladdr 02:00:00:00:00:02 dev tap0 nud permanent; \
         ip -n b neigh replace 10.77.0.1 lladdr 02:00:00:00:00:01 dev tap0 nud permanent",
@@ -77,7 +76,7 @@ fn pair() -> Switch {
     switch
 }
 
-/// Does something in a namespace, on a thread of its own.
+/// Runs `work` on a new thread inside the namespace `name`.
 fn within<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -116,7 +115,7 @@ fn set(switch: &Switch, rule: Rule) {
     switch.set(1, 0, rule).unwrap();
 }
 
-/// Waits until the counters of the link from `a` to `b` are as wanted.
+/// Waits until the counters of the link from `a` to `b` satisfy `wanted`.
 fn until(switch: &Switch, wanted: impl Fn(&Counters) -> bool) {
     let begun = Instant::now();
     while !wanted(&switch.counters(0, 1)) {
@@ -127,8 +126,8 @@ fn until(switch: &Switch, wanted: impl Fn(&Counters) -> bool) {
 }
 
 #[test]
-fn delay_is_felt_both_ways_and_ends_at_once() {
-    if !inside("delay_is_felt_both_ways_and_ends_at_once") {
+fn delay_applies_in_both_directions_until_removed() {
+    if !inside("delay_applies_in_both_directions_until_removed") {
         return;
     }
     let switch = pair();
@@ -164,8 +163,8 @@ fn delay_is_felt_both_ways_and_ends_at_once() {
 }
 
 #[test]
-fn a_cut_stops_one_direction_and_is_counted() {
-    if !inside("a_cut_stops_one_direction_and_is_counted") {
+fn cut_blocks_one_direction_and_is_counted() {
+    if !inside("cut_blocks_one_direction_and_is_counted") {
         return;
     }
     let switch = pair();
@@ -186,8 +185,8 @@ fn a_cut_stops_one_direction_and_is_counted() {
 }
 
 #[test]
-fn a_datagram_comes_twice_and_a_sealed_bit_reaches_the_program() {
-    if !inside("a_datagram_comes_twice_and_a_sealed_bit_reaches_the_program") {
+fn duplicates_and_sealed_corruption_reach_receiving_socket() {
+    if !inside("duplicates_and_sealed_corruption_reach_receiving_socket") {
         return;
     }
     let switch = pair();
@@ -234,8 +233,8 @@ fn a_datagram_comes_twice_and_a_sealed_bit_reaches_the_program() {
 }
 
 #[test]
-fn tcp_gets_through_everything_at_once_and_slowly() {
-    if !inside("tcp_gets_through_everything_at_once_and_slowly") {
+fn tcp_transfer_survives_combined_faults_and_rate_limit() {
+    if !inside("tcp_transfer_survives_combined_faults_and_rate_limit") {
         return;
     }
     let switch = pair();
@@ -274,7 +273,7 @@ fn tcp_gets_through_everything_at_once_and_slowly() {
     switch.health().unwrap();
 }
 
-/// Sends bytes from `a` to `b`, which compares them. Answers how long that took.
+/// Sends `bytes` bytes over TCP from `a` to `b`, verifies them, and returns the elapsed time.
 fn transfer(bytes: usize) -> Duration {
     let pattern = |at: usize| (at % 251) as u8;
     let (bound, listening) = std::sync::mpsc::channel();
@@ -307,8 +306,8 @@ fn transfer(bytes: usize) -> Duration {
 }
 
 #[test]
-fn devices_end_with_the_switch_and_bad_names_are_refused() {
-    if !inside("devices_end_with_the_switch_and_bad_names_are_refused") {
+fn devices_are_removed_on_drop_and_invalid_names_are_rejected() {
+    if !inside("devices_are_removed_on_drop_and_invalid_names_are_rejected") {
         return;
     }
     let switch = pair();

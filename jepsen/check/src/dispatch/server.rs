@@ -1,4 +1,4 @@
-//! What the server's own rows say of dispatches: its account must be possible in itself, and agree with what was asked.
+//! Checks that the journal rows about jobs are consistent with each other and with the clients' requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use crate::evidence::{Rows, violation};
 use crate::history::{Kind, Op};
 use crate::verdict::Violation;
 
-/// Jobs that end twice, or in a state that is no end.
+/// Finds jobs that finish twice, or finish in a state that is not final.
 pub(super) fn ends(rows: &Rows) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut ended: BTreeMap<&str, &str> = BTreeMap::new();
@@ -23,7 +23,7 @@ pub(super) fn ends(rows: &Rows) -> Vec<Violation> {
     found
 }
 
-/// Attempts that are assigned while another is open, after the end, or out of order.
+/// Finds attempts assigned while another attempt is open, after the job finished, or out of order.
 pub(super) fn attempts(rows: &Rows) -> Vec<Violation> {
     #[derive(Default)]
     struct State {
@@ -76,7 +76,7 @@ pub(super) fn assigned(rows: &Rows) -> BTreeMap<&str, usize> {
     counts
 }
 
-/// Jobs against the keys that were sent: what is wrong, and all jobs.
+/// Checks journalled jobs against the submitted keys. Returns the violations and all job ids.
 pub(super) fn keys<'r>(rows: &'r Rows, keys: &BTreeMap<&str, Vec<Op<'_>>>) -> Found<'r> {
     let mut found = Vec::new();
     let mut jobs = BTreeSet::new();
@@ -98,7 +98,7 @@ pub(super) fn keys<'r>(rows: &'r Rows, keys: &BTreeMap<&str, Vec<Op<'_>>>) -> Fo
                 );
                 found.push(rows.violation(what));
             }
-            // Of one that failed at one replica and is unknown at another the unknown one may have done it.
+            // If one submission failed and another has an unknown outcome, the latter may have created the job.
             Some(ops) if ops.iter().all(|op| op.kind() == Kind::Fail) => {
                 let shown: Vec<&Op<'_>> = ops.iter().collect();
                 let what = format!("job {} is there although its submission was refused", row.subject);
@@ -110,7 +110,7 @@ pub(super) fn keys<'r>(rows: &'r Rows, keys: &BTreeMap<&str, Vec<Op<'_>>>) -> Fo
     (found, jobs)
 }
 
-/// Jobs that were being cancelled and got another attempt.
+/// Finds jobs that got a new attempt while they were being cancelled.
 pub(super) fn cancelled(rows: &Rows) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut asked: BTreeSet<&str> = BTreeSet::new();

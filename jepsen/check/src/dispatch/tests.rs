@@ -1,4 +1,4 @@
-//! A good history, and what each alteration of it violates.
+//! Tests of the `dispatch` checker: each test alters a valid history and expects specific violations.
 
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ fn row(index: u64, action: &str, job: &str, detail: Value) -> Value {
            "request": if action == "dispatch.submitted" { format!("k{}", &job[1..]) } else { String::new() }})
 }
 
-/// `j1` runs once; `j2` is tried twice; `j3` is cancelled before it begins; `j4` was never answered, and ran.
+/// A valid history: `j1` runs once, `j2` has two attempts, `j3` is cancelled early, `j4` runs but got no response.
 fn good() -> Sketch {
     let mut sketch = Sketch::default();
     for (number, at, effect) in [
@@ -29,7 +29,7 @@ fn good() -> Sketch {
             (line.kind, line.answer) = (Kind::Info, json!({}));
         }
     }
-    // Sent again under the same key.
+    // A retry with the same idempotency key.
     let again = sketch.ok(
         50,
         55,
@@ -103,14 +103,14 @@ fn alter_rows(sketch: &mut Sketch, alter: impl FnOnce(&mut Vec<Value>)) {
 }
 
 #[test]
-fn a_good_history_holds() {
+fn valid_history_passes() {
     let checks = check(&good().history());
     all_hold(&checks);
     assert_eq!(checks.len(), 7);
 }
 
 #[test]
-fn jobs_that_vanish_hang_or_end_twice_are_found() {
+fn missing_stuck_or_twice_finished_job_is_detected() {
     assert_eq!(
         altered(|s| s.nth("job", 0).kind = Kind::Fail),
         ["dispatch.all-end"]
@@ -125,7 +125,7 @@ fn jobs_that_vanish_hang_or_end_twice_are_found() {
         });
     };
     assert_eq!(altered(twice), ["dispatch.all-end"]);
-    // Of very many that have ended the oldest are forgotten.
+    // Once enough jobs have finished, the server prunes the oldest.
     let many = |s: &mut Sketch| {
         s.nth("job", 0).kind = Kind::Fail;
         alter_rows(s, |rows| {
@@ -140,7 +140,7 @@ fn jobs_that_vanish_hang_or_end_twice_are_found() {
 }
 
 #[test]
-fn an_attempt_that_is_delivered_again_is_found() {
+fn duplicate_delivery_is_detected() {
     let again = |s: &mut Sketch| {
         let known = json!({"job": "j2", "attempt": 1, "epoch": 12, "device": "d"});
         s.ok(200, 200, "deliver", known, json!({}));
@@ -154,7 +154,7 @@ fn an_attempt_that_is_delivered_again_is_found() {
 }
 
 #[test]
-fn a_result_of_an_attempt_that_was_over_is_found() {
+fn accepted_result_of_stale_attempt_is_detected() {
     let late = |s: &mut Sketch, kind| {
         let done = json!({"job": "j2", "attempt": 1, "epoch": 9, "device": "d", "outcome": "failed"});
         s.line(310, 320, kind, "complete", done, json!({}));
@@ -176,7 +176,7 @@ fn a_result_of_an_attempt_that_was_over_is_found() {
 }
 
 #[test]
-fn two_results_that_count_are_found() {
+fn two_accepted_results_are_detected() {
     let twice = |s: &mut Sketch| {
         let done = json!({"job": "j1", "attempt": 1, "epoch": 9, "device": "d", "outcome": "succeeded"});
         s.ok(170, 180, "complete", done, json!({}));
@@ -189,7 +189,7 @@ fn two_results_that_count_are_found() {
 }
 
 #[test]
-fn effects_that_are_too_many_or_of_nothing_are_found() {
+fn extra_or_unrequested_job_start_is_detected() {
     let effects = |list: Value| {
         move |s: &mut Sketch| {
             s.without("deliver");
@@ -231,7 +231,7 @@ fn effects_that_are_too_many_or_of_nothing_are_found() {
 }
 
 #[test]
-fn keys_that_make_two_jobs_or_refused_ones_that_make_one_are_found() {
+fn duplicate_job_for_key_or_job_from_rejected_submit_is_detected() {
     assert_eq!(
         altered(|s| s.nth("submit", 4).answer["job"] = json!("j3")),
         ["dispatch.one-job-per-key"]
@@ -259,7 +259,7 @@ fn keys_that_make_two_jobs_or_refused_ones_that_make_one_are_found() {
 }
 
 #[test]
-fn a_cancelled_job_that_begins_is_found() {
+fn start_of_cancelled_job_is_detected() {
     let begins = |s: &mut Sketch| {
         s.ok(
             70,
@@ -282,7 +282,7 @@ fn a_cancelled_job_that_begins_is_found() {
 }
 
 #[test]
-fn what_was_not_read_is_unknown_and_not_valid() {
+fn missing_final_reads_give_unknown_verdict() {
     for f in ["rows", "job"] {
         let mut sketch = good();
         sketch.without(f);

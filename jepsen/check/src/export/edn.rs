@@ -1,11 +1,10 @@
-//! Histories in EDN, as Jepsen stores them: one op map after the other, which knossos and elle read.
+//! Exports histories in Jepsen's EDN format, one op map after another, for knossos and elle.
 //!
-//! `history.edn` has whole operations. `independent/KEY/history.edn` has one register each, with bare values, which is
-//! what knossos' models want: `:read` of a value or `nil`, `:write` of a value, `:cas` of `[from to]`; a deletion
+//! `history.edn` has the complete operations. Each `independent/KEY/history.edn` has one register with the bare values
+//! that knossos' models expect: `:read` of a value or `nil`, `:write` of a value, `:cas` of `[from to]`. A delete
 //! writes `nil`.
 //!
-//! Invariants: names that EDN cannot have as keywords are strings; numbers are written as they are; times are
-//! nanoseconds.
+//! Names that are not valid EDN keywords become strings. Numbers are unchanged, and times are in nanoseconds.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -14,13 +13,13 @@ use serde_json::{Value, json};
 
 use crate::history::{Event, History, Kind, Process};
 
-/// Most registers that get a file of their own.
+/// Maximum number of registers that get their own file.
 const MAX_KEYS: usize = 500;
 
 /// Writes a whole history.
 ///
 /// # Errors
-/// Those of the writer.
+/// Returns the writer's I/O errors.
 pub fn history(to: &mut dyn Write, history: &History) -> io::Result<()> {
     history.events.iter().try_for_each(|event| op(to, event))
 }
@@ -28,7 +27,7 @@ pub fn history(to: &mut dyn Write, history: &History) -> io::Result<()> {
 /// Writes these events.
 ///
 /// # Errors
-/// Those of the writer.
+/// Returns the writer's I/O errors.
 pub fn events(to: &mut dyn Write, events: &[Event]) -> io::Result<()> {
     events.iter().try_for_each(|event| op(to, event))
 }
@@ -69,10 +68,10 @@ fn op(to: &mut dyn Write, event: &Event) -> io::Result<()> {
     writeln!(to, "}}")
 }
 
-/// Writes a value; objects become maps with keywords.
+/// Writes a JSON value as EDN. Objects become maps with keyword keys.
 ///
 /// # Errors
-/// Those of the writer.
+/// Returns the writer's I/O errors.
 pub fn value(to: &mut dyn Write, from: &Value) -> io::Result<()> {
     match from {
         Value::Null => write!(to, "nil"),
@@ -105,7 +104,7 @@ pub fn value(to: &mut dyn Write, from: &Value) -> io::Result<()> {
     }
 }
 
-/// A keyword when it can be one.
+/// Writes `text` as a keyword if it is a valid keyword, otherwise as a string.
 fn name(to: &mut dyn Write, text: &str) -> io::Result<()> {
     let starts = text.starts_with(|first: char| first.is_ascii_alphabetic());
     let plain = |char: char| char.is_ascii_alphanumeric() || "-_.?!*+".contains(char);
@@ -132,7 +131,7 @@ fn string(to: &mut dyn Write, text: &str) -> io::Result<()> {
     write!(to, "\"")
 }
 
-/// The history of each register by itself, with bare values; by the name of its folder.
+/// Splits the history by register, with bare values. The map's keys are directory names.
 #[must_use]
 pub fn independent(history: &History) -> BTreeMap<String, Vec<Event>> {
     let mut keys: BTreeMap<String, Vec<Event>> = BTreeMap::new();
@@ -158,7 +157,7 @@ pub fn independent(history: &History) -> BTreeMap<String, Vec<Event>> {
     keys
 }
 
-/// What knossos' registers understand.
+/// Converts an event to the operation and bare value that knossos' register model expects.
 fn bare(event: &Event) -> Option<(&'static str, Value)> {
     let field = |name: &str| event.value.get(name).cloned().unwrap_or(Value::Null);
     match event.f.as_str() {
@@ -171,7 +170,7 @@ fn bare(event: &Event) -> Option<(&'static str, Value)> {
     }
 }
 
-/// A key as the name of a folder: nothing in it leaves its place.
+/// Converts a key to a directory name that cannot escape its parent directory.
 fn folder(key: &str) -> String {
     let safe = |char: char| {
         if char.is_ascii_alphanumeric() || "-_".contains(char) {
@@ -184,7 +183,7 @@ fn folder(key: &str) -> String {
     if name == key && !name.is_empty() {
         return name;
     }
-    // Two keys that look alike stay two.
+    // Append a hash, so that keys with the same sanitised name stay distinct.
     let sum = key.bytes().fold(0xcbf2_9ce4_8422_2325u64, |sum, byte| {
         (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });

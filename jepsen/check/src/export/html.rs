@@ -1,9 +1,8 @@
-//! The page for people: one file without anything from elsewhere, that shows who did what when, what was broken at that
-//! moment, who led, and where it went wrong.
+//! Builds the timeline: a self-contained HTML page that shows operations, faults, leaders and violations over time.
 //!
-//! Here the history becomes small numbers and short texts; `timeline/` has the page itself. Clients that come one
-//! after the other share a lane. A history of more than [`WHOLE`] operations is shown around its first violation, or
-//! its first fault; the strip below always shows the whole run.
+//! This module condenses the history into the page's data; `timeline/` holds the page itself. Clients that do not
+//! overlap in time share a lane. For more than [`WHOLE`] operations, the page shows only the part around the first
+//! violation or fault. The overview strip always covers the whole run.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,36 +13,36 @@ use super::junit::escape;
 use crate::history::{Event, History, Kind, Op};
 use crate::verdict::{Outcome, Verdict};
 
-/// Up to so many operations are shown all.
+/// A history with at most this many operations is shown in full.
 pub const WHOLE: usize = 5_000;
 
-/// How many are shown before and after the first violation of a larger history.
+/// Operations shown before and after the first violation of a larger history.
 pub const AROUND: usize = 200;
 
-/// How many when there is no violation.
+/// Operations shown before and after the first fault, if there is no violation.
 const AROUND_FAULT: usize = 2_000;
 
-/// Longest text of a value: enough for a row or a register, not for a page of a journal.
+/// Maximum length of a displayed value: enough for a row or a register, but not for a journal page.
 const TEXT: usize = 300;
 
 /// Columns of the strip that shows the whole run.
 const COLUMNS: usize = 240;
 
-/// Most violations that the page lists.
+/// Maximum number of violations listed on the page.
 const VIOLATIONS: usize = 100;
 
 const PAGE: &str = include_str!("timeline/page.html");
 const STYLE: &str = include_str!("timeline/style.css");
 const SCRIPT: &str = include_str!("timeline/script.js");
 
-/// The page.
+/// Renders the timeline page as HTML.
 #[must_use]
 pub fn page(title: &Title, history: &History, verdict: &Verdict) -> String {
     let data = model(title, history, verdict).to_string();
-    // Inside of a script element only this could end it.
+    // Escape the only sequences that could close the script element.
     let data = data.replace("</", "<\\/").replace("<!--", "<\\!--");
     let name = format!("{} · {} · seed {}", title.workload, title.nemesis, title.seed);
-    // One pass, so that nothing in the data is taken for a place.
+    // Substitute in one pass, so that text in the data is never treated as a placeholder.
     let mut page = String::with_capacity(PAGE.len() + STYLE.len() + SCRIPT.len() + data.len());
     let mut rest = PAGE;
     while let Some((before, after)) = rest.split_once("{{") {
@@ -64,7 +63,7 @@ pub fn page(title: &Title, history: &History, verdict: &Verdict) -> String {
     page + rest
 }
 
-/// What the page's script is given.
+/// Builds the data for the page's script.
 #[must_use]
 pub fn model(title: &Title, history: &History, verdict: &Verdict) -> Value {
     let all = history.ops();
@@ -98,7 +97,7 @@ pub fn model(title: &Title, history: &History, verdict: &Verdict) -> Value {
     })
 }
 
-/// Which operations are shown.
+/// Selects the range of operations to show.
 fn window(all: &[Op<'_>], history: &History, verdict: &Verdict) -> std::ops::Range<usize> {
     if all.len() <= WHOLE {
         return 0..all.len();
@@ -121,14 +120,14 @@ fn window(all: &[Op<'_>], history: &History, verdict: &Verdict) -> std::ops::Ran
     let last = verdict
         .first()
         .and_then(|(_, violation)| violation.events.iter().max());
-    // Both ends of a violation, if they are not too far from each other.
+    // Include the violation's last event too, unless it is too far from the first.
     let last = last
         .map_or(middle, |last| at(*last))
         .clamp(middle, middle + WHOLE);
     middle.saturating_sub(around)..(last + around + 1).min(all.len())
 }
 
-/// A lane for each operation: a process stays in one, and one that comes after another has ended takes over its lane.
+/// Assigns a lane to each operation. A process keeps its lane, and a later process reuses the lane afterwards.
 fn lanes(ops: &[Op<'_>]) -> Vec<usize> {
     let mut ends: HashMap<u64, u64> = HashMap::new();
     for op in ops {
@@ -163,7 +162,7 @@ fn process(op: &Op<'_>) -> Option<u64> {
     }
 }
 
-/// Texts that are said often, by number.
+/// Interns repeated strings as numbers.
 #[derive(Default)]
 struct Names {
     texts: Vec<String>,
@@ -227,7 +226,7 @@ fn cut(text: String) -> String {
     }
 }
 
-/// Operations that ended as ok, fail and info, over the whole run.
+/// Counts ok, fail and info operations for each column of the overview strip.
 fn strip(ops: &[Op<'_>], end: u64) -> Value {
     let mut columns = vec![[0u32; 3]; COLUMNS];
     for op in ops {
@@ -247,10 +246,10 @@ fn phase(event: &Event) -> Option<&str> {
     event.value.get("phase").and_then(Value::as_str)
 }
 
-/// What happens at a moment or lasts by other rules, and is no fault.
+/// Nemesis events that are not faults.
 const NO_FAULTS: &[&str] = &["leader", "phase", "healed"];
 
-/// Faults with a begin and an end.
+/// Returns the faults that have a start and an end, drawn as bands.
 fn bands(history: &History, end: u64) -> Vec<Value> {
     let mut open: BTreeMap<(String, String), &Event> = BTreeMap::new();
     let mut bands = Vec::new();
@@ -278,7 +277,7 @@ fn bands(history: &History, end: u64) -> Vec<Value> {
     bands
 }
 
-/// What the nemesis tells of single moments.
+/// Returns the instantaneous nemesis events, drawn as marks.
 fn marks(history: &History) -> Vec<Value> {
     let single = history.faults().filter(|event| {
         event.f == "healed"
@@ -289,7 +288,7 @@ fn marks(history: &History) -> Vec<Value> {
         .collect()
 }
 
-/// Spans from an event of this name to the next one.
+/// Returns the spans from each event named `f` to the next such event.
 fn spans(history: &History, f: &str, end: u64, tell: fn(&Value) -> Value) -> Vec<Value> {
     let events: Vec<&Event> = history.faults().filter(|event| event.f == f).collect();
     let ends = events.iter().skip(1).map(|event| event.time).chain([end]);

@@ -1,6 +1,7 @@
-//! A JUnit report: each check a case, so that a build server shows which condition broke.
+//! Exports a JUnit report with one test case per check, so that CI shows which check failed.
 //!
-//! Valid is passed, violated is a failure, unknown is an error: a build server must not take it for a success.
+//! A valid check passes and a violated check is a failure. An unknown result is an error, so CI cannot count it as
+//! success.
 
 use std::fmt::Write;
 
@@ -8,10 +9,10 @@ use super::Title;
 use crate::history::History;
 use crate::verdict::{Outcome, Verdict};
 
-/// How many violations of a check are told in its case.
+/// Maximum number of violations listed per test case.
 const TOLD: usize = 20;
 
-/// The report.
+/// Renders the report as XML.
 #[must_use]
 pub fn report(title: &Title, history: &History, verdict: &Verdict) -> String {
     let seconds = history.events.last().map_or(0.0, |event| event.time as f64 / 1e9);
@@ -76,7 +77,7 @@ pub fn report(title: &Title, history: &History, verdict: &Verdict) -> String {
     xml
 }
 
-/// Text as XML may have it: what XML cannot say at all becomes a question mark.
+/// Escapes text for XML. Characters that XML cannot represent become question marks.
 pub(crate) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for char in text.chars() {

@@ -1,4 +1,4 @@
-//! A cluster that goes on in time passes; one that stops for too long is found, by the check that is meant to.
+//! Tests of the `failover` checker: timely failover passes, and each kind of long gap fails the matching check.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::json;
@@ -8,13 +8,13 @@ use crate::context::Facts;
 use crate::history::{Answer, Kind, Recorder};
 use crate::verdict::Outcome;
 
-/// What happens at a millisecond.
+/// An event of a test history.
 enum What {
     Pulse,
     Tell(&'static str, serde_json::Value),
 }
 
-/// Thirty seconds, the middle third with faults, a pulse every 100 ms but for the silences; and what the nemesis did.
+/// Builds a 40 s history with these faults and a pulse every 100 ms, except during `silences`.
 fn history(silences: &[(u64, u64)], faults: &[(u64, u64, &str, &[&str])]) -> History {
     let mut all: Vec<(u64, What)> = Vec::new();
     for (at, phase) in [
@@ -73,7 +73,7 @@ const ALL: [&str; 4] = [
     "failover.resumes",
 ];
 
-/// Only this check finds something.
+/// Asserts that the named check, and no other, reports a violation.
 fn finds(history: &History, name: &str) {
     for other in ALL {
         let outcome = outcome(history, 10.0, other);
@@ -83,7 +83,7 @@ fn finds(history: &History, name: &str) {
 }
 
 #[test]
-fn a_cluster_that_goes_on_in_time_passes() {
+fn timely_failover_passes() {
     let kills: [(u64, u64, &str, &[&str]); 3] = [
         (11_000, 12_500, "kill", &["r1"]),
         (14_000, 16_500, "pause", &["r2"]),
@@ -96,7 +96,7 @@ fn a_cluster_that_goes_on_in_time_passes() {
 }
 
 #[test]
-fn a_leader_that_is_missed_for_too_long_is_found() {
+fn long_gap_after_leader_fault_is_detected() {
     let history = history(&[(11_000, 13_800)], &[(11_000, 14_000, "kill", &["r1"])]);
     finds(&history, "failover.leader-faults");
     assert!(matches!(
@@ -106,7 +106,7 @@ fn a_leader_that_is_missed_for_too_long_is_found() {
 }
 
 #[test]
-fn the_gap_of_the_next_fault_is_not_this_ones() {
+fn gap_of_next_fault_is_not_charged_to_previous_fault() {
     let two: [(u64, u64, &str, &[&str]); 2] = [
         (11_000, 12_000, "pause", &["r3"]),
         (13_500, 15_000, "kill", &["r1"]),
@@ -118,7 +118,7 @@ fn the_gap_of_the_next_fault_is_not_this_ones() {
 }
 
 #[test]
-fn a_follower_that_is_missed_at_all_is_found() {
+fn gap_during_follower_fault_is_detected() {
     finds(
         &history(&[(11_000, 11_800)], &[(11_000, 14_000, "pause", &["r3"])]),
         "failover.follower-faults",
@@ -126,7 +126,7 @@ fn a_follower_that_is_missed_at_all_is_found() {
 }
 
 #[test]
-fn a_majority_may_be_missed_but_not_for_long_after() {
+fn majority_fault_is_bounded_only_after_it_ends() {
     let both: [&str; 2] = ["r1", "r2"];
     let long = [(11_000, 15_000, "kill", &both[..])];
     let history_of = |until: u64| history(&[(11_000, until)], &long);
@@ -138,7 +138,7 @@ fn a_majority_may_be_missed_but_not_for_long_after() {
 }
 
 #[test]
-fn faults_at_the_same_time_count_together() {
+fn overlapping_faults_count_together() {
     let two: [(u64, u64, &str, &[&str]); 2] = [
         (11_000, 14_000, "kill", &["r1"]),
         (12_000, 15_000, "pause", &["r2"]),
@@ -150,7 +150,7 @@ fn faults_at_the_same_time_count_together() {
 }
 
 #[test]
-fn a_rate_that_does_not_come_back_is_found() {
+fn rate_that_does_not_recover_is_detected() {
     let gone: Vec<(u64, u64)> = (0..40).map(|at| (21_000 + at * 500, 21_250 + at * 500)).collect();
     finds(
         &history(&gone, &[(11_000, 12_000, "kill", &["r2"])]),
@@ -159,7 +159,7 @@ fn a_rate_that_does_not_come_back_is_found() {
 }
 
 #[test]
-fn too_little_is_unknown() {
+fn too_little_data_gives_unknown_verdict() {
     let mut history = history(&[], &[]);
     history.events.retain(|event| event.f != "phase");
     assert!(matches!(

@@ -1,7 +1,7 @@
-//! Rows that a history has already, told by where they stand.
+//! Replaces repeated journal rows in a history with references to their first occurrence.
 //!
-//! Readers see each row of the journal over and over. Whole each time, they were nine tenths of a history and most of
-//! what a long run needed of memory.
+//! Clients read each row many times. Stored in full, the copies would make up nine tenths of a history and most of a
+//! long run's memory.
 
 use std::collections::HashMap;
 
@@ -11,27 +11,27 @@ use serde_json::Value;
 use super::book::Cursor;
 use crate::history::{Event, Op};
 
-/// Most rows of one answer: a history from elsewhere cannot make a few words into a full memory.
+/// Maximum rows per response, so that references in an untrusted history cannot exhaust memory.
 const MAX_ROWS: usize = 100_000;
 
-/// Stands in an answer's `rows` for rows that an earlier event shows, equal in every field.
+/// A reference, in a response's `rows`, to identical rows of an earlier event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Again {
-    /// Index of that event.
+    /// Index of the earlier event.
     event: usize,
-    /// Place of the first of them in its `rows`.
+    /// Position of the first referenced row in that event's `rows`.
     from: usize,
-    /// How many, one after the other.
+    /// Number of consecutive rows.
     count: usize,
 }
 
-/// Where a history shows each row.
+/// Maps each row's cursor to the event and position where the row first appears.
 #[derive(Debug, Default)]
 pub(crate) struct Shown(HashMap<Cursor, (usize, usize)>);
 
 impl Shown {
-    /// Writes the answer that becomes the next event without the rows that these events show already.
+    /// Replaces rows in `value`, the next event's response, with references to earlier `events` where possible.
     pub(crate) fn shorten(&mut self, events: &[Event], value: &mut Value) {
         let Some(rows) = value.get_mut("rows").and_then(Value::as_array_mut) else {
             return;
@@ -77,12 +77,12 @@ impl Again {
     }
 }
 
-/// The answers that rows can stand in.
+/// The responses that references can point to, by event index.
 #[derive(Debug, Default)]
 pub(crate) struct Pages<'a>(HashMap<usize, &'a [Value]>);
 
 impl<'a> Pages<'a> {
-    /// Those of these operations.
+    /// Collects the responses of these operations.
     pub(crate) fn of(ops: &[Op<'a>]) -> Pages<'a> {
         let page = |op: &Op<'a>| {
             let end = op.end.filter(|end| super::shows_rows(&end.f))?;
@@ -92,10 +92,10 @@ impl<'a> Pages<'a> {
         Pages(ops.iter().filter_map(page).collect())
     }
 
-    /// The rows of an answer, all of them whole.
+    /// Returns the rows of a response, with all references expanded.
     ///
     /// # Errors
-    /// What is neither a row nor stands for rows that are there.
+    /// An element is neither a row nor a valid reference.
     pub(crate) fn rows<Row: Deserialize<'a>>(&self, told: &'a Value) -> Result<Vec<Row>, String> {
         let whole = |row: &'a Value| Row::deserialize(row).map_err(|error| error.to_string());
         let mut rows = Vec::new();

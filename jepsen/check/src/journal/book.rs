@@ -1,4 +1,4 @@
-//! All that readers saw of the journal, put together, and whether it is one chain.
+//! Merges all journal reads into a [`Book`] and checks that they form a single hash chain.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,55 +11,55 @@ use super::hash;
 use crate::history::{History, Op};
 use crate::verdict::{Check, Violation};
 
-/// Log index of an entry, and the place within it.
+/// A row's position: the index of its log entry, and its ordinal within the entry.
 pub type Cursor = (u64, u32);
 
-/// A row as a reader got it.
+/// A journal row as a client received it.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Row {
-    /// Log index of its entry.
+    /// Index of the log entry that wrote the row.
     pub index: u64,
-    /// Place within the entry, from 0.
+    /// The row's position within that log entry, from 0.
     pub ordinal: u32,
     /// The server's time.
     pub at_ms: u64,
-    /// Who asked.
+    /// The actor that sent the request.
     #[serde(default)]
     pub actor: String,
-    /// What happened.
+    /// The journal action.
     pub action: String,
-    /// To what.
+    /// The object of the action.
     pub subject: String,
-    /// Under which request.
+    /// The request id.
     #[serde(default)]
     pub request: String,
-    /// More, by name.
+    /// Further details, by name.
     #[serde(default)]
     pub detail: BTreeMap<String, String>,
     /// Hash of the row before.
     pub prev: String,
-    /// Its own.
+    /// Hash of this row.
     pub hash: String,
 }
 
 impl Row {
-    /// Where it is.
+    /// Returns the row's position in the journal.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         (self.index, self.ordinal)
     }
 }
 
-/// A row, and the operation that first showed it.
+/// A row, and the operation that first returned it.
 #[derive(Clone, Debug)]
 pub struct Seen<'a> {
     /// The row.
     pub row: Row,
-    /// Who first saw it.
+    /// The operation that first returned the row.
     pub op: Op<'a>,
 }
 
-/// An answer of `head`.
+/// The response to a `head` operation.
 #[derive(Deserialize)]
 struct Head {
     rows: u64,
@@ -69,18 +69,18 @@ struct Head {
     intact: bool,
 }
 
-/// Everything that was read of the journal.
+/// The journal, merged from all reads in a history.
 #[derive(Debug, Default)]
 pub struct Book<'a> {
-    /// Each row once.
+    /// The distinct rows, by cursor.
     pub rows: BTreeMap<Cursor, Seen<'a>>,
-    /// It has the first row ever, and a last read found nothing behind its end.
+    /// Whether the rows are complete, from the very first row to the end that a final read reached.
     pub whole: bool,
-    /// Replicas that were read after everything had ended: the last cursor that each has.
+    /// For each replica read at the end of the run: its last cursor, and the read.
     pub ends: BTreeMap<String, (Cursor, Op<'a>)>,
-    /// How many answers it is made of.
+    /// Number of responses merged.
     pub answers: u64,
-    /// Cursors at which the oldest rows were said to be trimmed.
+    /// Number of responses that reported trimmed rows.
     pub gaps: u64,
     /// No row is missing between the first and the last that were read.
     pub unbroken: bool,
@@ -92,22 +92,22 @@ pub struct Book<'a> {
     hashed: u64,
 }
 
-/// A cursor for people.
+/// Formats a cursor for display.
 pub(crate) fn show(cursor: Cursor) -> String {
     format!("{}.{}", cursor.0, cursor.1)
 }
 
-/// The replica that answered.
+/// Returns the name of the replica that responded.
 pub(crate) fn node<'a>(op: &Op<'a>) -> &'a str {
     let answered = op.end.and_then(|end| end.node.as_deref());
     answered.or(op.invoke.node.as_deref()).unwrap_or("a replica")
 }
 
 impl<'a> Book<'a> {
-    /// Reads it out of a history.
+    /// Merges the journal reads of a history.
     ///
     /// # Errors
-    /// An answer that has not the shape that the doc of [`crate::journal`] says.
+    /// A response does not have the format described in [`crate::journal`].
     pub fn read(history: &'a History) -> Result<Self, String> {
         let mut book = Book::default();
         let ops = history.ops();
@@ -159,7 +159,7 @@ impl<'a> Book<'a> {
         Ok(())
     }
 
-    /// Whether a row follows another one without a hole, as far as cursors tell.
+    /// Records a violation unless the row's cursor can directly follow `before`.
     fn follow(&mut self, before: Option<Cursor>, is_first: bool, row: &Row, op: Op<'a>) {
         let cursor = row.cursor();
         let fits = match before {
@@ -183,7 +183,7 @@ impl<'a> Book<'a> {
         }
     }
 
-    /// Adds a row; the same one again must be the same.
+    /// Adds a row, and records a fork if a different row is already known at its cursor.
     fn enter(&mut self, row: Row, op: Op<'a>) {
         let cursor = row.cursor();
         if let Some(known) = self.rows.get(&cursor) {
@@ -222,7 +222,7 @@ impl<'a> Book<'a> {
         self.rows.insert(cursor, Seen { row, op });
     }
 
-    /// Each answer's rows must name the ones before them, and leave none out, whoever showed those.
+    /// Checks that rows adjacent in a response are linked by hash, and that no other response has a row between them.
     fn link(&mut self) {
         for (before, cursor, op) in std::mem::take(&mut self.neighbours) {
             let between = (Bound::Excluded(before), Bound::Excluded(cursor));
@@ -266,12 +266,12 @@ impl<'a> Book<'a> {
         self.whole = from_first && self.unbroken && !self.ends.is_empty();
     }
 
-    /// Whether it was read to its end after this operation had ended.
+    /// Whether the journal was read to its end after this operation completed.
     pub(crate) fn covers(&self, op: &Op<'_>) -> bool {
         self.ends.values().any(|(_, read)| op.stop() < Some(read.start()))
     }
 
-    /// What can be said of the journal by itself.
+    /// Runs the checks that need only the journal.
     pub(crate) fn checks(&self) -> Vec<Check> {
         let figures = |check: Check| check.fact("rows", self.rows.len()).fact("answers", self.answers);
         let or_unread = |name: &str, violations: &[Violation]| {
@@ -340,7 +340,7 @@ fn short(hash: &str) -> &str {
     hash.get(..12).unwrap_or(hash)
 }
 
-/// A cursor in a value: `[index, ordinal]`, or none.
+/// Parses an optional cursor, `[index, ordinal]`.
 pub(crate) fn cursor_of(value: Option<&Value>) -> Result<Option<Cursor>, String> {
     match value {
         None | Some(Value::Null) => Ok(None),

@@ -1,18 +1,18 @@
-//! The hash of a journal row, from its published definition: SHA-256 over `"palyra journal row\0"` and then each field
-//! behind its length in eight bytes, big-endian: index (8 bytes), ordinal (4), time (8), actor, action, subject,
-//! request id (16 bytes), number of details (8 bytes), each detail's name and value in the order of the names, hash of
-//! the row before (32 bytes).
+//! Computes a journal row's hash from its published definition: SHA-256 over `"palyra journal row\0"` and then each
+//! field, prefixed by its length as eight big-endian bytes. The fields are index (8 bytes), ordinal (4), time (8),
+//! actor, action, subject, request id (16), number of details (8), each detail's name and value sorted by name, and the
+//! previous row's hash (32).
 //!
-//! Written a second time on purpose: a checker that used the product's own function would believe its mistakes.
+//! This is deliberately a second implementation: using the product's function would hide that function's bugs.
 
 use sha2::{Digest, Sha256};
 
 use super::Row;
 
-/// What stands before the first row.
+/// The `prev` hash of the first row.
 pub(super) const ZERO: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
-/// The hash that a row must have, in hexadecimal; `None` when its request id or its `prev` is not one.
+/// Returns the row's expected hash in hexadecimal; `None` if its request id or `prev` is malformed.
 pub(super) fn of(row: &Row) -> Option<String> {
     let mut hasher = Sha256::new();
     hasher.update(b"palyra journal row\0");
@@ -37,7 +37,7 @@ pub(super) fn of(row: &Row) -> Option<String> {
     Some(hash.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// The number that a ULID's 26 characters of Crockford's base 32 stand for.
+/// Parses a ULID: 26 characters of Crockford's base 32.
 fn ulid(text: &str) -> Option<u128> {
     const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
     let small = text.len() == 26 && text.as_bytes()[0] <= b'7';

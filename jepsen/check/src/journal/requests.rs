@@ -1,4 +1,4 @@
-//! The journal against what clients asked and were told.
+//! Checks the journal against the clients' requests and responses.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -10,7 +10,7 @@ use crate::context::{Context, RegisterRows};
 use crate::history::{Kind, Op};
 use crate::verdict::{Check, Violation};
 
-/// Each acknowledged change once, each failed one never, nothing that nobody asked for.
+/// Checks that each acknowledged write has one entry, each failed write none, and that no entry lacks a request.
 pub(super) fn mutations(ops: &[Op<'_>], context: &Context, book: &Book<'_>) -> Check {
     let name = "journal.mutations";
     if book.rows.is_empty() {
@@ -45,7 +45,7 @@ pub(super) fn mutations(ops: &[Op<'_>], context: &Context, book: &Book<'_>) -> C
         .fact("unknown_that_took_effect", found_unknown)
 }
 
-/// What is wrong with the entries of a change.
+/// Describes how a write's journal entries contradict its outcome, if they do.
 fn misfit(op: &Op<'_>, found: &BTreeSet<u64>, book: &Book<'_>) -> Option<String> {
     let flag = |name: &str| op.field(name).and_then(Value::as_bool).unwrap_or(false);
     let places = || {
@@ -77,14 +77,14 @@ fn misfit(op: &Op<'_>, found: &BTreeSet<u64>, book: &Book<'_>) -> Option<String>
     }
 }
 
-/// Whether the journal was read where the entry would be, and after it was acknowledged.
+/// Whether the journal reads cover the write's position and continued after its acknowledgement.
 fn is_covered(op: &Op<'_>, book: &Book<'_>) -> bool {
     let first = book.rows.keys().next().map(|cursor| cursor.0);
     let is_behind_first = op.rev().is_some_and(|rev| Some(rev) >= first);
     book.unbroken && (book.whole || is_behind_first) && book.covers(op)
 }
 
-/// Entries of recorded actors that nobody asked for.
+/// Finds entries by recorded actors that match no request in the history.
 fn unasked(ops: &[Op<'_>], context: &Context, book: &Book<'_>) -> Vec<Violation> {
     let actors: BTreeSet<&str> = context.facts.actors.iter().map(String::as_str).collect();
     let asked: HashSet<&str> = ops.iter().filter_map(|op| op.invoke.request.as_deref()).collect();
@@ -105,7 +105,7 @@ fn unasked(ops: &[Op<'_>], context: &Context, book: &Book<'_>) -> Vec<Violation>
     told.collect()
 }
 
-/// What reads of registers answer, against the rows about them.
+/// Checks the versions returned by register reads against the journal rows.
 pub(super) fn state(ops: &[Op<'_>], registers: &RegisterRows, book: &Book<'_>) -> Check {
     let mut versions: HashMap<&str, BTreeMap<Cursor, u64>> = HashMap::new();
     for (cursor, seen) in book
@@ -162,11 +162,11 @@ pub(super) fn state(ops: &[Op<'_>], registers: &RegisterRows, book: &Book<'_>) -
     Check::of("journal.state", violations).fact("answers", compared)
 }
 
-/// At the end every replica has everything that was acknowledged.
+/// Checks that every replica has every acknowledged entry at the end.
 pub(super) fn converged(ops: &[Op<'_>], context: &Context, book: &Book<'_>) -> Check {
     let name = "journal.converged";
     let acknowledged = ops.iter().filter(|op| op.is_ok() && op.invoke.request.is_some());
-    // Only what has rows: the log goes on without them.
+    // Consider only entries with journal rows, because some log entries write none.
     let highest = acknowledged
         .filter_map(|op| op.rev().map(|rev| (rev, op)))
         .filter(|(rev, _)| book.rows.range((*rev, 0)..=(*rev, u32::MAX)).next().is_some())

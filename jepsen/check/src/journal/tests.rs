@@ -1,4 +1,4 @@
-//! A good story of a journal passes; each way to spoil it is found, by the check that is meant to.
+//! Tests of the `journal` checker: a valid history passes, and each corruption fails the matching check.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ pub(crate) fn request(number: u64) -> String {
     format!("01J{number:023}")
 }
 
-/// Chains and hashes drafts of rows.
+/// Fills in the `prev` and `hash` fields of draft rows.
 pub(crate) fn chain(drafts: &mut [Value]) {
     let mut prev = hash::ZERO.to_owned();
     for draft in drafts {
@@ -35,8 +35,8 @@ pub(crate) fn draft(index: u64, ordinal: u32, number: u64, version: u64) -> Valu
     })
 }
 
-/// Writes 1 to 3 are acknowledged at 10, 12 and 14; 4 is unknown and took effect at 16; 5 is unknown and did not; 6
-/// failed.
+/// A test history. Writes 1 to 3 are acknowledged at indexes 10, 12 and 14. Writes 4 and 5 have unknown outcomes: 4
+/// took effect at 16 and 5 did not. Write 6 failed.
 struct Story {
     drafts: Vec<Value>,
 }
@@ -147,7 +147,7 @@ fn context() -> Context {
     }
 }
 
-/// The answer to the operation of this name that was asked as the `nth` one.
+/// Returns the completion event of the `nth` operation named `f`.
 fn answer<'a>(history: &'a mut History, f: &str, nth: usize) -> &'a mut crate::Event {
     let mut answers = history
         .events
@@ -166,7 +166,7 @@ fn violated(history: &History) -> Vec<String> {
 }
 
 #[test]
-fn a_good_journal_passes_and_tells_what_became_of_unknown_requests() {
+fn valid_journal_passes_and_resolves_unknown_outcomes() {
     let history = Story::new().tell();
     for check in check(&history, &context()) {
         assert!(check.holds(), "{check:#?}");
@@ -180,10 +180,10 @@ fn a_good_journal_passes_and_tells_what_became_of_unknown_requests() {
     assert_eq!(canonical.fate(&history.ops()[7]), Fate::Open);
 }
 
-/// Changes a history that was told.
+/// Corrupts a recorded history.
 type Alter = fn(&mut History);
 
-/// What is spoiled, the check that must find it, and how.
+/// Each corruption: its description, the check that must detect it, and the function that applies it.
 const LIES: &[(&str, &str, Alter)] = &[
     ("a row is left out", "journal.one-history", |history| {
         answer(history, "tail", 0).value["rows"]
@@ -291,7 +291,7 @@ fn spared(history: &History) -> History {
 }
 
 #[test]
-fn each_lie_of_a_reader_or_a_replica_is_found() {
+fn each_corrupted_response_is_detected() {
     for (lie, name, alter) in LIES {
         let mut history = Story::new().tell();
         alter(&mut history);
@@ -303,11 +303,11 @@ fn each_lie_of_a_reader_or_a_replica_is_found() {
 }
 
 #[test]
-fn rows_that_a_history_has_are_told_by_where_they_stand() {
+fn repeated_rows_are_stored_as_references() {
     let mut history = spared(&Story::new().tell());
     let first = answer(&mut history, "tail", 0).index;
     let second = answer(&mut history, "tail", 1);
-    // Of rows 3 to 5 the first was seen before.
+    // Of rows 3 to 5, only the first appeared in an earlier response.
     let rows = second.value["rows"].clone();
     assert_eq!(rows[0], json!({"event": first, "from": 2, "count": 1}));
     assert_eq!((&rows[1]["index"], &rows[2]["index"]), (&json!(14), &json!(16)));
@@ -322,7 +322,7 @@ fn rows_that_a_history_has_are_told_by_where_they_stand() {
 }
 
 #[test]
-fn rows_that_stand_nowhere_are_no_verdict() {
+fn invalid_row_reference_gives_unknown_verdict() {
     for nowhere in [
         json!({"event": 1_000_000, "from": 0, "count": 1}),
         json!({"event": 7, "from": 2, "count": 2}),
@@ -346,11 +346,11 @@ fn rows_that_stand_nowhere_are_no_verdict() {
     }
 }
 
-/// Changes the journal itself before it is told.
+/// Corrupts the journal's rows before they are hashed and recorded.
 type Spoil = fn(&mut Vec<Value>);
 
 #[test]
-fn each_wrong_entry_is_found_although_the_chain_is_whole() {
+fn wrong_entry_is_detected_despite_valid_hash_chain() {
     let wrong: &[(&str, Spoil)] = &[
         ("a request takes effect twice", |drafts| {
             drafts.push(draft(18, 0, 2, 5))
@@ -385,7 +385,7 @@ fn each_wrong_entry_is_found_although_the_chain_is_whole() {
 }
 
 #[test]
-fn what_was_not_read_is_unknown_and_not_wrong() {
+fn unread_replica_gives_unknown_verdict() {
     let mut history = Story::new().tell();
     history.events.retain(|event| event.node.as_deref() != Some("r3"));
     for (index, event) in (0..).zip(&mut history.events) {
@@ -403,7 +403,7 @@ fn what_was_not_read_is_unknown_and_not_wrong() {
 }
 
 #[test]
-fn the_hash_is_that_of_the_published_definition() {
+fn row_hash_matches_published_definition() {
     // The product pins the same row to the same hash (crates/state/src/journal.rs).
     let row = Row {
         index: 258,

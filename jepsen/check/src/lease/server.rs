@@ -1,6 +1,6 @@
-//! What the server's own rows say of leases, against what their holders know.
+//! Checks the journal rows about leases against what the lease holders recorded.
 //!
-//! What never lives here: trust. A row is the server's claim; where a worker saw otherwise, that is the violation.
+//! The rows are not trusted: a row that contradicts a worker's observation is a violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::verdict::{Check, Violation};
 /// Bound of `lease.grantable-again`, beyond the time that faults and recovery take.
 const GRACE_MS: u64 = 2_000;
 
-/// Grants whose fences do not rise, or are not what workers were told.
+/// Finds grants whose fencing tokens do not rise or differ from the tokens that workers received.
 pub(super) fn fences(rows: &Rows, leases: &BTreeMap<String, Lease<'_>>) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut highest = 0;
@@ -53,10 +53,10 @@ pub(super) fn fences(rows: &Rows, leases: &BTreeMap<String, Lease<'_>>) -> Vec<V
     found
 }
 
-/// Rows tell whole milliseconds, and so does the beginning of the run: a row may be from so much later than it says.
+/// Rounding tolerance. Row times and the run's start time are both truncated to whole milliseconds.
 const COARSE: u64 = 2 * MS;
 
-/// By when the log had come so far, from answers that name an index: what they told was written by then.
+/// For each log index seen in a response, the earliest time by which the log had reached that index.
 struct Seen(Vec<(u64, u64)>);
 
 impl Seen {
@@ -71,16 +71,16 @@ impl Seen {
         Seen(told)
     }
 
-    /// The earliest moment at which somebody had an answer that stands at this index or behind it.
+    /// Returns the earliest time at which a client received a response at `index` or later.
     fn by(&self, index: u64) -> Option<u64> {
         let at = self.0.partition_point(|(rev, _)| *rev < index);
         self.0.get(at).map(|(_, time)| *time)
     }
 }
 
-/// Rows that end a lease without a word of its holder before the end that the holder was promised. Rows tell the log's
-/// time, which may be late: by as long as a message was held back by which a leader of later knew it. So where answers
-/// name indexes, one of them must show that the row was there before that end.
+/// Finds rows that end an unreleased lease before the expiry promised to its holder. Rows carry the log's time, which
+/// can lag if a new leader learned it from a delayed message. So if responses carry indexes, one of them must also
+/// prove that the row existed before the expiry.
 pub(super) fn ended_early(
     rows: &Rows,
     ops: &[Op<'_>],
@@ -118,7 +118,7 @@ pub(super) fn ended_early(
     found
 }
 
-/// Leases that nobody gave back: from their deadline to the free slot.
+/// Checks how long after its deadline an unreleased lease freed its slot.
 pub(super) fn grantable_again(rows: &Rows, setting: &Setting) -> Check {
     let name = "lease.grantable-again";
     let mut deadlines: BTreeMap<&str, u64> = BTreeMap::new();
@@ -157,7 +157,7 @@ pub(super) fn grantable_again(rows: &Rows, setting: &Setting) -> Check {
         .fact("not_compared", skipped)
 }
 
-/// Runs that end twice, or otherwise than the one result said that was taken.
+/// Checks that no run finishes twice, or with an outcome other than its accepted result.
 pub(super) fn one_result(rows: &Rows, ops: &[Op<'_>], leases: &BTreeMap<String, Lease<'_>>) -> Check {
     let mut ends: BTreeMap<&str, &Row> = BTreeMap::new();
     let mut found = Vec::new();
@@ -185,7 +185,7 @@ pub(super) fn one_result(rows: &Rows, ops: &[Op<'_>], leases: &BTreeMap<String, 
             continue;
         };
         results += 1;
-        // Refused by its worker, or stopped by it, a run may go to another one.
+        // A run that its worker refused or cancelled may move to another worker.
         if matches!(outcome, "refused" | "cancelled") {
             continue;
         }
@@ -214,10 +214,10 @@ fn subjects<'r>(rows: &'r Rows, action: &'static str) -> BTreeSet<&'r str> {
     found.map(|row| row.subject.as_str()).collect()
 }
 
-/// So many runs that have ended are kept; of what is older only the journal tells.
+/// Number of finished runs that the server keeps. Older runs appear only in the journal.
 const KEPT: usize = 10_000;
 
-/// Runs that vanished, hang, or come from nowhere.
+/// Checks for runs that are missing, stuck or were never requested.
 pub(super) fn runs_end(rows: &Rows, ops: &[Op<'_>]) -> Check {
     let name = "lease.runs-end";
     let submitted = subjects(rows, "run.submitted");
@@ -291,7 +291,7 @@ mod tests {
     use super::Seen;
 
     #[test]
-    fn an_answer_behind_a_row_tells_by_when_it_was_there() {
+    fn response_at_later_index_bounds_time_of_row() {
         let seen = Seen::of([(7, 500), (3, 100), (9, 300), (12, 900)]);
         assert_eq!(seen.by(1), Some(100));
         assert_eq!(seen.by(4), Some(300), "the answer at 9 came before the one at 7");

@@ -1,4 +1,4 @@
-//! A good history, and what each alteration of it violates.
+//! Tests of the `lease` checker: each test alters a valid history and expects specific violations.
 
 use serde_json::{Value, json};
 
@@ -23,8 +23,8 @@ fn of_lease(index: u64, at: u64, action: &str, lease: (&str, &str, u64), more: &
     row(index, at, action, id, detail)
 }
 
-/// Two runs in one slot: the first lease ends by itself (its worker is silent), its run goes on under another one in
-/// the same slot and finishes, then comes the second run.
+/// A valid history of two runs in one slot. The first lease expires because its worker is silent. Its run finishes
+/// under a second lease, and then the second run follows.
 fn good() -> Sketch {
     let mut sketch = Sketch::default();
     for (run, at) in [("r1", 10), ("r2", 20)] {
@@ -117,7 +117,7 @@ fn setting() -> Setting {
     }
 }
 
-/// What is violated when the good history is altered.
+/// Alters the valid history and returns the names of the violated checks.
 fn altered(alter: impl FnOnce(&mut Sketch)) -> Vec<String> {
     let mut sketch = good();
     alter(&mut sketch);
@@ -125,7 +125,7 @@ fn altered(alter: impl FnOnce(&mut Sketch)) -> Vec<String> {
     violated(&checks).into_iter().map(str::to_owned).collect()
 }
 
-/// Alters a row: the one at a place among those of an action.
+/// Alters row number `at` among the rows with this action.
 fn alter_row(sketch: &mut Sketch, action: &str, at: usize, alter: impl FnOnce(&mut Value)) {
     let rows = sketch.nth("rows", 0).answer["rows"].as_array_mut().expect("rows");
     let mut named = rows.iter_mut().filter(|row| row["action"] == action);
@@ -133,25 +133,25 @@ fn alter_row(sketch: &mut Sketch, action: &str, at: usize, alter: impl FnOnce(&m
 }
 
 #[test]
-fn a_good_history_holds() {
+fn valid_history_passes() {
     let checks = check(&good().history(), &setting());
     all_hold(&checks);
     assert_eq!(checks.len(), 8);
 }
 
 #[test]
-fn tokens_that_do_not_rise_are_found() {
+fn non_increasing_fencing_token_is_detected() {
     let same = |sketch: &mut Sketch| {
         alter_row(sketch, "lease.granted", 1, |row| {
             row["detail"]["fence"] = json!("4")
         });
     };
     assert!(altered(same).contains(&"lease.tokens-rise".to_owned()));
-    // The worker was told another number than the journal has.
+    // The worker received a different token than the journal records.
     assert!(
         altered(|s| s.nth("accept", 2).value["fence"] = json!(11)).contains(&"lease.tokens-rise".to_owned())
     );
-    // Two leases with one number.
+    // Two leases share one token.
     let twice = altered(|s| {
         for f in ["accept", "renew", "finish", "stop", "clean", "touch"] {
             for line in s.each(f).filter(|line| line.value["fence"] == 9) {
@@ -169,7 +169,7 @@ fn tokens_that_do_not_rise_are_found() {
 }
 
 #[test]
-fn a_stale_write_that_is_taken_is_found_and_one_that_is_refused_is_right() {
+fn stale_write_is_violation_only_if_accepted() {
     let stale = |s: &mut Sketch, kind| {
         let write = json!({"run": "r1", "slot": "a/0", "fence": 5});
         s.line(1_900, 1_901, kind, "touch", write, json!({}));
@@ -180,7 +180,7 @@ fn a_stale_write_that_is_taken_is_found_and_one_that_is_refused_is_right() {
 }
 
 #[test]
-fn a_stale_word_that_the_server_takes_is_found_but_not_the_repetition_of_an_old_one() {
+fn accepted_stale_message_is_violation_unless_it_is_retry() {
     let late = |s: &mut Sketch, request: &str| {
         let offer = json!({"lease": "L1", "fence": 5, "run": "r1", "slot": "a/0"});
         s.ok(1_900, 1_910, "accept", offer, json!({})).request = Some(request.to_owned());
@@ -196,8 +196,8 @@ fn a_stale_word_that_the_server_takes_is_found_but_not_the_repetition_of_an_old_
 }
 
 #[test]
-fn two_holders_at_one_time_are_found() {
-    // The first believes in its lease for longer than until the second begins.
+fn overlapping_holders_are_detected() {
+    // The first holder still considers its lease valid when the second holder starts.
     let long = |s: &mut Sketch| {
         s.nth("renew", 0).answer["until"] = json!(1_800 * MS);
         s.each("stop").for_each(|line| {
@@ -208,7 +208,7 @@ fn two_holders_at_one_time_are_found() {
     };
     let found = altered(long);
     assert!(found.contains(&"lease.exclusive".to_owned()), "{found:?}");
-    // A program that lived on beside the next one.
+    // The first lease's program is still running when the next lease starts.
     let program = |from: u64, to: u64| {
         move |s: &mut Sketch| {
             let held = json!({"run": "r1", "fence": 5, "from": from * MS, "to": to * MS});
@@ -220,12 +220,12 @@ fn two_holders_at_one_time_are_found() {
 }
 
 #[test]
-fn a_place_that_is_given_away_early_is_found() {
+fn reassignment_before_lease_expiry_is_detected() {
     let early = altered(|s| {
         s.nth("renew", 0).answer["until"] = json!(1_705 * MS);
     });
     assert!(early.contains(&"lease.not-early".to_owned()), "{early:?}");
-    // Whoever came back without it has given it back.
+    // A worker that reconnects without the lease has released it.
     let back = altered(|s| {
         s.nth("renew", 0).answer["until"] = json!(1_705 * MS);
         s.nth("stop", 0).from = 1_400;
@@ -238,7 +238,7 @@ fn a_place_that_is_given_away_early_is_found() {
         );
     });
     assert!(back.is_empty(), "{back:?}");
-    // The journal frees the slot before the promised end, though nobody was offered it yet.
+    // The journal frees the slot before the promised expiry, although no other lease has been offered yet.
     let freed = altered(|s| {
         alter_row(s, "lease.ending", 0, |row| row["at_ms"] = json!(EPOCH + 1_050));
     });
@@ -246,7 +246,7 @@ fn a_place_that_is_given_away_early_is_found() {
 }
 
 #[test]
-fn a_slot_that_stays_taken_is_found_unless_faults_took_the_time() {
+fn late_slot_release_is_violation_unless_faults_explain_it() {
     let late = |s: &mut Sketch| {
         alter_row(s, "lease.ended", 0, |row| row["at_ms"] = json!(EPOCH + 3_500));
     };
@@ -266,7 +266,7 @@ fn a_slot_that_stays_taken_is_found_unless_faults_took_the_time() {
 }
 
 #[test]
-fn results_that_are_lost_or_doubled_are_found() {
+fn lost_or_duplicate_result_is_detected() {
     let lost = altered(|s| {
         alter_row(s, "run.finished", 1, |row| row["detail"]["state"] = json!("lost"));
     });
@@ -281,7 +281,7 @@ fn results_that_are_lost_or_doubled_are_found() {
 }
 
 #[test]
-fn runs_that_vanish_hang_or_come_from_nowhere_are_found() {
+fn missing_stuck_or_unrequested_run_is_detected() {
     assert_eq!(altered(|s| s.nth("run", 0).kind = Kind::Fail), ["lease.runs-end"]);
     let hangs = altered(|s| s.nth("run", 0).answer["state"] = json!("queued"));
     assert_eq!(hangs, ["lease.runs-end"]);
@@ -298,7 +298,7 @@ fn runs_that_vanish_hang_or_come_from_nowhere_are_found() {
 }
 
 #[test]
-fn what_was_not_read_is_unknown_and_not_valid() {
+fn missing_or_malformed_data_gives_unknown_verdict() {
     let mut sketch = good();
     sketch.without("rows");
     let checks = check(&sketch.history(), &setting());

@@ -1,4 +1,4 @@
-//! A good story of members passes; each way to spoil it is found, by the check that is meant to.
+//! Tests of the `membership` checker: a valid history passes, and each corruption fails the matching check.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
@@ -61,7 +61,7 @@ fn story(mut rows: Vec<Value>) -> History {
     );
     told.time += 10;
     told.told.fault(told.time, "removed", json!({"replica": "r1"}));
-    // Who has not heard of its own removal may say what it had.
+    // A replica that has not learned of its removal may report its old membership.
     members(
         &mut told,
         "r1",
@@ -106,7 +106,7 @@ fn is_invalid(history: &History, name: &str) {
     assert!(matches!(outcome, Outcome::Invalid { .. }), "{name}: {outcome:?}");
 }
 
-/// The `nth` answer of `members`.
+/// Returns the `nth` response to `members`.
 fn answer(history: &mut History, nth: usize) -> &mut Event {
     let mut answers = history
         .events
@@ -116,14 +116,14 @@ fn answer(history: &mut History, nth: usize) -> &mut Event {
 }
 
 #[test]
-fn a_good_story_passes() {
+fn valid_history_passes() {
     for check in check(&story(rows()), &context()) {
         assert!(check.holds(), "{check:?}");
     }
 }
 
 #[test]
-fn two_replicas_with_different_members_at_one_index_are_found() {
+fn different_members_at_same_index_are_detected() {
     let mut history = story(rows());
     answer(&mut history, 2).value["members"] = json!([[1, "voter"], [2, "voter"]]);
     is_invalid(&history, "membership.one-config");
@@ -131,7 +131,7 @@ fn two_replicas_with_different_members_at_one_index_are_found() {
 }
 
 #[test]
-fn members_that_no_row_tells_of_are_found() {
+fn member_without_journal_row_is_detected() {
     let mut history = story(rows());
     answer(&mut history, 3).value["members"] =
         json!([[1, "voter"], [2, "voter"], [3, "joining"], [4, "voter"]]);
@@ -139,14 +139,14 @@ fn members_that_no_row_tells_of_are_found() {
 }
 
 #[test]
-fn a_change_that_came_before_its_row_is_found() {
+fn change_visible_before_its_journal_row_is_detected() {
     let mut history = story(rows());
     answer(&mut history, 1).rev = Some(5);
     is_invalid(&history, "membership.chain");
 }
 
 #[test]
-fn a_removed_replica_that_is_a_member_again_is_found() {
+fn removed_replica_reappearing_as_member_is_detected() {
     let mut history = story(rows());
     answer(&mut history, 5).value["members"] = json!([[1, "learner"], [2, "voter"], [3, "voter"]]);
     is_invalid(&history, "membership.ids-once");
@@ -154,7 +154,7 @@ fn a_removed_replica_that_is_a_member_again_is_found() {
 }
 
 #[test]
-fn a_removed_replica_that_acknowledges_is_found() {
+fn write_acknowledged_by_removed_replica_is_detected() {
     let mut history = story(rows());
     let late = history
         .events
@@ -165,7 +165,7 @@ fn a_removed_replica_that_acknowledges_is_found() {
 }
 
 #[test]
-fn a_voter_that_did_not_become_one_is_found() {
+fn member_that_is_not_voter_at_end_is_detected() {
     let mut history = story(rows());
     answer(&mut history, 6).value["members"] = json!([[2, "voter"], [3, "learner"]]);
     is_invalid(&history, "membership.settles");
@@ -173,7 +173,7 @@ fn a_voter_that_did_not_become_one_is_found() {
 }
 
 #[test]
-fn what_was_not_read_is_unknown() {
+fn missing_reads_give_unknown_verdict() {
     let mut history = story(rows());
     history.events.retain(|event| event.f != "rows");
     assert!(matches!(
@@ -190,7 +190,7 @@ fn what_was_not_read_is_unknown() {
 }
 
 #[test]
-fn rows_of_other_shapes_are_unknown_and_not_believed() {
+fn malformed_rows_give_unknown_verdict() {
     let mut wrong = rows();
     wrong[3]["detail"] = json!({});
     assert!(matches!(

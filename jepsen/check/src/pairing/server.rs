@@ -1,4 +1,4 @@
-//! What the server's own rows say of pairings, against what was asked and answered.
+//! Checks the journal rows about pairings against the clients' requests and responses.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use crate::evidence::{Row, Rows, field, violation};
 use crate::history::Kind;
 use crate::verdict::{Check, Violation};
 
-/// One proof for each code, by somebody who tried; one certificate for each pairing.
+/// Checks that each code has one proof, by a device that tried, and each pairing has one certificate.
 pub(super) fn one_certificate(account: &Account<'_>) -> Check {
     let name = "pairing.one-certificate";
     let Some(rows) = account.rows.as_ref().filter(|rows| rows.whole) else {
@@ -50,7 +50,7 @@ pub(super) fn one_certificate(account: &Account<'_>) -> Check {
                 found.push(violation(what, &[op]));
             }
         }
-        // Refused everywhere, or never asked for.
+        // Every approval failed, or none was requested.
         if certificates.contains_key(id) && pairing.approves.iter().all(|op| op.kind() == Kind::Fail) {
             found.push(rows.violation(format!("pairing {id} has a certificate that nobody approved")));
         }
@@ -60,13 +60,13 @@ pub(super) fn one_certificate(account: &Account<'_>) -> Check {
         .fact("certificates", certificates.len())
 }
 
-/// Proofs by pairing; and those that are a second one of their code, or of somebody who did not try.
+/// Returns the proof rows by pairing. Reports second proofs of a code, and proofs by devices that never tried.
 fn proofs<'r>(
     account: &Account<'_>,
     rows: &'r Rows,
     found: &mut Vec<Violation>,
 ) -> BTreeMap<&'r str, &'r Row> {
-    // Proofs name a code's number.
+    // Proof rows identify a code by its number.
     let codes: BTreeMap<&str, &str> = rows
         .of_action("pairing.code_minted")
         .map(|row| (row.detail("number"), row.subject.as_str()))
@@ -84,7 +84,7 @@ fn proofs<'r>(
             );
             found.push(rows.violation(what));
         }
-        // Codes of others than the harness are none of this history's.
+        // Ignore codes that the harness did not mint.
         let Some(known) = account.codes.get(code) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! A good history, and what each alteration of it violates.
+//! Tests of the `pairing` checker: each test alters a valid history and expects specific violations.
 
 use serde_json::{Value, json};
 
@@ -11,8 +11,8 @@ fn row(index: u64, action: &str, subject: &str, detail: Value) -> Value {
     json!({"index": index, "ordinal": 0, "at_ms": index, "action": action, "subject": subject, "detail": detail})
 }
 
-/// `c1` has two rivals and an approval that is sent twice; `c2` is taken back; `c3` runs out; `c4` is somebody's
-/// alone; the one who has `c5` never hears the answer.
+/// A valid history. Two devices race for `c1`, whose approval is sent twice. `c2` is closed, `c3` expires, `c4` has no
+/// competitor, and the response for `c5` is lost.
 fn good() -> Sketch {
     let mut s = Sketch::default();
     for (number, at) in [(1, 10), (2, 20), (3, 30), (4, 40), (5, 50)] {
@@ -112,14 +112,14 @@ fn has(found: &[String], name: &str) -> bool {
 }
 
 #[test]
-fn a_good_history_holds() {
+fn valid_history_passes() {
     let checks = check(&good().history(), &setting());
     all_hold(&checks);
     assert_eq!(checks.len(), 6);
 }
 
 #[test]
-fn a_code_with_two_winners_is_found() {
+fn code_redeemed_by_two_devices_is_detected() {
     let two = |s: &mut Sketch| {
         let line = s.nth("redeem", 1);
         (line.kind, line.answer) = (Kind::Ok, json!({"pairing": "p9"}));
@@ -129,7 +129,7 @@ fn a_code_with_two_winners_is_found() {
         has(&found, "pairing.one-winner") && has(&found, "pairing.one-certificate"),
         "{found:?}"
     );
-    // The journal has two proofs of one code, whatever was answered.
+    // The journal has two proofs of one code, although the responses show only one.
     let proofs = |s: &mut Sketch| {
         s.nth("redeem", 1).kind = Kind::Info;
         let rows = s.nth("rows", 0).answer["rows"].as_array_mut().expect("rows");
@@ -144,7 +144,7 @@ fn a_code_with_two_winners_is_found() {
 }
 
 #[test]
-fn another_answer_to_the_same_question_is_found() {
+fn different_response_to_retry_is_detected() {
     let other = altered(|s| s.nth("fetch", 1).answer["certificate"] = json!("another"));
     assert!(has(&other, "pairing.same-answer"), "{other:?}");
     let mint = |s: &mut Sketch| {
@@ -160,7 +160,7 @@ fn another_answer_to_the_same_question_is_found() {
 }
 
 #[test]
-fn success_out_of_time_is_found() {
+fn success_outside_validity_period_is_detected() {
     let takes = |at: usize, pairing: &'static str| {
         move |s: &mut Sketch| {
             let line = s.nth("redeem", at);
@@ -198,14 +198,14 @@ fn success_out_of_time_is_found() {
         )
     };
     assert_eq!(altered(rejected), ["pairing.in-time"]);
-    // Where the clock was moved, nothing is said of its end.
+    // Expiry is not checked if the clock was moved.
     let mut sketch = good();
     takes(4, "p3")(&mut sketch);
     all_hold(&check(&sketch.history(), &Setting::default()));
 }
 
 #[test]
-fn a_wrong_secret_that_is_taken_is_found() {
+fn accepted_wrong_secret_is_detected() {
     let wrong = |s: &mut Sketch| {
         let line = s.nth("redeem", 0);
         line.value["wrong"] = json!(true);
@@ -214,7 +214,7 @@ fn a_wrong_secret_that_is_taken_is_found() {
 }
 
 #[test]
-fn a_journal_that_disagrees_is_found() {
+fn journal_contradicting_responses_is_detected() {
     let alter = |change: fn(&mut Vec<Value>)| {
         altered(move |s| change(s.nth("rows", 0).answer["rows"].as_array_mut().expect("rows")))
     };
@@ -233,7 +233,7 @@ fn a_journal_that_disagrees_is_found() {
 }
 
 #[test]
-fn a_good_code_that_fails_in_peace_is_found() {
+fn valid_code_failing_without_faults_is_detected() {
     let fails = |s: &mut Sketch| {
         s.nth("redeem", 5).kind = Kind::Fail;
     };
@@ -262,7 +262,7 @@ fn a_good_code_that_fails_in_peace_is_found() {
 }
 
 #[test]
-fn only_a_crowd_may_push_out_a_nonce() {
+fn nonce_eviction_is_allowed_only_with_many_competitors() {
     for (rivals, expected) in [(3, vec!["pairing.live".to_owned()]), (15, Vec::new())] {
         let found = altered(|s| {
             s.without("fetch");
@@ -280,7 +280,7 @@ fn only_a_crowd_may_push_out_a_nonce() {
 }
 
 #[test]
-fn what_was_not_read_is_unknown_and_not_valid() {
+fn missing_or_malformed_data_gives_unknown_verdict() {
     let mut sketch = good();
     sketch.without("rows");
     let checks = check(&sketch.history(), &setting());

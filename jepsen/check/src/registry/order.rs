@@ -1,4 +1,4 @@
-//! The orders that the answers themselves claim: that of the versions, which decides, and that of the revisions.
+//! Checks linearizability along the orders that responses claim: by version, which is decisive, and by revision.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,10 +7,10 @@ use crate::linear::{Item, Model};
 use crate::verdict::Violation;
 use crate::witness::{self, Broken};
 
-/// One register, as a sequential object.
+/// The sequential model of one register.
 pub(super) struct Register;
 
-/// What a register holds.
+/// A register's version and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     version: u64,
@@ -55,26 +55,26 @@ impl Model for Register {
     }
 }
 
-/// What became of an order.
+/// The result of checking one order.
 pub(super) enum Order<'k, 'a> {
-    /// It is a linearization.
+    /// The order is a linearization.
     Lines { steps: u64 },
-    /// It is none.
+    /// The order is not a linearization.
     Broken(Break<'k, 'a>),
 }
 
-/// Where an order breaks.
+/// Why an order is not a linearization.
 pub(super) enum Break<'k, 'a> {
-    /// Two changes made the same version.
+    /// Two writes produced the same version.
     Twice(&'k Access<'a>, &'k Access<'a>),
-    /// A version was seen that no operation can have made.
+    /// A version was observed that no operation can have produced.
     Missing { version: u64, seen: &'k Access<'a> },
-    /// The answer is not what was written last.
+    /// A response does not match the last write.
     Answer {
         found: &'k Access<'a>,
         last: Option<&'k Access<'a>>,
     },
-    /// The order is against time.
+    /// The order contradicts real time.
     Time {
         called: &'k Access<'a>,
         returned: &'k Access<'a>,
@@ -82,7 +82,7 @@ pub(super) enum Break<'k, 'a> {
 }
 
 impl Break<'_, '_> {
-    /// For people.
+    /// Describes the failure as a [`Violation`].
     pub(super) fn tell(&self, key: &str, registers: &Registers<'_>) -> Violation {
         let (what, ops) = match self {
             Break::Twice(one, other) => (
@@ -126,9 +126,9 @@ impl Break<'_, '_> {
     }
 }
 
-/// Checks the order of the versions. It decides: each change makes the next version, so that no other order is
-/// possible. `None` when an answer tells no version, or when a deletion of unknown outcome, or a cas of one where a
-/// version is missing, leaves more than one order.
+/// Checks the order of the versions. This is decisive: each write produces the next version, so no other order is
+/// possible. Returns `None` if a response has no version, or if a delete or cas with an unknown outcome leaves several
+/// possible orders.
 pub(super) fn by_version<'k, 'a>(key: &'k Key<'a>) -> Option<Order<'k, 'a>> {
     let mut made: BTreeMap<u64, &Access<'a>> = BTreeMap::new();
     let mut reads: BTreeMap<u64, Vec<&Access<'a>>> = BTreeMap::new();
@@ -175,8 +175,8 @@ pub(super) fn by_version<'k, 'a>(key: &'k Key<'a>) -> Option<Order<'k, 'a>> {
     Some(walk(&order))
 }
 
-/// Gives the versions that nobody was told of to writes of unknown outcome: to those whose value was read there, and
-/// else the earliest version to the earliest call, which leaves most room to the others. `None` when that is not so.
+/// Assigns unreported versions to writes with unknown outcomes: first by the value read at that version, then the
+/// earliest version to the earliest call, which constrains the rest least. Returns `None` if that is inconclusive.
 fn place_open<'k, 'a>(
     made: &mut BTreeMap<u64, &'k Access<'a>>,
     reads: &BTreeMap<u64, Vec<&'k Access<'a>>>,
@@ -228,13 +228,13 @@ fn place_open<'k, 'a>(
     Some(Ok(()))
 }
 
-/// Checks the order of the revisions, a change before the reads that reflect it. A change of unknown outcome stands
-/// right before the first that saw its value: nothing can have come between them. What found nothing and tells no
-/// revision stands before all changes, where nothing is ever deleted.
+/// Checks the order of the revisions, with each write before the reads that reflect it. A write with an unknown outcome
+/// goes directly before the first operation that saw its value. If the key is never deleted, reads that found nothing
+/// and have no revision go before all writes.
 ///
-/// An operation that has no place in the order, because it tells no revision or because nobody knows whether it did
-/// anything, ends what can be said: if it did something, then at a revision beyond all that had been answered before
-/// it was called. The order is checked up to there. `None` when nothing is.
+/// An operation that cannot be placed (no revision, or an unknown outcome) limits the check. Any effect it had is at a
+/// revision above all responses that preceded its call, so the order is checked only up to there. Returns `None` if
+/// nothing can be checked.
 pub(super) fn claimed<'k, 'a>(key: &'k Key<'a>) -> Option<Order<'k, 'a>> {
     let placed = places(key);
     let unplaced = key.ops.iter().zip(&placed).filter(|(_, place)| place.is_none());
@@ -251,9 +251,9 @@ pub(super) fn claimed<'k, 'a>(key: &'k Key<'a>) -> Option<Order<'k, 'a>> {
     Some(walk_placed(key, &placed, last))
 }
 
-/// The order of the revisions as a proof: every operation has its place in it, but for changes of unknown outcome that
-/// nobody saw, which may have done nothing. `None` when that is not so, or when the order breaks and such a change may
-/// be why.
+/// Uses the revision order as a proof of linearizability. Every operation must have a position, except unobserved
+/// writes with unknown outcomes, which may have had no effect. Returns `None` otherwise, or if the order fails and such
+/// a write could be the reason.
 pub(super) fn by_rev<'k, 'a>(key: &'k Key<'a>) -> Option<Order<'k, 'a>> {
     let placed = places(key);
     let unplaced = || {
@@ -269,7 +269,7 @@ pub(super) fn by_rev<'k, 'a>(key: &'k Key<'a>) -> Option<Order<'k, 'a>> {
     }
 }
 
-/// Walks along the operations whose place is no later than that.
+/// Checks the order of the operations placed at revisions up to `last`.
 fn walk_placed<'k, 'a>(key: &'k Key<'a>, placed: &[Option<(u64, Place)>], last: u64) -> Order<'k, 'a> {
     let mut order: Vec<(u64, Place, u64, &Access<'a>)> = key
         .ops
@@ -287,7 +287,7 @@ fn is_delete(op: &Access<'_>) -> bool {
     matches!(op.item.call, Call::Delete { .. })
 }
 
-/// Where each operation stands in the order of the revisions, as far as it is known.
+/// Returns each operation's position in the revision order, where known.
 fn places(key: &Key<'_>) -> Vec<Option<(u64, Place)>> {
     let deletes = key.ops.iter().any(is_delete);
     let rev_of = |op: &Access<'_>| match op.item.call {
@@ -316,14 +316,14 @@ fn places(key: &Key<'_>) -> Vec<Option<(u64, Place)>> {
     key.ops.iter().map(place).collect()
 }
 
-/// What comes first at one revision.
+/// The order of operations that share a revision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {
-    /// A change that must have been before what is there.
+    /// A write with an unknown outcome whose value was observed at this revision.
     Assumed,
-    /// The change of this revision.
+    /// The write that created this revision.
     Change,
-    /// Reads that reflect it.
+    /// A read that reflects this revision.
     Read,
 }
 

@@ -1,4 +1,4 @@
-//! Reads the operations of the registers out of a history.
+//! Parses the register operations of a history into [`Registers`].
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,10 +9,10 @@ use crate::linear::Item;
 use crate::resolve::{Canonical, Fate};
 use crate::zones;
 
-/// The value of an absent key. Values are numbered, so that the search moves small things.
+/// The value number of an absent key. Values are interned as numbers to keep the search state small.
 pub(super) const ABSENT: u32 = 0;
 
-/// What was asked of a register, and answered.
+/// A register operation together with its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Call {
     Read {
@@ -33,7 +33,7 @@ pub(super) enum Call {
     },
 }
 
-/// Whether it changes what it is asked of.
+/// Whether an operation reads or changes the register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Read,
@@ -45,28 +45,28 @@ pub(super) enum Effect {
 pub(super) struct Access<'a> {
     pub(super) op: Op<'a>,
     pub(super) item: Item<Call>,
-    /// Its revision, when it is exactly that.
+    /// The operation's revision, if it is known exactly.
     pub(super) rev: Option<u64>,
 }
 
-/// Who wrote a value.
+/// The operation that wrote a value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Writer {
     pub(super) start: u64,
-    /// It did not fail.
+    /// Whether the write may have taken effect, that is, it did not fail.
     pub(super) possible: bool,
 }
 
-/// All of one register.
+/// All operations on one register.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Key<'a> {
-    /// In the order of their calls, without failed ones, stale reads, and reads that got no answer.
+    /// Operations in invocation order, excluding failures, stale reads and reads without a response.
     pub(super) ops: Vec<Access<'a>>,
     pub(super) stale: Vec<Access<'a>>,
     pub(super) writers: HashMap<u32, Writer>,
 }
 
-/// An operation whose answer told a revision.
+/// An operation whose response included a revision.
 #[derive(Clone, Debug)]
 pub(super) struct Told<'a> {
     pub(super) op: Op<'a>,
@@ -78,7 +78,7 @@ pub(super) struct Told<'a> {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Registers<'a> {
     pub(super) keys: BTreeMap<String, Key<'a>>,
-    /// Of all keys, without stale reads.
+    /// The operations with a revision, across all keys, excluding stale reads.
     pub(super) told: Vec<Told<'a>>,
     values: Vec<String>,
     numbers: HashMap<String, u32>,
@@ -101,7 +101,7 @@ impl Call {
         }
     }
 
-    /// What the register holds afterwards.
+    /// Returns the register's value after the operation.
     pub(super) fn value(&self) -> u32 {
         match self {
             Call::Read { value, .. } | Call::Write { value, .. } | Call::Cas { value, .. } => *value,
@@ -111,7 +111,7 @@ impl Call {
 }
 
 impl Access<'_> {
-    /// As [`crate::zones`] sees it; `None` when it does more than read or write.
+    /// Converts the operation for [`crate::zones`]; `None` for a cas or a delete.
     pub(super) fn access(&self) -> Option<zones::Access> {
         let (is_write, value) = match self.item.call {
             Call::Read { value, .. } => (false, value),
@@ -128,7 +128,7 @@ impl Access<'_> {
 }
 
 impl<'a> Registers<'a> {
-    /// Reads a history; why it cannot be read when an operation has not the shape of the workload.
+    /// Parses a history. Fails with a description if an operation is malformed.
     pub(super) fn parse(history: &'a History) -> Result<Self, String> {
         let mut registers = Registers::default();
         registers.number(&Value::Null);
@@ -144,7 +144,7 @@ impl<'a> Registers<'a> {
         match op.invoke.f.as_str() {
             "read" => self.read(op, op.value()),
             "list" => self.list(op),
-            // Other workloads have a `write` of their own, which names no key.
+            // Other workloads also have a `write` operation, but without a key.
             "write" | "cas" | "delete" if op.invoke.value.get("key").is_some() => self.change(op),
             _ => Ok(()),
         }
@@ -246,12 +246,12 @@ impl<'a> Registers<'a> {
         new
     }
 
-    /// A value as the history writes it.
+    /// Returns the text of an interned value.
     pub(super) fn value(&self, number: u32) -> String {
         self.values.get(number as usize).cloned().unwrap_or_default()
     }
 
-    /// The same, with the outcomes that the canonical journal knows.
+    /// Returns a copy in which the canonical journal has resolved unknown outcomes.
     pub(super) fn resolve(&self, canonical: Option<&Canonical>) -> Self {
         let mut resolved = self.clone();
         let Some(canonical) = canonical else {
@@ -268,7 +268,7 @@ impl<'a> Registers<'a> {
                         access.rev = access.rev.or(Some(rev));
                         true
                     }
-                    // An answered change that is not in the journal is the journal's own check to find.
+                    // Keep an acknowledged write that is missing from the journal: the journal checker reports it.
                     Fate::Never => !access.item.optional,
                     Fate::Open => true,
                 }
@@ -302,7 +302,7 @@ fn number(value: &Value, name: &str) -> Option<u64> {
     value.get(name).and_then(Value::as_u64)
 }
 
-/// An operation in the words of a person: `the read of 7 (version 3) at r2 (event 120)`.
+/// Describes an operation for display: `the read of 7 (version 3) at r2 (event 120)`.
 pub(super) fn tell(op: &Op<'_>) -> String {
     let value = op
         .field("value")

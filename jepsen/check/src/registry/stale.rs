@@ -1,4 +1,4 @@
-//! Stale reads: what a replica has by itself, which may be old, and must never be wrong.
+//! Checks stale reads, which a replica serves from local state. They may be old, but must match their revision.
 
 use std::collections::HashMap;
 
@@ -53,10 +53,10 @@ pub(super) fn check(registers: &Registers<'_>, context: &Context) -> Check {
     check
 }
 
-/// The changes of a key by revision.
+/// The writes to one key, ordered by revision.
 struct Chain<'k, 'a> {
     changes: Vec<(u64, &'k Access<'a>)>,
-    /// Values whose change has no known revision: what they explain cannot be refuted.
+    /// Values written at an unknown revision. A read that returns one of them cannot be refuted.
     open: Vec<u32>,
 }
 
@@ -87,7 +87,7 @@ impl<'k, 'a> Chain<'k, 'a> {
         after.checked_sub(1).map(|at| self.changes[at].1)
     }
 
-    /// Whether a read answers what was there; `None` when that cannot be said.
+    /// Whether the read returned the value at its revision; `None` if that cannot be decided.
     fn explains(&self, read: &Access<'_>) -> Option<bool> {
         read.rev?;
         let Call::Read { value, version } = read.item.call else {
@@ -99,7 +99,7 @@ impl<'k, 'a> Chain<'k, 'a> {
         let last = self.at(read.rev).map(|change| change.item.call);
         let fits = last.map_or(ABSENT, |call| call.value()) == value;
         if !fits {
-            // A change of unknown revision may have written over the one that is known.
+            // A write at an unknown revision may have overwritten the known value.
             return (self.open.is_empty() || self.is_ahead(read, value)).then_some(false);
         }
         let made = last.and_then(|call| call.version());
@@ -109,7 +109,7 @@ impl<'k, 'a> Chain<'k, 'a> {
         })
     }
 
-    /// Whether the value was written only after the revision that the read tells.
+    /// Whether the value was written only after the read's revision.
     fn is_ahead(&self, read: &Access<'_>, value: u32) -> bool {
         let written = self.changes.iter().find(|(_, op)| op.item.call.value() == value);
         written.is_some_and(|(rev, _)| Some(*rev) > read.rev)
@@ -134,7 +134,7 @@ fn age_ms(op: &Op<'_>) -> Option<f64> {
     op.field("age_ms").and_then(Value::as_f64)
 }
 
-/// Reads that miss what was answered longer before their call than they say that they are old.
+/// Finds reads that are staler than their reported `age_ms` plus the slack.
 fn too_old(registers: &Registers<'_>, reads: &[&Access<'_>], slack_ms: f64) -> Vec<Violation> {
     let mut answered: Vec<(u64, u64, Op<'_>)> = Vec::new();
     for told in &registers.told {

@@ -1,4 +1,4 @@
-//! A good history, and what each alteration of it violates.
+//! Tests of the `revocation` checker: each test alters a valid history and expects specific violations.
 
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ fn no(reason: &str) -> Value {
     json!({"accepted": false, "reason": reason})
 }
 
-/// `a` and `b` are accepted; `a` is revoked at 1 s while r3 is cut off, and accepted there for a while; `b` never is.
+/// A valid history. Device `a` is revoked at 1 s, but the partitioned r3 accepts it a little longer. `b` stays valid.
 fn good() -> Sketch {
     let mut s = Sketch::default();
     for node in NODES {
@@ -86,7 +86,7 @@ fn altered(alter: impl FnOnce(&mut Sketch)) -> Vec<String> {
 }
 
 #[test]
-fn a_good_history_holds() {
+fn valid_history_passes() {
     let checks = check(&good().history(), &setting(), &Bounds::default());
     all_hold(&checks);
     assert_eq!(checks.len(), 6);
@@ -94,13 +94,13 @@ fn a_good_history_holds() {
 }
 
 #[test]
-fn an_answer_that_is_not_true_is_found() {
+fn false_enforced_response_is_detected() {
     let found = altered(|s| s.nth("revoke", 0).answer = json!({"enforced": true}));
     assert_eq!(found, ["revocation.answer-true"]);
 }
 
 #[test]
-fn acceptance_after_the_bound_is_found_on_new_connections_and_open_sessions() {
+fn late_acceptance_is_detected_on_new_connections_and_open_sessions() {
     let late = |f: &'static str| {
         move |s: &mut Sketch| {
             s.nth("revoke", 1).kind = Kind::Info;
@@ -125,7 +125,7 @@ fn acceptance_after_the_bound_is_found_on_new_connections_and_open_sessions() {
 }
 
 #[test]
-fn a_replica_that_is_alone_and_serves_is_found() {
+fn isolated_replica_that_keeps_serving_is_detected() {
     let alone = |at: u64| {
         altered(move |s| {
             probe(s, at, "b", "r3", json!({"accepted": true}));
@@ -137,7 +137,7 @@ fn a_replica_that_is_alone_and_serves_is_found() {
 }
 
 #[test]
-fn a_replica_that_forgets_a_revocation_is_found() {
+fn replica_that_forgets_revocation_is_detected() {
     let forgets = |s: &mut Sketch| {
         s.nth("revoke", 1).kind = Kind::Info;
         probe(s, 2_000, "a", "r1", json!({"accepted": true}));
@@ -156,17 +156,17 @@ fn a_replica_that_forgets_a_revocation_is_found() {
 }
 
 #[test]
-fn sessions_that_stay_open_are_found() {
+fn session_left_open_after_revocation_is_detected() {
     let stays = |s: &mut Sketch| s.nth("stream", 0).kind = Kind::Info;
     assert_eq!(altered(stays), ["revocation.streams-end"]);
-    // Cut off until 9 s, 5 s to recover, 6 s of bound.
+    // The partition lasts until 9 s, recovery takes 5 s, and the bound is 6 s.
     let ends = |at: u64| move |s: &mut Sketch| s.nth("stream", 0).to = at;
     assert!(altered(ends(19_000)).is_empty());
     assert_eq!(altered(ends(20_200)), ["revocation.streams-end"]);
 }
 
 #[test]
-fn refusing_everybody_is_found() {
+fn rejecting_all_devices_is_detected() {
     let refuse = |s: &mut Sketch| {
         s.each("probe")
             .filter(|line| line.from == 30_000 && line.value["device"] == "b")
@@ -175,7 +175,7 @@ fn refusing_everybody_is_found() {
             });
     };
     assert_eq!(altered(refuse), ["revocation.open"]);
-    // Silence, at the end, of one that had answered.
+    // A replica that responded earlier stops responding at the end.
     let silent = |s: &mut Sketch| {
         for at in [31_000, 32_000, 33_000] {
             probe(s, at, "b", "r2", json!({}));
@@ -188,7 +188,7 @@ fn refusing_everybody_is_found() {
 }
 
 #[test]
-fn what_was_not_tried_is_unknown_and_not_valid() {
+fn missing_or_malformed_data_gives_unknown_verdict() {
     let mut sketch = good();
     sketch.without("revoke");
     let checks = check(&sketch.history(), &setting(), &Bounds::default());
@@ -210,7 +210,7 @@ fn what_was_not_tried_is_unknown_and_not_valid() {
 }
 
 #[test]
-fn what_a_revocation_took_is_told_by_the_fault_it_was_answered_under() {
+fn revocation_latency_is_reported_per_fault() {
     let checks = check(&good().history(), &setting(), &Bounds::default());
     let bounded = checks.iter().find(|check| check.name == "revocation.bounded");
     let expected = json!({

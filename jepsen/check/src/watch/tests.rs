@@ -1,4 +1,4 @@
-//! A good story of watchers passes; each way to spoil it is found, by the check that is meant to.
+//! Tests of the `watch` checker: a valid history passes, and each corruption fails the matching check.
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use crate::history::Kind;
 use crate::journal::tests::{Teller, chain, draft};
 use crate::verdict::Outcome;
 
-/// A watcher's operation, whose answer repeats the call.
+/// Records a watcher's operation, whose response repeats the call's fields.
 fn op(told: &mut Teller, f: &str, node: &str, call: Value, answer: &Value) {
     let mut value = call.clone();
     let more = answer.as_object().cloned().unwrap_or_default();
@@ -30,8 +30,8 @@ fn next(told: &mut Teller, node: &str, watcher: &str, stream: u64, item: &Value)
     );
 }
 
-/// Rows 10.0, 12.0, 12.1, 14.0, 16.0. `w1` is cut off after 12.0 and resumes elsewhere; `w2` wants only what was noted;
-/// `w3` begins now; `w4` is told of a gap.
+/// A valid history with rows 10.0, 12.0, 12.1, 14.0 and 16.0. `w1` is cut off after 12.0 and resumes elsewhere, `w2`
+/// filters for `node.noted`, `w3` starts at `now`, and `w4` receives a gap.
 fn story() -> History {
     let mut rows = vec![
         draft(10, 0, 1, 1),
@@ -70,7 +70,7 @@ fn story() -> History {
     told.told.history().clone()
 }
 
-/// The answer of the `nth` item.
+/// Returns the response of the `nth` successful `next`.
 fn item(history: &mut History, nth: usize) -> &mut Value {
     let mut items = history
         .events
@@ -86,7 +86,7 @@ fn rows(history: &mut History, nth: usize) -> &mut Vec<Value> {
 }
 
 #[test]
-fn good_watchers_pass() {
+fn valid_history_passes() {
     let history = story();
     assert_eq!(history.problems(), []);
     for check in check(&history, &Context::default()) {
@@ -94,10 +94,10 @@ fn good_watchers_pass() {
     }
 }
 
-/// Changes a history that was told.
+/// Corrupts a recorded history.
 type Alter = fn(&mut History);
 
-/// What is spoiled, the check that must find it, and how.
+/// Each corruption: its description, the check that must detect it, and the function that applies it.
 const LIES: &[(&str, &str, Alter)] = &[
     ("a row comes twice", "watch.ordered", |history| {
         let again = rows(history, 0)[1].clone();
@@ -156,7 +156,7 @@ const LIES: &[(&str, &str, Alter)] = &[
 ];
 
 #[test]
-fn each_lie_to_a_watcher_is_found() {
+fn each_corrupted_stream_is_detected() {
     for (lie, name, alter) in LIES {
         let mut history = story();
         alter(&mut history);
@@ -171,7 +171,7 @@ fn each_lie_to_a_watcher_is_found() {
 }
 
 #[test]
-fn without_the_journal_nothing_is_said_to_be_complete() {
+fn completeness_checks_are_unknown_without_journal() {
     let mut history = story();
     history.events.retain(|event| event.f != "rows");
     let checks = check(&history, &Context::default());

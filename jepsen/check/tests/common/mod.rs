@@ -1,5 +1,5 @@
-//! Histories for the tests: of a true register under random interleavings, whole or with lies in the answers; and the
-//! slow, plain search that the fast ones are compared with.
+//! Test helpers: random histories of correct registers, corruption of their responses, and a brute-force search against
+//! which the fast checkers are compared.
 #![allow(dead_code, clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 
-/// What a random history may contain.
+/// Parameters of a random history.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     pub(crate) ops: usize,
@@ -20,12 +20,12 @@ pub(crate) struct Plan {
     pub(crate) cas: u32,
     /// Percent of operations that are deletions.
     pub(crate) delete: u32,
-    /// Percent of operations that end unknown, and as many that fail.
+    /// Percent of operations with an unknown outcome. The same share fails.
     pub(crate) unknown: u32,
     pub(crate) versions: bool,
 }
 
-/// An operation under way.
+/// An operation in flight.
 struct Flight {
     pending: palyra_jepsen_check::history::Pending,
     f: &'static str,
@@ -33,7 +33,7 @@ struct Flight {
     answer: Option<(Kind, Value, u64)>,
 }
 
-/// What the true registers hold.
+/// The state of the reference registers.
 #[derive(Default)]
 struct World {
     held: BTreeMap<u64, (u64, Value)>,
@@ -41,7 +41,7 @@ struct World {
 }
 
 impl World {
-    /// Lets the operation take effect.
+    /// Applies the operation and returns its outcome, response and revision.
     fn apply(&mut self, f: &str, call: &Value, versions: bool) -> (Kind, Value, u64) {
         let key: u64 = call["key"].as_str().unwrap()[1..].parse().unwrap();
         let (version, value) = self.held.entry(key).or_insert((0, Value::Null));
@@ -63,7 +63,7 @@ impl World {
     }
 }
 
-/// A history of true registers.
+/// Generates a random history of correct registers.
 pub(crate) fn truth(rng: &mut SmallRng, plan: Plan) -> History {
     let mut recorder = Recorder::default();
     let mut world = World::default();
@@ -105,7 +105,7 @@ pub(crate) fn truth(rng: &mut SmallRng, plan: Plan) -> History {
                     ..Answer::default()
                 };
                 recorder.complete(time, &flight.pending, Kind::Info, answer);
-                // It may take effect later, or not at all.
+                // The write may take effect later, or never.
                 if flight.f != "read" {
                     ghosts.push((flight.f, flight.call.clone()));
                 }
@@ -156,7 +156,7 @@ fn draw(rng: &mut SmallRng, plan: Plan, values: &mut u64) -> (&'static str, Valu
     }
 }
 
-/// Puts a lie into one answer.
+/// Corrupts one random response.
 pub(crate) fn lie(rng: &mut SmallRng, history: &mut History) {
     let told: Vec<usize> = (0..history.events.len())
         .filter(|at| history.events[*at].kind == Kind::Ok)
@@ -179,7 +179,7 @@ pub(crate) fn lie(rng: &mut SmallRng, history: &mut History) {
     }
 }
 
-/// Whether the operations of each key have a linearization: every order is tried.
+/// Decides linearizability by trying every order of each key's operations.
 pub(crate) fn brute_force(history: &History) -> bool {
     let ops = history.ops();
     let key = |op: &Op<'_>| op.invoke.value["key"].as_str().unwrap().to_owned();
@@ -238,7 +238,7 @@ pub(crate) fn named<'a>(checks: &'a [Check], name: &str) -> &'a Check {
     checks.iter().find(|check| check.name == name).unwrap()
 }
 
-/// Whether it is violated; `None` when it is unknown.
+/// Whether the check is violated; `None` if its outcome is unknown.
 pub(crate) fn violated(check: &Check) -> Option<bool> {
     match check.outcome {
         Outcome::Valid => Some(false),

@@ -1,5 +1,5 @@
-//! Random histories of a small tree, then a loss of power, against an account of what each file and folder was at
-//! every moment. Nothing of the store's own bookkeeping is used to judge it.
+//! Property tests of power loss. Each applies random operations to a small tree, cuts the power, and compares the
+//! result with an independent record of every past state of each file and directory.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -49,9 +49,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 type Listing = BTreeMap<OsString, u64>;
 
-/// All that a thing ever was, each with the moment from which on it was so.
+/// The past states of a file or directory, each with the moment at which it began.
 struct Past<T> {
-    /// The state that is durable for certain, and then every later one.
+    /// The last synced state, followed by every later state.
     states: Vec<(u64, T)>,
 }
 
@@ -76,14 +76,14 @@ impl<T: Clone + PartialEq> Past<T> {
     }
 }
 
-/// The store under test and the account of it.
+/// The store under test, and the independent record of its past states.
 struct Account {
     store: Store,
     sub: u64,
     moment: u64,
     files: BTreeMap<u64, Past<Vec<u8>>>,
     folders: BTreeMap<u64, Past<Listing>>,
-    /// The names of all folders at once, since the last sync of anything.
+    /// The combined listings of all directories since the last sync of any kind.
     names: Past<BTreeMap<u64, Listing>>,
     fill: u8,
 }
@@ -139,7 +139,7 @@ impl Account {
         self.store.lookup(at.folder, &at.name).ok()
     }
 
-    /// Adds what a file is from now on; `step` makes one page's worth of a change.
+    /// Records a file's next state. `edit` changes at most one page.
     fn edited(&mut self, node: u64, edit: impl FnOnce(&mut Vec<u8>)) {
         self.moment += 1;
         let past = self.files.get_mut(&node).unwrap();
@@ -238,7 +238,7 @@ impl Account {
             .collect()
     }
 
-    /// Whether one moment explains all files that are left, and, when `names`, what leads to them.
+    /// Whether all surviving files, and the directory listings if `names` is set, match a single past moment.
     fn one_moment_explains(&self, names: bool) -> bool {
         let survivors = self.survivors();
         (0..=self.moment).any(|moment| {
@@ -277,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_leaves_what_was_synced_and_no_more(steps in steps(), seed: u64) {
+    fn keep_nothing_leaves_exactly_synced_state(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         let lost = lose(&mut account, Keep::Nothing, false, seed);
         prop_assert_eq!((lost.kept_edits, lost.kept_names, lost.torn), (0, 0, 0));
@@ -288,14 +288,14 @@ proptest! {
     }
 
     #[test]
-    fn a_prefix_is_one_moment_of_everything(steps in steps(), seed: u64) {
+    fn keep_prefix_restores_single_past_moment(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         lose(&mut account, Keep::Prefix, false, seed);
         prop_assert!(account.one_moment_explains(true));
     }
 
     #[test]
-    fn each_file_keeps_a_prefix_of_its_own(steps in steps(), seed: u64) {
+    fn keep_per_file_leaves_each_file_in_past_state(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         lose(&mut account, Keep::PerFile, false, seed);
         for node in account.survivors() {
@@ -307,7 +307,7 @@ proptest! {
     }
 
     #[test]
-    fn a_torn_write_is_torn_once(steps in steps(), seed: u64) {
+    fn keep_torn_tears_at_most_one_file(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         let lost = lose(&mut account, Keep::Torn, false, seed);
         prop_assert!(lost.torn <= 4096);
@@ -323,7 +323,7 @@ proptest! {
     }
 
     #[test]
-    fn a_strict_loss_keeps_of_each_folder_what_it_was_since_its_sync(steps in steps(), seed: u64, all: bool) {
+    fn strict_loss_leaves_each_directory_in_state_since_its_sync(steps in steps(), seed: u64, all: bool) {
         let mut account = history(&steps);
         let keep = if all { Keep::Nothing } else { Keep::Scatter };
         lose(&mut account, keep, true, seed);
@@ -334,7 +334,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_synced_altogether_is_there_altogether(steps in steps(), seed: u64) {
+    fn fully_synced_tree_survives_power_loss(steps in steps(), seed: u64) {
         let mut account = history(&steps);
         let files: Vec<u64> = account.survivors();
         for node in &files {
@@ -352,7 +352,7 @@ proptest! {
     }
 
     #[test]
-    fn one_seed_loses_the_same_twice(steps in steps(), seed: u64, strict: bool) {
+    fn same_seed_gives_same_power_loss(steps in steps(), seed: u64, strict: bool) {
         for keep in [Keep::Prefix, Keep::Torn, Keep::PerFile, Keep::Scatter] {
             let [one, two] = [(), ()].map(|()| {
                 let mut account = history(&steps);
@@ -366,7 +366,7 @@ proptest! {
     }
 }
 
-/// A store with one synced file of `old` bytes.
+/// Creates a store with one empty, synced file.
 fn with_file(limits: Limits) -> (Store, u64) {
     let mut store = Store::new(limits, 0, 0);
     let at = Place {
@@ -387,7 +387,7 @@ fn nothing() -> PowerLoss {
 }
 
 #[test]
-fn a_sync_covers_what_came_before_it_only() {
+fn sync_covers_only_earlier_writes() {
     let (mut store, node) = with_file(Limits::default());
     store.write(node, 0, b"early".as_slice().into()).unwrap();
     let upto = store.last_change();
@@ -398,7 +398,7 @@ fn a_sync_covers_what_came_before_it_only() {
 }
 
 #[test]
-fn a_sync_that_failed_has_lost_its_bytes_for_good() {
+fn bytes_of_failed_sync_never_become_durable() {
     let (mut store, node) = with_file(Limits::default());
     store.write(node, 0, vec![1; 8192].into()).unwrap();
     assert_eq!(store.forget_edits(node, u64::MAX), 8192);
@@ -416,7 +416,7 @@ fn a_sync_that_failed_has_lost_its_bytes_for_good() {
 }
 
 #[test]
-fn too_many_changes_write_the_oldest_back() {
+fn oldest_changes_become_durable_above_unsynced_limit() {
     let limits = Limits {
         unsynced_bytes: 10_000,
         ..Limits::default()
@@ -439,7 +439,7 @@ fn too_many_changes_write_the_oldest_back() {
 }
 
 #[test]
-fn what_is_gone_for_both_images_takes_no_memory() {
+fn file_deleted_in_both_images_frees_its_memory() {
     let mut store = Store::new(Limits::default(), 0, 0);
     for round in 0..10 {
         let at = Place {

@@ -1,4 +1,4 @@
-//! A mount for a test, in a mount namespace of the test's own thread: nothing shows on the machine, nothing is left.
+//! Mounts a faultfs for one test in the test thread's private mount namespace, so nothing is left on the host.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,9 @@ use nix::sched::{CloneFlags, unshare};
 use palyra_jepsen_faultfs::{FaultFs, Handle, Settings};
 use tempfile::TempDir;
 
-/// A mounted file system, and a folder on tmpfs to compare it with.
+/// A mounted faultfs, and a directory on tmpfs to compare it with.
 pub(crate) struct Mounted {
-    // Before the folder that it is mounted on.
+    // Declared before the directory that holds its mount point, so that it is dropped first.
     pub(crate) fs: FaultFs,
     pub(crate) handle: Handle,
     pub(crate) plain: PathBuf,
@@ -18,10 +18,10 @@ pub(crate) struct Mounted {
 }
 
 impl Mounted {
-    /// `None`, with a message, where this machine does not allow it.
+    /// Mounts both. Prints a skip message and returns `None` if this machine does not allow it.
     pub(crate) fn new() -> Option<Mounted> {
         let skip = |what: &str, why: &dyn std::fmt::Display| {
-            // Past the capture of the test harness, so that it is counted.
+            // Bypass the test harness's output capture, so that the skip is counted.
             let _ = writeln!(
                 std::io::stdout(),
                 "skipped: files on a faulty disk: {what}: {why}"
@@ -58,7 +58,7 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // The file system itself ends by its own drop; a tmpfs has none.
+        // The faultfs unmounts itself on drop, but the tmpfs does not.
         nix::mount::umount(&self.plain).expect("unmounting the tmpfs");
         let _ = &self.folder;
     }
