@@ -1,33 +1,49 @@
-//! Compiles every `.proto` of the repository's `proto` folder with protox: nobody needs `protoc`.
+//! Compiles the repository's `proto` directory with protox, so that the build needs no `protoc`, and generates the
+//! package modules and the table of calls.
 
+#[path = "build/calls.rs"]
+mod calls;
+
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
+    // Cargo watches a directory recursively.
     println!("cargo:rerun-if-changed={}", root.display());
+    println!("cargo:rerun-if-changed=calls.txt");
     let mut files: Vec<PathBuf> = std::fs::read_dir(&root)?
         .filter_map(|entry| entry.ok().map(|e| e.path()))
         .filter(|path| path.extension().is_some_and(|e| e == "proto"))
         .collect();
     files.sort();
-    for file in &files {
-        println!("cargo:rerun-if-changed={}", file.display());
-    }
-    println!(
-        "cargo:rerun-if-changed={}",
-        root.join("google/api/annotations.proto").display()
-    );
     let mut compiler = protox::Compiler::new([&root])?;
     compiler
         .include_imports(true)
         .include_source_info(true)
         .open_files(&files)?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    // By the compiler, for the types of `prost_types` have no room for options of our own.
+    // The compiler encodes the descriptors, because `prost_types` would drop our custom options.
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     tonic_prost_build::configure()
         .btree_map(".")
         .bytes(".")
         .compile_fds(compiler.file_descriptor_set())?;
+
+    let pool = compiler.descriptor_pool();
+    // One module for each package that has messages.
+    let packages: BTreeSet<String> = pool
+        .all_messages()
+        .filter_map(|message| module_of(message.package_name()).map(str::to_owned))
+        .map(|name| format!("package!({name}, \"palyra.{name}.v1\");\n"))
+        .collect();
+    std::fs::write(out.join("packages.rs"), String::from_iter(packages))?;
+    let table = std::fs::read_to_string("calls.txt")?;
+    std::fs::write(out.join("calls.rs"), calls::generate(&table, &pool)?)?;
     Ok(())
+}
+
+/// Returns `NAME` for the package `palyra.NAME.v1`.
+fn module_of(package: &str) -> Option<&str> {
+    package.strip_prefix("palyra.")?.strip_suffix(".v1")
 }

@@ -1,7 +1,7 @@
-//! Connections that authenticate by an API token, to a replica's HTTP listener.
+//! Connections to a replica's HTTP listener that authenticate with an API token ([`Token`], [`ApiTrust`]).
 //!
-//! Invariants: a token is sent only to a verified server, and never printed; a certificate of a cluster is accepted
-//! only from a replica; any other certificate must be valid for the name that was dialled.
+//! A token is sent only to a verified server and is never printed. A certificate issued by a cluster is accepted only
+//! if it belongs to a replica. Any other certificate must be valid for the host name that was dialled.
 
 use std::sync::{Arc, OnceLock};
 
@@ -26,7 +26,7 @@ use tower::ServiceExt as _;
 use crate::connect::over_stream;
 use crate::error::{Class, Error};
 
-/// The pipe to the relay holds one large HTTP/2 frame.
+/// The size of the in-memory pipe to the relay, which fits one large HTTP/2 frame.
 const PIPE: usize = 256 * 1024;
 
 /// An API token. `Debug` does not show it.
@@ -34,10 +34,10 @@ const PIPE: usize = 256 * 1024;
 pub struct Token(HeaderValue);
 
 impl Token {
-    /// Reads a token as it comes from a file or a secret store, with white space or quotes around it.
+    /// Parses a token from a file or a secret store, ignoring surrounding white space and quotes.
     ///
     /// # Errors
-    /// [`Class::Denied`] when the text is no token; the message does not repeat it.
+    /// [`Class::Denied`] if the text is not a token. The error message does not include the text.
     pub fn parse(text: &str) -> Result<Token, Error> {
         let text = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\''));
         let text = text.strip_prefix("Bearer ").unwrap_or(text);
@@ -56,10 +56,10 @@ impl Token {
         Ok(Token(header))
     }
 
-    /// The same connection with this token on each request.
+    /// Wraps a channel so that every request carries this token.
     ///
-    /// The pool hands out a plain `Channel`, which takes no interceptor. So the returned channel leads to a relay in
-    /// this process, and no call, present or future, can forget the header.
+    /// The pool returns a plain `Channel`, which cannot have an interceptor. The returned channel therefore leads to an
+    /// in-process relay that adds the header, so that no call can omit it.
     pub(crate) async fn attach(&self, channel: Channel) -> Result<Channel, tonic::transport::Error> {
         let (near, far) = tokio::io::duplex(PIPE);
         let header = self.0.clone();
@@ -68,23 +68,23 @@ impl Token {
             request.headers_mut().insert(AUTHORIZATION, header.clone());
             channel.clone().oneshot(request)
         });
-        // The relay ends when the near side is dropped. A broken connection resets each call's stream.
+        // The relay exits when `near` is dropped. If the real connection breaks, it resets each call's stream.
         tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(far), relay));
         over_stream(&Endpoint::from_static("http://relay"), near).await
     }
 }
 
-/// The authorities that vouch for an HTTP listener.
+/// The CAs that the client trusts when it verifies the certificate of an HTTP listener.
 #[derive(Debug)]
 pub struct ApiTrust {
     given: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
-    /// The system's store is read only when the given authorities do not know a server.
+    /// The system's trust store, loaded only if none of the given CAs issued the server's certificate.
     system: Option<OnceLock<RootCertStore>>,
 }
 
 impl ApiTrust {
-    /// Trusts the authorities of this machine when `system` is set, and otherwise nobody yet.
+    /// Creates a trust store that has the system's CAs if `system` is set, and is empty otherwise.
     #[must_use]
     pub fn new(system: bool) -> ApiTrust {
         ApiTrust {
@@ -94,13 +94,13 @@ impl ApiTrust {
         }
     }
 
-    /// Also trusts the certificates in `pem`, and returns them as PEM, without a key that stood beside them.
+    /// Trusts the certificates in `pem`, and returns them as PEM without any private key that `pem` contained.
     ///
     /// # Errors
-    /// [`Class::Invalid`], naming `source`, when there is no certificate or a damaged one.
+    /// [`Class::Invalid`], naming `source`, if `pem` has no certificate or a malformed one.
     pub fn add(&mut self, pem: &str, source: &str) -> Result<String, Error> {
         let wrong = || {
-            let message = format!("{source} holds no certificate in PEM, or a damaged one");
+            let message = format!("{source} contains no PEM certificate, or a malformed one");
             Error::local(Class::Invalid, message, "palyra ca export > palyra-ca.pem")
         };
         let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
@@ -130,8 +130,8 @@ fn system_roots() -> RootCertStore {
     roots
 }
 
-/// `openssl req -x509` marks a self-signed certificate as an authority. The verifier refuses that in a server, after
-/// it has found the validity period good.
+/// Recognises a CA certificate used as a server certificate, as `openssl req -x509` creates. The verifier reports this
+/// error only after it has checked the validity period.
 fn is_authority_as_server(error: &rustls::Error) -> bool {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(other)) => {
@@ -156,7 +156,7 @@ impl ServerCertVerifier for ApiTrust {
             |roots| verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms);
         let unknown = rustls::Error::from(CertificateError::UnknownIssuer);
         match (signed_by(&self.roots), &self.system) {
-            // A replica is known by its identity, as on the other listeners, so a forwarded port works too.
+            // Verify a replica by its identity rather than its host name, so that a forwarded port works too.
             (Ok(()), _) => match PeerIdentity::from_der(leaf).map(|peer| peer.id.role()) {
                 Ok(Role::Replica) => return Ok(ServerCertVerified::assertion()),
                 Ok(_) => return Err(CertificateError::InvalidPurpose.into()),
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_as_it_was_saved_and_never_shown() {
+    fn token_parsing_trims_decoration_and_never_prints_secret() {
         for saved in [
             "palyra_5ec",
             "\u{feff}palyra_5ec\r\n",

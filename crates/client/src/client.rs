@@ -1,8 +1,7 @@
-//! A client of one cluster, on behalf of one operator.
+//! [`Client`], one operator's handle to one cluster, with its timeouts and read options.
 //!
-//! What never lives here: the calls themselves, one file for all of them (see `services`).
-//! Invariants: see [`crate::pool`]; a mutation without a request id gets one before its first try, and an
-//! error of a mutation names it.
+//! The client's calls are in the `calls` module, and failover is in [`crate::pool`]. A mutation without a request id
+//! gets one before its first attempt, and the error of a failed mutation includes that id.
 
 use std::future::Future;
 use std::time::Duration;
@@ -17,19 +16,18 @@ use crate::connect::{ConnectOptions, mutual};
 use crate::error::{Class, Error};
 use crate::pool::{Endpoints, Limits, Pool, Repeat};
 
-/// How long a call may take when nothing else is asked for.
+/// The default timeout of a call, including all retries.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long one try may take: longer than an election, shorter than patience.
+/// The timeout of one attempt. It is longer than a leader election and shorter than [`DEFAULT_TIMEOUT`].
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a client tries while no replica at all can be reached: a restart on the same machine is over by
-/// then.
+/// How long a client retries while no replica is reachable. This is enough for a local replica to restart.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// What is added to a wait at the server, for the way there and back and for the commit.
+/// The time added to a server-side wait, to cover the round trip and the commit.
 pub(crate) const WAIT_MARGIN: Duration = Duration::from_secs(5);
 
-/// A mutation: a request that carries the id under which its answer is remembered.
+/// A request that changes state. The cluster deduplicates retries by its request id.
 pub trait Mutation: Clone {
-    /// Where the request id is kept.
+    /// Returns the request's `request_id` field.
     fn request_id(&mut self) -> &mut String;
 }
 
@@ -42,14 +40,14 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client that presents `credential`, to `endpoints` or, without them, to the credential's own.
+    /// Creates a client that authenticates with `credential`. `endpoints` defaults to those in the credential.
     pub fn new(
         credential: &Credential,
         endpoints: Option<Endpoints>,
         options: ConnectOptions,
     ) -> Result<Client, Error> {
         let unusable = |error: String| {
-            let next = "have an admin make a new one, then: palyra context add NAME --credential FILE";
+            let next = "ask an admin for a new credential, then: palyra context add NAME --credential FILE";
             Error::local(
                 Class::Denied,
                 format!("the credential can't be used: {error}"),
@@ -67,7 +65,7 @@ impl Client {
         Ok(Client::over(Pool::new(&endpoints, tls, options)))
     }
 
-    /// A client that sends `token` to the HTTP listeners at `endpoints`.
+    /// Creates a client that sends `token` to the HTTP listeners at `endpoints`.
     pub fn with_token(
         token: Token,
         trust: ApiTrust,
@@ -82,7 +80,7 @@ impl Client {
         )))
     }
 
-    /// A client over an existing pool.
+    /// Creates a client that uses an existing connection pool.
     #[must_use]
     pub fn over(pool: Pool) -> Client {
         Client {
@@ -92,8 +90,7 @@ impl Client {
         }
     }
 
-    /// The same client with another time limit for each call. All of it is spent, also while no replica can
-    /// be reached.
+    /// Sets the timeout of each call. The client then retries for the whole timeout, even if no replica is reachable.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Client {
         self.timeout = timeout;
@@ -101,38 +98,39 @@ impl Client {
         self
     }
 
-    /// The same client, whose reads are answered by the asked replica alone; the answers tell index and age.
+    /// Lets a replica serve reads from its own, possibly stale, state. Each response reports its log index and age.
     #[must_use]
     pub fn with_local_reads(mut self) -> Client {
         self.read.consistency = Consistency::Local.into();
         self
     }
 
-    /// The same client, whose reads reflect at least the log index `index`.
+    /// Makes every read reflect at least the log index `index`.
     #[must_use]
     pub fn at_least(mut self, index: u64) -> Client {
         self.read.min_index = self.read.min_index.max(index);
         self
     }
 
-    /// The options that reads of this client carry.
+    /// Returns the options that this client sends with reads.
     #[must_use]
     pub fn read_options(&self) -> ReadOptions {
         self.read
     }
 
-    /// The replicas that this client knows.
+    /// Returns the pool of connections to the replicas.
     #[must_use]
     pub fn pool(&self) -> &Pool {
         &self.pool
     }
 
-    /// The time limit of a call.
+    /// Returns the timeout of a call.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
+    /// Retries `send` as a read. For calls that are streams or are not in the table of calls.
     pub(crate) async fn read<T, F, Fut>(&self, send: F) -> Result<T, Error>
     where
         F: Fn(Channel) -> Fut,
@@ -143,46 +141,7 @@ impl Client {
             .await
     }
 
-    /// `wait` is how long the server may hold the answer back.
-    pub(crate) async fn mutate<M, T, F, Fut>(
-        &self,
-        mut request: M,
-        wait: Duration,
-        send: F,
-    ) -> Result<T, Error>
-    where
-        M: Mutation,
-        F: Fn(Channel, M) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        if request.request_id().is_empty() {
-            *request.request_id() = crate::ids::new_ulid();
-        }
-        let answer = self
-            .pool
-            .call(Repeat::WithRequestId, self.limits(wait), |channel| {
-                send(channel, request.clone())
-            })
-            .await;
-        answer.map_err(|mut error| {
-            error.trail.request_id.clone_from(request.request_id());
-            error
-        })
-    }
-
-    pub(crate) async fn once<T, F, Fut>(&self, send: F) -> Result<T, Error>
-    where
-        F: Fn(Channel) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        // No request id and no second try: one long one instead.
-        let limits = Limits {
-            total: self.timeout,
-            attempt: self.timeout,
-        };
-        self.pool.call(Repeat::Once, limits, send).await
-    }
-
+    /// Returns the timeouts of a call whose response the server may delay for `wait`.
     pub(crate) fn limits(&self, wait: Duration) -> Limits {
         if wait.is_zero() {
             return Limits {

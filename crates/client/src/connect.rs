@@ -1,9 +1,7 @@
-//! One TLS connection to one replica, as a gRPC channel.
+//! Opens one TLS connection to one replica as a gRPC channel. Failover and retries are in [`crate::pool`].
 //!
-//! What never lives here: choosing among replicas, retries, deadlines of calls (see [`crate::pool`]).
-//! Invariants: who the server is comes from its certificate's URI name and chain, never from DNS; a channel
-//! is one connection and never reconnects behind its owner's back, so a failed call always means that this
-//! connection ended.
+//! The server's identity comes from its certificate's URI name and chain, never from DNS. A channel is exactly one
+//! connection and never reconnects, so a transport error always means that this connection has closed.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,25 +18,25 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::bearer::Token;
 pub use crate::dial::WrongPort;
-use crate::dial::{self, Asked, Found, Overheard};
+use crate::dial::{self, CertRequestProbe, OtherListener, RecordingStream};
 
-/// How long the server's first word is waited for. One that says nothing at first is spoken to all the same.
-const FIRST_WORD: Duration = Duration::from_millis(500);
+/// How long to wait for the server's first bytes after the handshake. The client proceeds if none arrive.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Begins the cause when a connection with a token refuses its server.
+/// The prefix of the error message when a token connection rejects the server's certificate.
 pub(crate) const API_CERTIFICATE: &str = "the listener's certificate";
 
-/// How connections are made and watched.
+/// The timeouts and keepalive settings of gRPC connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectOptions {
-    /// For name lookup, TCP and TLS together.
+    /// The timeout for DNS lookup, TCP and TLS together.
     pub connect_timeout: Duration,
-    /// How long one connection is waited for alone, before another replica is tried beside it: what a machine
-    /// that hangs costs a command.
+    /// How long to wait for one replica before also connecting to the next. This bounds the delay that an unresponsive
+    /// machine adds to a command.
     pub beside: Duration,
-    /// How often an HTTP/2 ping is sent.
+    /// The interval between HTTP/2 pings.
     pub keepalive_interval: Duration,
-    /// How long its answer may take before the connection counts as broken.
+    /// How long to wait for the response to a ping before treating the connection as broken.
     pub keepalive_timeout: Duration,
 }
 
@@ -53,27 +51,27 @@ impl Default for ConnectOptions {
     }
 }
 
-/// Why there is no connection.
+/// The reason why a connection failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectErrorKind {
-    /// Nobody answers there, or not with TLS.
+    /// Nothing responds at the address, or the server does not speak TLS.
     Unreachable,
-    /// Somebody answers who is not the replica that is trusted.
+    /// The server is not the trusted replica.
     WrongServer,
-    /// The server refused this side's certificate.
+    /// The server rejected the client's certificate.
     Refused,
 }
 
-/// A connection that was not made. Nothing was sent.
+/// A failure to connect. No request was sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectError {
-    /// `host:port` that was tried.
+    /// The `host:port` that was tried.
     pub address: String,
-    /// Which kind of failure.
+    /// The kind of failure.
     pub kind: ConnectErrorKind,
-    /// The cause, for a human.
+    /// A human-readable cause.
     pub cause: String,
-    /// Why the server's certificate was refused, when that was it.
+    /// Why the server's certificate was rejected, if that was the cause.
     pub chain: Option<ChainError>,
 }
 
@@ -85,17 +83,17 @@ impl fmt::Display for ConnectError {
 
 impl std::error::Error for ConnectError {}
 
-/// The wall clock of this machine, for certificate checks.
+/// Returns this machine's wall clock, for certificate checks.
 #[must_use]
 pub fn wall_clock() -> Clock {
     Clock::new(crate::ids::wall_ms)
 }
 
-/// TLS towards a replica of a known cluster, presenting `identity`. With `expected`, only that replica will
-/// do.
+/// Builds a mutual TLS configuration that presents `identity` to a replica of a known cluster. With `expected`, it
+/// accepts only that replica.
 ///
 /// # Errors
-/// When the identity can't be used.
+/// Fails if the identity is unusable.
 pub fn mutual(
     trust: Arc<SharedTrust>,
     identity: Arc<SharedIdentity>,
@@ -104,18 +102,18 @@ pub fn mutual(
     tls::client_verified(trust, expected, Some(identity), &wall_clock(), &[ALPN_H2])
 }
 
-/// TLS towards the enrol listener of a cluster whose bundle is known; nothing is presented.
+/// Builds a TLS configuration for the enrol listener of a cluster with a known trust bundle. No client certificate.
 ///
 /// # Errors
-/// When the configuration can't be made.
+/// Fails if the configuration cannot be built.
 pub fn enrol_trusted(trust: Arc<SharedTrust>) -> Result<Arc<ClientConfig>, ChainError> {
     tls::client_verified(trust, None, None, &wall_clock(), &[ALPN_H2])
 }
 
-/// As [`enrol_trusted`]; the server's certificate is then in `seen`. For recovery, which is bound to it.
+/// Like [`enrol_trusted`], but records the server's certificate in `seen`. Recovery binds its proof to it.
 ///
 /// # Errors
-/// When the configuration can't be made.
+/// Fails if the configuration cannot be built.
 pub fn enrol_trusted_recording(
     trust: Arc<SharedTrust>,
     seen: Arc<SeenServer>,
@@ -123,10 +121,10 @@ pub fn enrol_trusted_recording(
     tls::client_verified_recording(trust, seen, &wall_clock(), &[ALPN_H2])
 }
 
-/// TLS towards the enrol listener of a cluster that is known by the pin of its root only.
+/// Builds a TLS configuration for the enrol listener of a cluster that is known only by the hash of its root CA.
 ///
 /// # Errors
-/// When the configuration can't be made.
+/// Fails if the configuration cannot be built.
 pub fn enrol_pinned(
     pin: [u8; 32],
     cluster_id: &str,
@@ -135,26 +133,26 @@ pub fn enrol_pinned(
     tls::client_pinned(pin, cluster_id, seen, &wall_clock(), &[ALPN_H2])
 }
 
-/// TLS towards ANY server, whose certificate is recorded: for PIN pairing only, see
+/// Builds a TLS configuration that accepts ANY server and records its certificate. Use it only for PIN pairing: see
 /// [`tls::client_unverified_for_pin_pairing`].
 ///
 /// # Errors
-/// When the configuration can't be made.
+/// Fails if the configuration cannot be built.
 pub fn enrol_recording(seen: Arc<SeenServer>) -> Result<Arc<ClientConfig>, ChainError> {
     tls::client_unverified_for_pin_pairing(seen, &wall_clock(), &[ALPN_H2])
 }
 
-/// A connection that was not made, and whether another port is right.
+/// A failure to connect, with a hint if the address has the wrong port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Missed {
-    /// Why there is no connection.
+    /// Why the connection failed.
     pub error: ConnectError,
-    /// Something answers that will never be what was looked for.
+    /// Set if a different kind of listener responded at the address.
     pub wrong_port: Option<Box<WrongPort>>,
 }
 
 impl Missed {
-    /// Whether another try at the same address may go well.
+    /// Returns whether the failure may be transient, so that a retry at the same address can succeed.
     #[must_use]
     pub fn may_pass(&self) -> bool {
         self.error.kind == ConnectErrorKind::Unreachable && self.wrong_port.is_none()
@@ -168,10 +166,10 @@ impl From<ConnectError> for Missed {
     }
 }
 
-/// Connects to `address` (`host:port`). The channel is this one connection.
+/// Connects to `address` (`host:port`). The channel uses this one connection and never reconnects.
 ///
 /// # Errors
-/// When there is no connection; nothing was sent then.
+/// Fails if no connection can be made. No request was sent in that case.
 pub async fn connect(
     address: &str,
     tls: &Arc<ClientConfig>,
@@ -180,11 +178,11 @@ pub async fn connect(
     reach(address, tls, options).await.map_err(|missed| missed.error)
 }
 
-/// As [`connect`], and tells what else listens there, if something does. Who has a certificate to present looks for
-/// the listener of nodes and operators, who has none for the one where machines enrol.
+/// Like [`connect`], but also detects a wrong port. A client with a certificate expects the listener for nodes and
+/// operators; a client without one expects the enrol listener.
 ///
 /// # Errors
-/// When there is no connection; nothing was sent then.
+/// Fails if no connection can be made. No request was sent in that case.
 pub async fn reach(
     address: &str,
     tls: &Arc<ClientConfig>,
@@ -193,7 +191,7 @@ pub async fn reach(
     reach_listener(address, tls, options, false).await
 }
 
-/// Connects to a replica's HTTP listener; each request of the channel carries `token`.
+/// Connects to a replica's HTTP listener. Every request on the channel carries `token`.
 pub(crate) async fn reach_api(
     address: &str,
     tls: &Arc<ClientConfig>,
@@ -201,7 +199,7 @@ pub(crate) async fn reach_api(
     token: &Token,
 ) -> Result<Channel, Missed> {
     let mut reached = reach_listener(address, tls, options, true).await;
-    // An endpoint that works with a certificate keeps working when a token is set.
+    // Fall back to the HTTP port, so that an endpoint configured for certificates also works with a token.
     if let Err(Missed {
         wrong_port: Some(wrong),
         ..
@@ -242,7 +240,7 @@ async fn reach_listener(
     connected.map_err(|error| fail(format!("no HTTP/2: {error}")).into())
 }
 
-/// A channel over this one stream, which never reconnects.
+/// Creates a channel over `stream` that never reconnects.
 pub(crate) async fn over_stream(
     endpoint: &Endpoint,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -269,7 +267,7 @@ async fn open(
     address: &Address,
     tls: &Arc<ClientConfig>,
     api: bool,
-) -> Result<BufReader<TlsStream<Overheard>>, Missed> {
+) -> Result<BufReader<TlsStream<RecordingStream>>, Missed> {
     let presents = tls.client_auth_cert_resolver.has_certs();
     let elsewhere = |found| {
         let wrong_port = if api {
@@ -285,29 +283,29 @@ async fn open(
         if api && let Some(rustls::Error::InvalidCertificate(cause)) = tls_error(error) {
             return untrusted(address, cause).into();
         }
-        let alert = tls_error(error).and_then(|error| Found::by_alert(error, presents));
+        let alert = tls_error(error).and_then(|error| OtherListener::by_alert(error, presents));
         alert.map_or_else(|| handshake_error(address, error).into(), elsewhere)
     };
     let tcp = dial::tcp(address).await;
     let tcp = tcp.map_err(|error| unreachable(&address.to_string(), plain_io(&error)))?;
-    let (tls, asked) = Asked::over(tls);
-    let connecting = TlsConnector::from(tls).connect(dial::server_name(address), Overheard::new(tcp));
+    let (tls, asked) = CertRequestProbe::over(tls);
+    let connecting = TlsConnector::from(tls).connect(dial::server_name(address), RecordingStream::new(tcp));
     let stream = connecting.into_fallible().await.map_err(|(error, stream)| {
-        let words = Found::by_words(&stream);
+        let words = OtherListener::by_first_bytes(&stream);
         words.map_or_else(|| refused(&error), elsewhere)
     })?;
-    if asked.in_vain() {
-        return Err(elsewhere(Found::Enrolment));
+    if asked.certificate_unused() {
+        return Err(elsewhere(OtherListener::Enrolment));
     }
     let mut stream = BufReader::new(stream);
-    // The HTTP listener waits for the client's first bytes to tell the protocol.
+    // The HTTP listener sends nothing until the client's first bytes have identified the protocol.
     if api && !asked.happened() {
         return Ok(stream);
     }
-    // In TLS 1.3 the server looks at our certificate after we are done, and a refusal would come to whichever
-    // call is under way then, stripped of its reason by HTTP/2. Our servers speak first: their settings, or
-    // why they don't.
-    match tokio::time::timeout(FIRST_WORD, stream.fill_buf()).await {
+    // In TLS 1.3 the server checks the client certificate after the client finishes its handshake. A rejection would
+    // then hit some later call, and HTTP/2 would hide the reason. Replicas send first (HTTP/2 settings or a TLS alert),
+    // so wait for those bytes here.
+    match tokio::time::timeout(FIRST_BYTES_TIMEOUT, stream.fill_buf()).await {
         Ok(Ok([])) => Err(unreachable(&address.to_string(), "the connection ended early".to_owned()).into()),
         Ok(Err(error)) => Err(refused(&error)),
         Ok(Ok(_)) | Err(_) => Ok(stream),
@@ -317,7 +315,7 @@ async fn open(
 fn untrusted(address: &Address, cause: &rustls::CertificateError) -> ConnectError {
     let cause = match cause {
         rustls::CertificateError::UnknownIssuer => {
-            format!("{API_CERTIFICATE} is of no authority that is trusted here")
+            format!("{API_CERTIFICATE} is not signed by a trusted CA")
         }
         other => format!("{API_CERTIFICATE} is refused: {other}"),
     };
@@ -350,7 +348,7 @@ fn handshake_error(address: &Address, error: &std::io::Error) -> ConnectError {
     }
 }
 
-/// What a failed read or write means, for a human.
+/// Returns a human-readable description of an I/O error.
 pub(crate) fn plain_io(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
@@ -365,7 +363,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_closed_port_is_unreachable_and_says_so() {
+    async fn closed_port_is_reported_as_connection_refused() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
@@ -378,7 +376,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_says_nothing_is_given_up() {
+    async fn connecting_to_silent_server_times_out() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let tls = enrol_recording(SeenServer::new()).unwrap();

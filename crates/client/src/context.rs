@@ -1,10 +1,8 @@
-//! Contexts: under which name an operator reaches which cluster, with which credential.
+//! Contexts, as in kubectl: named entries that hold a cluster's endpoints and the operator's credential for it.
 //!
-//! What never lives here: the environment (callers pass what they read from it, see [`home`]) and command
-//! line flags.
-//! Invariants: credentials are readable by their owner only; a change is read, made and written under a lock, and
-//! put in place by a rename, so that a crash or a second command never loses a context; a credential that may have
-//! copies is known as such.
+//! [`Contexts`] is the file of all contexts. Callers read the environment and pass it in (see [`home`]). Credentials
+//! are readable only by their owner. Each change happens under a lock and is installed by a rename, so a crash or a
+//! concurrent command never loses a context. A credential that may have copies elsewhere is marked as such.
 
 mod api;
 
@@ -24,26 +22,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Class, Error};
 
-/// Name of the file with all contexts.
+/// The name of the file that lists all contexts.
 pub const FILE: &str = "contexts.toml";
 const LOCK: &str = "contexts.lock";
 const CREDENTIALS: &str = "credentials";
 const CLAIM_TRIES: u32 = 100;
 const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 const NAME_MAX: usize = 64;
-/// What the file says that marks a credential which may have copies.
+/// The contents of the marker file for a credential that may have copies.
 const COPIED: &str =
     "This credential came as a file that may be in use elsewhere: palyra renews it when asked only.\n";
 
-/// One cluster as an operator reaches it.
+/// The endpoints and the credential with which an operator reaches one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Context {
     /// The cluster's id.
     pub cluster_id: String,
-    /// `host:port` of the replicas' listeners for operators.
+    /// The `host:port` of each replica's listener for operators.
     pub endpoints: Vec<String>,
-    /// The credential's file; relative to the folder of contexts unless absolute.
+    /// The path of the credential file, either absolute or relative to the contexts directory.
     pub credential: PathBuf,
     /// When the endpoints were last compared with the cluster's own list, in milliseconds since the Unix
     /// epoch.
@@ -60,18 +58,18 @@ fn is_zero(value: &u64) -> bool {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contexts {
-    /// The one that is used when none is named.
+    /// The name of the default context.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
-    /// By name.
+    /// The contexts, by name.
     #[serde(default)]
     pub contexts: BTreeMap<String, Context>,
 }
 
-/// The folder of contexts: `palyra_home`, or `palyra` under the configuration folder, or `~/.config/palyra`.
+/// Returns the contexts directory: `palyra_home`, or `palyra` under `xdg_config`, or `~/.config/palyra`.
 ///
 /// # Errors
-/// [`Class::Invalid`] when none of the three is known.
+/// [`Class::Invalid`] if none of the three paths is set.
 pub fn home(
     palyra_home: Option<PathBuf>,
     xdg_config: Option<PathBuf>,
@@ -82,16 +80,20 @@ pub fn home(
         .or_else(|| set(xdg_config).map(|path| path.join("palyra")))
         .or_else(|| set(user_home).map(|path| path.join(".config/palyra")))
         .ok_or_else(|| {
-            let message = "neither PALYRA_HOME nor HOME is set, so there is no folder for contexts";
-            Error::local(Class::Invalid, message, "set PALYRA_HOME to a folder of your own")
+            let message = "neither PALYRA_HOME nor HOME is set, so there is no directory for contexts";
+            Error::local(
+                Class::Invalid,
+                message,
+                "set PALYRA_HOME to a directory that you own",
+            )
         })
 }
 
 impl Contexts {
-    /// Reads the contexts in `home`; none when there is no file.
+    /// Reads the contexts in `home`. Returns no contexts if the file does not exist.
     ///
     /// # Errors
-    /// When the file can't be read or holds something else.
+    /// Fails if the file cannot be read or parsed.
     pub fn load(home: &Path) -> Result<Contexts, Error> {
         let path = home.join(FILE);
         let text = match read_text(&path) {
@@ -110,10 +112,10 @@ impl Contexts {
         })
     }
 
-    /// Changes the contexts in `home` under a lock; nothing is written when `change` fails.
+    /// Applies `change` to the contexts in `home` under a lock. Writes nothing if `change` fails.
     ///
     /// # Errors
-    /// Those of `change`, and when the file can't be read or written.
+    /// Fails if `change` fails, or the file cannot be read or written.
     pub fn update<T>(
         home: &Path,
         change: impl FnOnce(&mut Contexts) -> Result<T, Error>,
@@ -131,10 +133,10 @@ impl Contexts {
         Ok(answer)
     }
 
-    /// The context called `name`, or the current one, or the only one.
+    /// Returns the context called `name`, or else the current context, or else the only one.
     ///
     /// # Errors
-    /// [`Class::NotFound`] when there is no such context, [`Class::Invalid`] when several could be meant.
+    /// [`Class::NotFound`] if there is no such context, and [`Class::Invalid`] if no single context is implied.
     pub fn select(&self, name: Option<&str>) -> Result<(&str, &Context), Error> {
         let wanted = name.or(self.current.as_deref());
         let found = match wanted {
@@ -155,22 +157,25 @@ impl Contexts {
             (None, true) => Error::local(
                 Class::Invalid,
                 "no cluster is known here: there is no context",
-                "make a cluster: palyra cluster init --data-dir DIR --name r1\n        \
-                 or take a credential: palyra context add NAME --credential FILE",
+                "create a cluster: palyra cluster init --data-dir DIR --name r1\n        \
+                 or add a credential: palyra context add NAME --credential FILE",
             ),
             (None, false) => Error::local(
                 Class::Invalid,
-                format!("several contexts and none is current: {}", names.join(", ")),
+                format!(
+                    "there are several contexts and none is current: {}",
+                    names.join(", ")
+                ),
                 "palyra context use NAME, or name one: --context NAME",
             ),
         })
     }
 
-    /// Adds a context with its credential, which is written next to the contexts, and makes it current when
-    /// it is the first or `make_current`.
+    /// Adds a context and stores its credential in the contexts directory. The context becomes current if it is the
+    /// first one or `make_current` is set.
     ///
     /// # Errors
-    /// [`Class::Conflict`] when the name is taken and not `replace`; when files can't be written.
+    /// [`Class::Conflict`] if the name is taken and `replace` is not set. Also fails if a file cannot be written.
     pub fn add(home: &Path, name: &str, credential: &Credential, options: Adding) -> Result<Context, Error> {
         check_name(name)?;
         let json = credential.to_json().map_err(|error| {
@@ -185,7 +190,7 @@ impl Contexts {
                 let next = format!("choose another name, or remove it first: palyra context rm {name}");
                 return Err(Error::local(
                     Class::Conflict,
-                    format!("there is a context {name:?} already"),
+                    format!("context {name:?} already exists"),
                     next,
                 ));
             }
@@ -212,10 +217,10 @@ impl Contexts {
         })
     }
 
-    /// Removes a context, and its credential when that lies next to the contexts.
+    /// Removes a context, and also its credential if that is stored in the contexts directory.
     ///
     /// # Errors
-    /// [`Class::NotFound`] when there is none of that name.
+    /// [`Class::NotFound`] if no context has that name.
     pub fn remove(home: &Path, name: &str) -> Result<Context, Error> {
         let removed = Contexts::update(home, |contexts| {
             let missing = || {
@@ -243,26 +248,26 @@ impl Contexts {
     }
 }
 
-/// How [`Contexts::add`] adds.
+/// The options of [`Contexts::add`].
 #[derive(Debug, Clone, Default)]
 pub struct Adding {
-    /// Where to reach the cluster; without it, the credential's own endpoints.
+    /// The cluster's endpoints. Default: the endpoints in the credential.
     pub endpoints: Option<Vec<String>>,
-    /// Puts it in the place of a context of the same name.
+    /// Whether to replace an existing context with the same name.
     pub replace: bool,
-    /// Makes it the current one.
+    /// Whether to make the new context the current one.
     pub make_current: bool,
 }
 
 impl Context {
-    /// The credential's file.
+    /// Returns the path of the credential file.
     #[must_use]
     pub fn credential_path(&self, home: &Path) -> PathBuf {
         home.join(&self.credential)
     }
 
-    /// The id of the cluster that a restore or recovery made together with this context. [`Context::cluster_id`] is the
-    /// founding id, which that cluster shares with the original.
+    /// Returns the id of the restored cluster, if a restore or recovery created this context. [`Context::cluster_id`]
+    /// is the founding id, which the restored cluster shares with the original.
     #[must_use]
     pub fn restored_as(&self, home: &Path) -> Option<String> {
         let id = fs::read_to_string(restored_mark(&self.credential_path(home))).ok()?;
@@ -272,7 +277,7 @@ impl Context {
     /// Sets [`Context::restored_as`].
     ///
     /// # Errors
-    /// When the file can't be written.
+    /// Fails if the file cannot be written.
     pub fn note_restored_as(&self, home: &Path, id: &str) -> Result<(), Error> {
         put(
             &restored_mark(&self.credential_path(home)),
@@ -281,10 +286,10 @@ impl Context {
         )
     }
 
-    /// Reads the credential.
+    /// Reads the context's credential.
     ///
     /// # Errors
-    /// When it can't be read, when others than its owner may read it, or when it is no credential.
+    /// Fails if the file is unreadable, is accessible to other users, or is not a credential.
     pub fn credential(&self, home: &Path) -> Result<Credential, Error> {
         if self.is_for_tokens() {
             let next = "run `palyra login`, set PALYRA_TOKEN, or: palyra context add NAME --credential FILE";
@@ -297,17 +302,17 @@ impl Context {
         read_credential(&self.credential_path(home))
     }
 
-    /// Whether the credential may be in use elsewhere too. A renewed certificate ends the one before it, and with that
-    /// every copy, so that such a credential must not be renewed unasked.
+    /// Returns whether copies of the credential may be in use elsewhere. Renewal invalidates the old certificate and so
+    /// every copy, which is why such a credential must not be renewed automatically.
     #[must_use]
     pub fn may_have_copies(&self, home: &Path) -> bool {
         copied_mark(&self.credential_path(home)).exists()
     }
 
-    /// Notes whether the credential may be in use elsewhere too.
+    /// Records whether copies of the credential may be in use elsewhere.
     ///
     /// # Errors
-    /// When the folder of contexts can't be written.
+    /// Fails if the contexts directory cannot be written.
     pub fn note_copies(&self, home: &Path, possible: bool) -> Result<(), Error> {
         let mark = copied_mark(&self.credential_path(home));
         if possible {
@@ -318,27 +323,27 @@ impl Context {
     }
 }
 
-/// Not in the file of contexts: releases that do not know an entry there refuse the file.
+/// Returns the path of the marker for copies. It is a separate file because older releases reject unknown keys.
 fn copied_mark(credential: &Path) -> PathBuf {
     credential.with_extension("copied")
 }
 
-/// A file of its own, because earlier releases refuse unknown keys in [`FILE`].
+/// Returns the path of the restored cluster's id. Older releases would reject it as a key in [`FILE`].
 fn restored_mark(credential: &Path) -> PathBuf {
     credential.with_extension("restored")
 }
 
-/// The right to change a credential's file, until it is dropped. Of two commands that read, ask the cluster and write,
-/// the later one would put back what the earlier one replaced.
+/// An exclusive lock on a credential file, released on drop. Without it, two commands that each read the file, call the
+/// cluster and write the file could undo each other's changes.
 #[derive(Debug)]
 pub struct Claim {
     _lock: File,
 }
 
-/// Waits for the right to change the credential in `path`.
+/// Waits for the exclusive lock on the credential in `path`.
 ///
 /// # Errors
-/// [`Class::Conflict`] when another command has had it for five seconds; when the lock beside it can't be opened.
+/// [`Class::Conflict`] if another command holds it for five seconds. Also fails if the lock file cannot be opened.
 pub async fn claim(path: &Path) -> Result<Claim, Error> {
     let lock = path.with_extension("lock");
     let file = open_append(&lock, Folder::Config).map_err(|error| file_error("open", &lock, &error))?;
@@ -353,15 +358,14 @@ pub async fn claim(path: &Path) -> Result<Claim, Error> {
     Err(Error::local(
         Class::Conflict,
         message,
-        "wait for it, and try again",
+        "wait for that command to finish, then retry",
     ))
 }
 
-/// Reads a credential's file.
+/// Reads a credential file.
 ///
 /// # Errors
-/// [`Class::Denied`] when it can't be read, when others than its owner may read it, or when it is no
-/// credential.
+/// [`Class::Denied`] if the file is unreadable, is accessible to other users, or is not a credential.
 pub fn read_credential(path: &Path) -> Result<Credential, Error> {
     let refuse = |cause: String, next: String| {
         Error::local(
@@ -372,61 +376,64 @@ pub fn read_credential(path: &Path) -> Result<Credential, Error> {
     };
     let again = || "palyra context add NAME --credential FILE".to_owned();
     let unread = |error: std::io::Error| match error.kind() {
-        ErrorKind::PermissionDenied => refuse(error.to_string(), whose(path)),
-        ErrorKind::InvalidData => refuse(error.to_string(), "copy it again, as it was written".to_owned()),
+        ErrorKind::PermissionDenied => refuse(error.to_string(), ownership_hint(path)),
+        ErrorKind::InvalidData => refuse(
+            error.to_string(),
+            "copy the original file again, unchanged".to_owned(),
+        ),
         _ => refuse(error.to_string(), again()),
     };
     let metadata = fs::metadata(path).map_err(unread)?;
     if metadata.permissions().mode() & 0o077 != 0 {
         let next = format!("chmod 600 {}", path.display());
-        return Err(refuse("others than its owner may read it".to_owned(), next));
+        return Err(refuse("other users can read it".to_owned(), next));
     }
     let text = read_text(path).map_err(unread)?;
     Credential::from_json(&text).map_err(|error| refuse(error.to_string(), again()))
 }
 
-/// Whether a context may be called `name`: 1 to 64 letters, digits, `.`, `-`, `_`, not beginning with a dot.
+/// Validates a context name: 1 to 64 letters, digits, `.`, `-` or `_`, not starting with a dot.
 ///
 /// # Errors
-/// [`Class::Invalid`] when not.
+/// [`Class::Invalid`] if the name is not valid.
 pub fn check_name(name: &str) -> Result<(), Error> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     if name.is_empty() || name.len() > NAME_MAX || name.starts_with('.') || !name.bytes().all(plain) {
-        let next = "1 to 64 letters, digits, '.', '-', '_', and no dot first";
+        let next = "1 to 64 letters, digits, '.', '-', '_', not starting with a dot";
         return Err(Error::local(
             Class::Invalid,
-            format!("{name:?} is no name for a context"),
+            format!("{name:?} is not a valid context name"),
             next,
         ));
     }
     Ok(())
 }
 
-/// Writes a file that only its owner can read, durably and all at once. One that is there keeps its owner, and a link
-/// goes on leading to it.
+/// Atomically and durably writes a file that only its owner can read. An existing file keeps its owner, and a symbolic
+/// link keeps pointing to it.
 ///
 /// # Errors
-/// When the folder can't be written; when the file is somebody else's.
+/// Fails if the directory cannot be written, or the file belongs to another user.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     replace(path, bytes, Mode::Secret, Folder::Any).map_err(|error| file_error("write", path, &error))
 }
 
-/// Writes a file that a user keeps beside the contexts in `home`, which is made when it is not there. Owner and
-/// mode stay as [`write_private`] has it, and what root makes is the folder's owner's.
+/// Writes a settings file in the contexts directory `home`, creating the directory if needed. An existing file keeps
+/// its owner and mode. A file that root creates belongs to the directory's owner.
 ///
 /// # Errors
-/// When the folder can't be made or written.
+/// Fails if the directory cannot be created or written.
 pub fn write_setting(home: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> {
     make_dir(home, 0o700, Folder::Config).map_err(|error| file_error("make", home, &error))?;
     put(&home.join(name), bytes, Mode::Initial(0o600))
 }
 
-/// Writes a file of the folder of contexts.
+/// Atomically writes a file in the contexts directory.
 fn put(path: &Path, bytes: &[u8], mode: Mode) -> Result<(), Error> {
     replace(path, bytes, mode, Folder::Config).map_err(|error| file_error("write", path, &error))
 }
 
-/// Removes a file, if there is one.
+/// Removes a file if it exists.
 fn remove(path: &Path) -> Result<(), Error> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(file_error("remove", path, &error)),
@@ -437,16 +444,16 @@ fn remove(path: &Path) -> Result<(), Error> {
 fn file_error(verb: &str, path: &Path, error: &std::io::Error) -> Error {
     let message = format!("can't {verb} {}: {error}", path.display());
     let next = match error.kind() {
-        ErrorKind::PermissionDenied => whose(path),
-        _ => "check the folder's owner and the room on its disk".to_owned(),
+        ErrorKind::PermissionDenied => ownership_hint(path),
+        _ => "check the directory's owner and the free disk space".to_owned(),
     };
     Error::local(Class::Internal, message, next)
 }
 
-/// What to do about a file that this user may not use.
-fn whose(path: &Path) -> String {
+/// Returns the hint for a file that the current user has no permission to use.
+fn ownership_hint(path: &Path) -> String {
     let folder = files::folder_of(path).display();
-    format!("look whose it is: ls -ld {} {folder}", path.display())
+    format!("check who owns it: ls -ld {} {folder}", path.display())
 }
 
 #[cfg(test)]
@@ -463,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_kept_and_private() {
+    fn updates_are_persisted_in_private_files() {
         let home = tempfile::tempdir().unwrap();
         let folder = home.path().join("deep/er");
         Contexts::update(&folder, |contexts| {
@@ -489,7 +496,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_command_at_a_time_changes_a_credential() {
+    async fn credential_lock_is_exclusive() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("x.json");
         let first = claim(&path).await.unwrap();
@@ -499,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn selection_names_what_is_missing() {
+    fn context_selection_reports_missing_or_ambiguous_name() {
         let mut contexts = Contexts::default();
         assert!(
             contexts
@@ -522,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_named_and_not_overwritten() {
+    fn corrupt_contexts_file_is_reported_and_not_overwritten() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join(FILE);
         for text in ["current = 3", "[contexts.a]\nwhat = 1", "\u{1}"] {
@@ -534,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_that_others_can_read_is_refused() {
+    fn world_readable_credential_is_rejected() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("c.json");
         fs::write(&path, "{}").unwrap();
@@ -547,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_follows_the_environment() {
+    fn contexts_directory_follows_environment_precedence() {
         let path = |text: &str| Some(PathBuf::from(text));
         assert_eq!(home(path("/p"), path("/x"), path("/h")).unwrap(), Path::new("/p"));
         assert_eq!(
@@ -562,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_file_reads_and_writes_the_same() {
+    fn released_contexts_file_round_trips_unchanged() {
         let text = include_str!("../tests/golden/contexts.toml");
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join(FILE);
@@ -576,7 +583,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stay_file_names() {
+    fn context_name_must_be_safe_file_name() {
         for bad in ["", ".x", "a/b", "..", "a b", &"x".repeat(65)] {
             assert!(check_name(bad).is_err(), "{bad:?}");
         }

@@ -1,7 +1,7 @@
-//! From an address to a socket, and what can be told of a server that is not the one that was looked for.
+//! Resolves an address and opens a socket, and diagnoses a connection to the wrong port ([`WrongPort`]).
 //!
-//! What never lives here: TLS and its checks. Invariants: all addresses of a name are tried, and none that hangs is
-//! waited for alone; what a server says before it is known only makes a message better, and never a trust weaker.
+//! All IP addresses of a name are tried, with staggered starts so that one that hangs does not block the others. Data
+//! from an unauthenticated server is used only to improve error messages, never for trust decisions.
 
 use std::future::Future;
 use std::io;
@@ -25,12 +25,12 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// How long one address of a name is waited for alone: what RFC 8305 recommends.
-const ALONE: Duration = Duration::from_millis(250);
-/// So much tells a protocol.
-const BEGINNING: usize = 5;
+/// How long to wait for one IP address before also trying the next, as RFC 8305 recommends.
+const STAGGER: Duration = Duration::from_millis(250);
+/// The number of initial bytes that identify the server's protocol.
+const PREFIX_LEN: usize = 5;
 
-/// All socket addresses of an address, in the order in which the system prefers them.
+/// Resolves an address to all its socket addresses, in the system's order of preference.
 pub(crate) async fn lookup(address: &Address) -> io::Result<Vec<SocketAddr>> {
     let found: Vec<SocketAddr> = tokio::net::lookup_host((address.host(), address.port()))
         .await?
@@ -41,10 +41,10 @@ pub(crate) async fn lookup(address: &Address) -> io::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
-/// Dials one address after the other, each beside those that have not answered yet. The first success counts; without
-/// any, the failures come in the order in which they happened.
+/// Dials the addresses in order with staggered starts, and returns the first success. If all fail, returns the errors
+/// in the order in which they occurred.
 pub(crate) async fn first<T, E, F>(
-    places: Vec<SocketAddr>,
+    addresses: Vec<SocketAddr>,
     dial: impl Fn(SocketAddr) -> F,
 ) -> Result<T, Vec<E>>
 where
@@ -52,17 +52,17 @@ where
     E: Send + 'static,
     F: Future<Output = Result<T, E>> + Send + 'static,
 {
-    let mut places = places.into_iter();
-    let mut under_way = JoinSet::new();
+    let mut addresses = addresses.into_iter();
+    let mut connecting = JoinSet::new();
     let mut failures = Vec::new();
     loop {
-        if let Some(place) = places.next() {
-            under_way.spawn(dial(place));
+        if let Some(place) = addresses.next() {
+            connecting.spawn(dial(place));
         }
-        let ended = if places.len() == 0 {
-            under_way.join_next().await
+        let ended = if addresses.len() == 0 {
+            connecting.join_next().await
         } else {
-            match timeout(ALONE, under_way.join_next()).await {
+            match timeout(STAGGER, connecting.join_next()).await {
                 Ok(ended) => ended,
                 Err(_) => continue,
             }
@@ -71,45 +71,45 @@ where
             Some(Ok(Ok(made))) => return Ok(made),
             Some(Ok(Err(failure))) => failures.push(failure),
             Some(Err(_)) => {}
-            None if places.len() == 0 => return Err(failures),
+            None if addresses.len() == 0 => return Err(failures),
             None => {}
         }
     }
 }
 
-/// A TCP connection to whichever address of a host answers first.
+/// Opens a TCP connection to whichever of the host's addresses responds first.
 pub(crate) async fn tcp(address: &Address) -> io::Result<TcpStream> {
     let made = first(lookup(address).await?, TcpStream::connect).await;
     let tcp = made.map_err(|failures| {
         let nobody = || io::Error::from(io::ErrorKind::ConnectionRefused);
         failures.into_iter().next().unwrap_or_else(nobody)
     })?;
-    // Requests are small and answered one by one: waiting to fill a segment only adds latency.
+    // Requests are small and sequential, so Nagle's algorithm would only add latency.
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }
 
-/// What goes into SNI, which has no room for every name that can be looked up. Nothing is verified against it.
+/// Returns the name for SNI, or a placeholder if TLS does not allow the host name. It is not used for verification.
 pub(crate) fn server_name(address: &Address) -> ServerName<'static> {
     let named = ServerName::try_from(address.plain_host().to_owned());
     named.unwrap_or_else(|_| ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into()))
 }
 
-/// A connection that remembers how the other side began: what is no TLS tells there what it is.
+/// A TCP stream that records the server's first bytes, to identify a server that does not speak TLS.
 #[derive(Debug)]
-pub(crate) struct Overheard {
+pub(crate) struct RecordingStream {
     tcp: TcpStream,
     begun: Vec<u8>,
 }
 
-impl Overheard {
-    pub(crate) fn new(tcp: TcpStream) -> Overheard {
+impl RecordingStream {
+    pub(crate) fn new(tcp: TcpStream) -> RecordingStream {
         let begun = Vec::new();
-        Overheard { tcp, begun }
+        RecordingStream { tcp, begun }
     }
 }
 
-impl AsyncRead for Overheard {
+impl AsyncRead for RecordingStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -117,13 +117,13 @@ impl AsyncRead for Overheard {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.tcp).poll_read(cx, buf))?;
-        let room = BEGINNING - self.begun.len();
+        let room = PREFIX_LEN - self.begun.len();
         self.begun.extend(buf.filled()[before..].iter().take(room));
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Overheard {
+impl AsyncWrite for RecordingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.tcp).poll_write(cx, buf)
     }
@@ -149,17 +149,17 @@ impl AsyncWrite for Overheard {
     }
 }
 
-/// Presents what the client presents, and notes whether the server asked for it.
+/// A client certificate resolver that records whether the server requested a certificate.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct CertRequestProbe {
     identity: Arc<dyn ResolvesClientCert>,
     asked: AtomicBool,
 }
 
-impl Asked {
-    /// The same configuration, for one connection.
-    pub(crate) fn over(tls: &ClientConfig) -> (Arc<ClientConfig>, Arc<Asked>) {
-        let asked = Arc::new(Asked {
+impl CertRequestProbe {
+    /// Clones `tls` for one connection, and wraps its certificate resolver.
+    pub(crate) fn over(tls: &ClientConfig) -> (Arc<ClientConfig>, Arc<CertRequestProbe>) {
+        let asked = Arc::new(CertRequestProbe {
             identity: Arc::clone(&tls.client_auth_cert_resolver),
             asked: AtomicBool::new(false),
         });
@@ -168,18 +168,18 @@ impl Asked {
         (Arc::new(config), asked)
     }
 
-    /// Whether the server asked for a certificate.
+    /// Returns whether the server requested a client certificate.
     pub(crate) fn happened(&self) -> bool {
         self.asked.load(Ordering::Relaxed)
     }
 
-    /// Whether there was a certificate to present, and the server did without.
-    pub(crate) fn in_vain(&self) -> bool {
+    /// Returns whether the client had a certificate that the server never requested.
+    pub(crate) fn certificate_unused(&self) -> bool {
         self.identity.has_certs() && !self.happened()
     }
 }
 
-impl ResolvesClientCert for Asked {
+impl ResolvesClientCert for CertRequestProbe {
     fn resolve(&self, hints: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.asked.store(true, Ordering::Relaxed);
         self.identity.resolve(hints, schemes)
@@ -190,78 +190,80 @@ impl ResolvesClientCert for Asked {
     }
 }
 
-/// What a server turned out to be that is not the listener which was looked for.
+/// The kind of server that responded instead of the expected listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
-    /// It wants no certificate, and is a replica: machines enrol there.
+pub(crate) enum OtherListener {
+    /// A replica's listener that requests no client certificate, such as the enrol listener.
     Enrolment,
-    /// It wants a certificate from who has none yet.
+    /// A listener that requires a client certificate, which this client does not have.
     Members,
-    /// It lets nobody in but replicas.
+    /// The peer listener, which accepts only replicas.
     Replicas,
-    /// It speaks HTTP without TLS.
+    /// A plain HTTP server without TLS.
     Http,
-    /// It is an SSH server.
+    /// An SSH server.
     Ssh,
 }
 
-impl Found {
-    /// From the alert that ended a handshake.
-    pub(crate) fn by_alert(error: &rustls::Error, presents: bool) -> Option<Found> {
+impl OtherListener {
+    /// Identifies the listener from the TLS alert that aborted the handshake.
+    pub(crate) fn by_alert(error: &rustls::Error, presents: bool) -> Option<OtherListener> {
         match error {
             rustls::Error::AlertReceived(AlertDescription::CertificateRequired) if !presents => {
-                Some(Found::Members)
+                Some(OtherListener::Members)
             }
-            rustls::Error::AlertReceived(AlertDescription::AccessDenied) if presents => Some(Found::Replicas),
+            rustls::Error::AlertReceived(AlertDescription::AccessDenied) if presents => {
+                Some(OtherListener::Replicas)
+            }
             _ => None,
         }
     }
 
-    /// From how a server began that speaks no TLS.
-    pub(crate) fn by_words(stream: &Overheard) -> Option<Found> {
+    /// Identifies a server that does not speak TLS from its first bytes.
+    pub(crate) fn by_first_bytes(stream: &RecordingStream) -> Option<OtherListener> {
         match stream.begun.as_slice() {
-            [b'H', b'T', b'T', b'P', ..] => Some(Found::Http),
-            [b'S', b'S', b'H', b'-', ..] => Some(Found::Ssh),
+            [b'H', b'T', b'T', b'P', ..] => Some(OtherListener::Http),
+            [b'S', b'S', b'H', b'-', ..] => Some(OtherListener::Ssh),
             _ => None,
         }
     }
 
-    /// What listens at `port`, and how far that is behind the base port; no distance where no replica's listener was
-    /// found.
-    fn told(self, port: u16) -> (&'static str, Option<u16>) {
+    /// Returns a description of the listener at `port`, and its offset from the base port. The offset is `None` if the
+    /// listener does not belong to a replica.
+    fn describe(self, port: u16) -> (&'static str, Option<u16>) {
         let offset = usual_offset(port);
         match self {
-            // Neither asks for a certificate.
-            Found::Enrolment if offset == Some(HTTP_PORT) => {
+            // Neither the HTTP listener nor the enrol listener requests a certificate, so the port decides.
+            OtherListener::Enrolment if offset == Some(HTTP_PORT) => {
                 ("the HTTP API is served on this port", Some(HTTP_PORT))
             }
-            Found::Enrolment => ("machines enrol on this port", Some(ENROL_PORT)),
-            Found::Members if offset == Some(PEERS_PORT) => {
+            OtherListener::Enrolment => ("machines enrol on this port", Some(ENROL_PORT)),
+            OtherListener::Members if offset == Some(PEERS_PORT) => {
                 ("replicas talk to each other on this port", Some(PEERS_PORT))
             }
-            Found::Members => ("nodes and operators connect to this port", Some(NODE_PORT)),
-            Found::Replicas => ("replicas talk to each other on this port", Some(PEERS_PORT)),
-            Found::Http if offset == Some(METRICS_PORT) => {
+            OtherListener::Members => ("nodes and operators connect to this port", Some(NODE_PORT)),
+            OtherListener::Replicas => ("replicas talk to each other on this port", Some(PEERS_PORT)),
+            OtherListener::Http if offset == Some(METRICS_PORT) => {
                 ("metrics are served on this port", Some(METRICS_PORT))
             }
-            Found::Http => ("an HTTP server answers there, without TLS", None),
-            Found::Ssh => ("an SSH server answers there", None),
+            OtherListener::Http => ("an HTTP server answers there, without TLS", None),
+            OtherListener::Ssh => ("an SSH server answers there", None),
         }
     }
 }
 
-/// Something answers there that will never be what was looked for.
+/// The diagnosis for an address at which the wrong kind of listener responds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WrongPort {
-    /// What is wrong, and where to go instead.
+    /// A human-readable description of what responded and which address to use instead.
     pub cause: String,
-    /// Where the listener usually is that was looked for, `host:port`; nothing when no replica answers there.
+    /// The usual `host:port` of the expected listener, or `None` if the server is not a replica.
     pub instead: Option<String>,
 }
 
 impl WrongPort {
-    /// `presents`: whether this side has a certificate, and looks for the listener of nodes and operators.
-    pub(crate) fn new(address: &Address, found: Found, presents: bool) -> WrongPort {
+    /// Diagnoses a wrong port. `presents` is true if the client has a certificate and expects the mTLS listener.
+    pub(crate) fn new(address: &Address, found: OtherListener, presents: bool) -> WrongPort {
         let (wanted, who) = if presents {
             (NODE_PORT, "nodes and operators connect to")
         } else {
@@ -270,13 +272,13 @@ impl WrongPort {
         WrongPort::instead_of(address, found, wanted, who)
     }
 
-    /// This side has a token, and looks for the HTTP listener.
-    pub(crate) fn for_api(address: &Address, found: Found) -> WrongPort {
-        WrongPort::instead_of(address, found, HTTP_PORT, "tokens are taken at")
+    /// Diagnoses a wrong port for a client that has a token and expects the HTTP listener.
+    pub(crate) fn for_api(address: &Address, found: OtherListener) -> WrongPort {
+        WrongPort::instead_of(address, found, HTTP_PORT, "tokens are accepted at")
     }
 
-    fn instead_of(address: &Address, found: Found, wanted: u16, who: &str) -> WrongPort {
-        let (what, offset) = found.told(address.port());
+    fn instead_of(address: &Address, found: OtherListener, wanted: u16, who: &str) -> WrongPort {
+        let (what, offset) = found.describe(address.port());
         let beside = |offset| address.port().checked_sub(offset)?.checked_add(wanted);
         let instead = offset.and_then(beside).map(|port| address.at(port).to_string());
         let cause = match &instead {
@@ -295,27 +297,26 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_hangs_holds_up_none_behind_it() {
-        let places: Vec<SocketAddr> = ["[::1]:1", "127.0.0.1:1", "127.0.0.1:2"]
+    async fn hanging_address_does_not_block_later_addresses() {
+        let addresses: Vec<SocketAddr> = ["[::1]:1", "127.0.0.1:1", "127.0.0.1:2"]
             .map(|place| place.parse().unwrap())
             .to_vec();
-        let made = first(places.clone(), |place: SocketAddr| async move {
+        let made = first(addresses.clone(), |place: SocketAddr| async move {
             match (place.is_ipv6(), place.port()) {
                 (true, _) => std::future::pending().await,
                 (_, 1) => Err("refused"),
                 _ => Ok(place),
             }
         });
-        assert_eq!(made.await, Ok(places[2]));
-        let none = first(
-            places,
-            |place: SocketAddr| async move { Err::<(), _>(place.port()) },
-        );
+        assert_eq!(made.await, Ok(addresses[2]));
+        let none = first(addresses, |place: SocketAddr| async move {
+            Err::<(), _>(place.port())
+        });
         assert_eq!(none.await, Err(vec![1, 1, 2]));
     }
 
     #[test]
-    fn every_host_has_a_name_for_tls() {
+    fn every_host_form_yields_tls_server_name() {
         for address in [
             "localhost:1",
             "127.0.0.1:1",
@@ -329,20 +330,20 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_port_names_the_right_one() {
+    fn wrong_port_suggests_correct_port() {
         let told = |address: &str, found, presents| {
             WrongPort::new(&address.parse().unwrap(), found, presents).instead
         };
         for (address, found, presents, instead) in [
-            ("r1:7442", Found::Enrolment, true, Some("r1:7441")),
-            ("r1:7440", Found::Enrolment, true, Some("r1:7441")),
-            ("r1:9002", Found::Enrolment, true, Some("r1:9001")),
-            ("r1:7444", Found::Replicas, true, Some("r1:7441")),
-            ("[::1]:7441", Found::Members, false, Some("[::1]:7442")),
-            ("r1:7454", Found::Members, false, Some("r1:7452")),
-            ("r1:7445", Found::Http, false, Some("r1:7442")),
-            ("r1:8080", Found::Http, true, None),
-            ("r1:22", Found::Ssh, true, None),
+            ("r1:7442", OtherListener::Enrolment, true, Some("r1:7441")),
+            ("r1:7440", OtherListener::Enrolment, true, Some("r1:7441")),
+            ("r1:9002", OtherListener::Enrolment, true, Some("r1:9001")),
+            ("r1:7444", OtherListener::Replicas, true, Some("r1:7441")),
+            ("[::1]:7441", OtherListener::Members, false, Some("[::1]:7442")),
+            ("r1:7454", OtherListener::Members, false, Some("r1:7452")),
+            ("r1:7445", OtherListener::Http, false, Some("r1:7442")),
+            ("r1:8080", OtherListener::Http, true, None),
+            ("r1:22", OtherListener::Ssh, true, None),
         ] {
             assert_eq!(told(address, found, presents).as_deref(), instead, "{address}");
         }

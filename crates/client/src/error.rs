@@ -1,8 +1,7 @@
-//! What can go wrong for a caller of the control plane, as one typed value.
+//! The client's error type ([`Error`]), its classes ([`Class`]), and the conversion from gRPC statuses.
 //!
-//! What never lives here: printing, and process exit (the command line does both).
-//! Invariants: a class is taken from the server's typed detail or from the gRPC code, never guessed from the
-//! words of a message; a mutation that may have been applied is never reported as refused.
+//! The class comes from the server's error detail or from the gRPC code, never from the text of a message. A mutation
+//! that may have been applied is never reported as rejected.
 
 use std::fmt;
 
@@ -18,61 +17,61 @@ pub const ERROR_TRAILER: &str = "palyra-error-bin";
 
 /// No replica could be reached.
 pub const E_UNREACHABLE: &str = "E9001";
-/// Replicas were reached, but none answered before the deadline.
+/// Replicas were reached, but none responded before the deadline.
 pub const E_NO_ANSWER: &str = "E9002";
 /// A mutation was sent and its outcome is not known.
 pub const E_UNKNOWN_OUTCOME: &str = "E9003";
-/// The server is not the cluster that this side trusts.
+/// The server does not belong to the cluster that the client trusts.
 pub const E_NOT_THIS_CLUSTER: &str = "E9004";
-/// The server refused this side's certificate.
+/// The server rejected the client's certificate.
 pub const E_CERTIFICATE_REFUSED: &str = "E9005";
-/// The server doesn't know the call: it is older or newer than this binary.
+/// The server does not implement the call, because its release is older or newer than the client's.
 pub const E_UNSUPPORTED: &str = "E9006";
-/// The server answered without saying why.
+/// The server returned an error without details.
 pub const E_UNEXPLAINED: &str = "E9007";
-/// Something else than the listener that was looked for answers at a port.
+/// The wrong kind of listener responded at the port.
 pub const E_WRONG_PORT: &str = "E9011";
-/// A feed told rows twice or out of order.
+/// A feed delivered rows twice or out of order.
 pub const E_OUT_OF_ORDER: &str = "E1074";
 /// Something on this machine is missing or unreadable: a context, a credential, a file.
 pub const E_LOCAL: &str = "E9010";
-/// Asks nobody, and so works with any certificate.
-pub(crate) const GOOD_UNTIL: &str = "`palyra context show` tells whose certificate it is and until \
-    when it is good; admins give out new ones";
+/// The hint for a rejected certificate. The command that it names works offline, so it works with any certificate.
+pub(crate) const CERTIFICATE_HINT: &str = "`palyra context show` shows the certificate's owner and \
+    expiry date; an admin can issue a new one";
 
-/// What kind of failure it is. Exit codes and retries follow from it.
+/// The kind of a failure, which determines the exit code and whether to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Class {
-    /// The thing named does not exist.
+    /// The named object does not exist.
     NotFound,
-    /// It collides with something that exists.
+    /// The request conflicts with an existing object.
     Conflict,
-    /// The state does not allow it now.
+    /// The current state does not allow the request.
     Precondition,
-    /// The caller may not do this.
+    /// The caller is not authenticated or lacks permission.
     Denied,
-    /// The request itself is wrong.
+    /// The request is malformed or has an invalid value.
     Invalid,
-    /// A limit is reached.
+    /// A limit or quota was reached.
     Exhausted,
-    /// It was valid once.
+    /// Something that the request relies on has expired.
     Expired,
-    /// No quorum, or nobody answers in time; a retry is safe.
+    /// The cluster has no quorum, or no replica responded in time. A retry is safe.
     Unavailable,
     /// The outcome of a mutation is unknown.
     Unknown,
-    /// The replica is too far behind to answer.
+    /// The replica's state is too stale to serve the request.
     Stale,
-    /// A defect.
+    /// An internal error, which indicates a bug.
     Internal,
     /// No replica can be reached at all.
     Unreachable,
-    /// The server doesn't know the call.
+    /// The server does not implement the call.
     Unsupported,
 }
 
 impl Class {
-    /// The stable text form, as in `ErrorDetail.class`.
+    /// Returns the class's stable name, as used in `ErrorDetail.class`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -92,8 +91,8 @@ impl Class {
         }
     }
 
-    /// From the text form. `unauthenticated` is a kind of denial to a caller; a class that this binary
-    /// doesn't know counts as internal.
+    /// Parses a class's name. `unauthenticated` becomes [`Class::Denied`], and an unknown name becomes
+    /// [`Class::Internal`].
     #[must_use]
     pub fn parse(text: &str) -> Class {
         const ALL: [Class; 13] = [
@@ -119,7 +118,7 @@ impl Class {
             .unwrap_or(Class::Internal)
     }
 
-    /// The exit code of a command that ends with this class.
+    /// Returns the exit code of a command that fails with this class.
     #[must_use]
     pub fn exit_code(self) -> u8 {
         match self {
@@ -139,53 +138,53 @@ impl Class {
     }
 }
 
-/// One endpoint that was tried, and what came of it.
+/// One failed attempt of a call: the endpoint that was tried, and the cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attempt {
-    /// `host:port`.
+    /// The `host:port` that was tried.
     pub endpoint: String,
-    /// What happened, for a human.
+    /// A human-readable cause of the failure.
     pub cause: String,
 }
 
-/// A failed call.
+/// The error of a failed call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error {
-    /// Stable code, `E0403`; `docs/errors` has a page for each.
+    /// A stable error code such as `E0403`. `docs/errors` has a page for each code.
     pub code: String,
-    /// The thing and the cause.
+    /// A human-readable description of what failed and why.
     pub message: String,
-    /// What to do now; may be empty.
+    /// The suggested next step, often a command. May be empty.
     pub next: String,
-    /// What kind of failure.
+    /// The kind of failure.
     pub class: Class,
-    /// The same request may be sent again as it is.
+    /// Whether the same request may be retried unchanged.
     pub retryable: bool,
-    /// The outcome is unknown: ask again with the same request id.
+    /// Whether the outcome is unknown. If so, retry with the same request id.
     pub unknown: bool,
-    /// How it came about. Apart, so that a result stays small.
+    /// Details about the attempts. Boxed to keep `Result` small.
     pub trail: Box<Trail>,
 }
 
-/// What is known around a failed call.
+/// Details about a failed call: its attempts, its request id, and the server's hints for a retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trail {
-    /// Where the leader is believed to be; 0 when unknown.
+    /// The id of the replica that is believed to be the leader, or 0 if unknown.
     pub leader_id: u64,
-    /// The replica asks not to be tried again before so many milliseconds.
+    /// The minimum delay before a retry that the replica asked for, in milliseconds.
     pub retry_after_ms: u64,
-    /// And up to so many later, at random.
+    /// The maximum random delay to add to `retry_after_ms`, in milliseconds.
     pub spread_ms: u64,
-    /// The replica that answered; 0 when none did.
+    /// The id of the replica that responded, or 0 if none did.
     pub served_by: u64,
-    /// The request id of the mutation; empty when it was none.
+    /// The request id of the mutation. Empty for other calls.
     pub request_id: String,
-    /// What was tried before this was the answer, oldest first.
+    /// The failed attempts that preceded this error, oldest first.
     pub attempts: Vec<Attempt>,
 }
 
 impl Error {
-    /// An error made on this side.
+    /// Creates an error that originates in the client.
     #[must_use]
     pub fn new(class: Class, code: &str, message: impl Into<String>) -> Error {
         Error {
@@ -199,20 +198,20 @@ impl Error {
         }
     }
 
-    /// Something on this machine is missing, unreadable or wrong.
+    /// Creates an error about something on this machine that is missing, unreadable or invalid.
     #[must_use]
     pub fn local(class: Class, message: impl Into<String>, next: impl Into<String>) -> Error {
         Error::new(class, E_LOCAL, message).with_next(next)
     }
 
-    /// The same, with what to do now.
+    /// Sets the suggested next step.
     #[must_use]
     pub fn with_next(mut self, next: impl Into<String>) -> Error {
         self.next = next.into();
         self
     }
 
-    /// The exit code of a command that ends with this error.
+    /// Returns the exit code of a command that fails with this error.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         self.class.exit_code()
@@ -227,21 +226,21 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// What one try of a call came to, when it failed.
+/// How one attempt of a call failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// A replica answered, and the answer is typed.
+    /// A replica responded with an error.
     Answered(Error),
-    /// The connection broke, or time ran out, after the request may have left.
+    /// The connection broke or the attempt timed out, and the request may have been sent.
     Lost {
-        /// What happened, for a human.
+        /// A human-readable cause of the failure.
         cause: String,
-        /// The server refused this side's certificate: other replicas will do the same.
+        /// Whether the server rejected the client's certificate, in which case other replicas will too.
         refused: bool,
     },
 }
 
-/// Whether the request of a failed call never left this machine: the connection had ended before it was written.
+/// Returns whether a failed request was certainly not sent, because the connection had already closed.
 #[must_use]
 pub fn never_sent(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);
@@ -255,7 +254,7 @@ pub fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// Sorts a gRPC status into an answer or a lost connection.
+/// Classifies a gRPC status as an error from the replica or as a lost connection.
 #[must_use]
 pub fn classify(status: &Status) -> Failure {
     if let Some(detail) = detail_of(status) {
@@ -270,7 +269,7 @@ pub fn classify(status: &Status) -> Failure {
         };
     }
     match status.code() {
-        // Without a detail, these come from the transport of either side and say nothing about the outcome.
+        // Without an error detail, these codes come from either side's transport and leave the outcome open.
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Aborted => {
             Failure::Lost {
                 cause: plain(status),
@@ -330,7 +329,7 @@ fn plain(status: &Status) -> String {
     format!("the server answered {:?}: {}", status.code(), status.message())
 }
 
-/// The innermost words of a chain of errors: the outer ones only say "transport error".
+/// Returns the message of the innermost error in a chain. The outer errors only say "transport error".
 fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     let mut current = Some(error);
     let mut words = String::new();
@@ -341,7 +340,7 @@ fn describe(error: &(dyn std::error::Error + 'static)) -> String {
         words = inner.to_string();
         current = inner.source();
     }
-    // HTTP/2 quotes the error below it without handing it out. The words are for people: no class follows.
+    // HTTP/2 includes the inner error's text but does not expose it as a source. The match affects only the message.
     if words.contains("close_notify") {
         return "the connection ended early".to_owned();
     }
@@ -351,7 +350,7 @@ fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     words
 }
 
-/// What a TLS alert in a chain of errors says about this side's certificate, if there is one.
+/// Returns the explanation of a TLS alert about the client's certificate, if the error chain has one.
 fn refusal_in(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
     let mut current = Some(error);
     while let Some(inner) = current {
@@ -378,13 +377,13 @@ impl From<ConnectError> for Error {
                 .with_next("set the clock that is wrong: compare `date -u` here and on the replica"),
             ConnectErrorKind::WrongServer if error.cause.starts_with(crate::connect::API_CERTIFICATE) => {
                 Error::new(Class::Denied, E_NOT_THIS_CLUSTER, message).with_next(
-                    "check the address, and name the listener's authority: --cacert FILE or PALYRA_CACERT",
+                    "check the address, and specify the listener's CA: --cacert FILE or PALYRA_CACERT",
                 )
             }
             ConnectErrorKind::WrongServer => Error::new(Class::Denied, E_NOT_THIS_CLUSTER, message)
                 .with_next("check the address, and which cluster the context is for: `palyra context show`"),
             ConnectErrorKind::Refused => {
-                Error::new(Class::Denied, E_CERTIFICATE_REFUSED, message).with_next(GOOD_UNTIL)
+                Error::new(Class::Denied, E_CERTIFICATE_REFUSED, message).with_next(CERTIFICATE_HINT)
             }
         }
     }
@@ -398,9 +397,9 @@ impl From<Missed> for Error {
         let message = format!("{}: {}", missed.error.address, wrong_port.cause);
         let next = match wrong_port.instead {
             Some(instead) => {
-                format!("--endpoint {instead}, or for good: palyra context add NAME --endpoints {instead}")
+                format!("--endpoint {instead}, or permanently: palyra context add NAME --endpoints {instead}")
             }
-            None => "`palyra context show` has the addresses in use".to_owned(),
+            None => "`palyra context show` lists the addresses in use".to_owned(),
         };
         Error::new(Class::Unreachable, E_WRONG_PORT, message).with_next(next)
     }
@@ -418,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn the_typed_detail_decides_not_the_grpc_code() {
+    fn error_detail_takes_precedence_over_grpc_code() {
         let detail = ErrorDetail {
             code: "E0403".to_owned(),
             message: "node X is unknown".to_owned(),
@@ -440,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_without_detail_is_lost_when_the_transport_may_have_made_it() {
+    fn transport_status_without_detail_counts_as_lost_connection() {
         for code in [
             Code::Unavailable,
             Code::Cancelled,
@@ -466,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alert_about_our_certificate_is_found_deep_in_the_chain() {
+    fn certificate_alert_is_found_in_nested_error() {
         let alert = rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA);
         let io = std::io::Error::new(std::io::ErrorKind::InvalidData, alert);
         let Failure::Lost { cause, refused } = classify(&Status::from_error(Box::new(io))) else {
@@ -477,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_killed_server_is_told_in_plain_words() {
+    fn unexpected_eof_gets_plain_message() {
         let io = std::io::Error::new(
             std::io::ErrorKind::UnexpectedEof,
             "peer closed: https://docs.rs/rustls",
@@ -489,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_read_back_and_unknown_words_are_internal() {
+    fn class_names_round_trip_and_unknown_name_is_internal() {
         for class in [
             Class::NotFound,
             Class::Conflict,

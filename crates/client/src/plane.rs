@@ -1,10 +1,10 @@
-//! The calls of a node, whatever carries them: one connection to one replica, over gRPC or QUIC.
+//! The calls that a node makes on one [`Connection`] to one replica, over either gRPC or QUIC.
 //!
-//! What never lives here: choosing a replica or a transport, retries, deadlines. Invariants: who uses a [`Connection`]
-//! sees messages and [`Failure`]s only, and can't tell the transports apart but by [`Connection::transport`].
+//! Callers see the same messages and [`Failure`]s on both transports. They choose the replica and the transport, and
+//! handle retries and deadlines.
 //!
-//! To add a unary call: one method here that names it on each transport, as [`Connection::renew`] does. A call that
-//! answers with a stream returns an [`Incoming`].
+//! To add a unary call, write one method that names it on each transport, as [`Connection::renew`] does. A streaming
+//! call returns an [`Incoming`].
 
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_service_client::NodeServiceClient;
@@ -18,32 +18,32 @@ use tonic::{Response, Status, Streaming};
 use crate::error::{Failure, classify};
 use crate::quic::{QuicConnection, QuicIncoming};
 
-/// What one try of a call comes to.
+/// The result of one attempt of a node's call.
 pub type Answer<A> = Result<A, Failure>;
 
-/// One connection to one replica, for the calls of a node. Cheap to clone; it never connects anew by itself.
+/// A node's connection to one replica. Cheap to clone. It never reconnects.
 #[derive(Debug, Clone)]
 pub enum Connection {
-    /// Over HTTP/2.
+    /// A gRPC connection over HTTP/2.
     Grpc(Channel),
-    /// Over UDP.
+    /// A QUIC connection over UDP.
     Quic(QuicConnection),
 }
 
-/// The messages that a call answers with, one by one.
+/// The stream of responses to a call.
 #[derive(Debug)]
 pub enum Incoming<A> {
-    /// Over HTTP/2.
+    /// A gRPC response stream.
     Grpc(Streaming<A>),
-    /// Over UDP.
+    /// A QUIC response stream.
     Quic(QuicIncoming),
 }
 
 impl<A: Message + Default> Incoming<A> {
-    /// The next message; nothing after the last. Safe to cancel.
+    /// Returns the next message, or `None` after the last. Cancel safe.
     ///
     /// # Errors
-    /// Why the stream broke off.
+    /// Fails if the stream breaks or the replica ends it with an error.
     pub async fn message(&mut self) -> Answer<Option<A>> {
         match self {
             Incoming::Grpc(stream) => stream.message().await.map_err(|status| classify(&status)),
@@ -63,14 +63,14 @@ fn answer<A>(answered: Result<Response<A>, Status>) -> Answer<A> {
 }
 
 impl Connection {
-    /// Closes it; over QUIC, waits a moment for the replica to hear of it, which TCP sees to by itself.
+    /// Closes the connection. With QUIC, waits briefly so that the replica is notified; with TCP the kernel does that.
     pub async fn close(self) {
         if let Connection::Quic(quic) = self {
             quic.close().await;
         }
     }
 
-    /// What a session on it is called: `stream` or `quic`.
+    /// Returns the name of the transport for a session on this connection: `stream` or `quic`.
     #[must_use]
     pub fn transport(&self) -> &'static str {
         match self {
@@ -79,10 +79,10 @@ impl Connection {
         }
     }
 
-    /// Registers what the node is and can.
+    /// Registers the node's description and capabilities.
     ///
     /// # Errors
-    /// The replica's refusal, or a broken connection; so with each call here.
+    /// Fails if the replica rejects the request or the connection breaks.
     pub async fn register(&self, request: wire::RegisterRequest) -> Answer<wire::RegisterResponse> {
         match self {
             Connection::Grpc(channel) => answer(grpc(channel).register(request).await),
@@ -90,10 +90,10 @@ impl Connection {
         }
     }
 
-    /// Opens a session that sends what `messages` yields. The first must be there already, and be Attach.
+    /// Opens a session that sends the messages from `messages`. An Attach must already be queued as the first one.
     ///
     /// # Errors
-    /// As with each call here.
+    /// Fails if the replica rejects the request or the connection breaks.
     pub async fn session(
         &self,
         messages: mpsc::Receiver<wire::NodeMessage>,
@@ -107,24 +107,24 @@ impl Connection {
         }
     }
 
-    /// Attaches without a stream, or waits for messages: the fallback where streams do not pass, over gRPC only.
+    /// Attaches the node or long-polls for messages. This is the fallback for networks that block streams; gRPC only.
     ///
     /// # Errors
-    /// As with each call here.
+    /// Fails if the replica rejects the request or the connection breaks.
     pub async fn poll(&self, request: wire::PollRequest) -> Answer<wire::PollResponse> {
         match self {
             Connection::Grpc(channel) => answer(grpc(channel).poll(request).await),
             Connection::Quic(_) => Err(Failure::Lost {
-                cause: "there is no polling over QUIC".to_owned(),
+                cause: "polling is not supported over QUIC".to_owned(),
                 refused: false,
             }),
         }
     }
 
-    /// Tells a result outside of a stream.
+    /// Reports a job's result outside a session stream.
     ///
     /// # Errors
-    /// As with each call here.
+    /// Fails if the replica rejects the request or the connection breaks.
     pub async fn report(&self, request: wire::ReportRequest) -> Answer<wire::ReportResponse> {
         match self {
             Connection::Grpc(channel) => answer(grpc(channel).report(request).await),
@@ -132,10 +132,10 @@ impl Connection {
         }
     }
 
-    /// Opens the feed: what happens to the node, and what every node must know of the cluster.
+    /// Opens the node's event feed: events about this node, and the cluster events that every node needs.
     ///
     /// # Errors
-    /// As with each call here.
+    /// Fails if the replica rejects the request or the connection breaks.
     pub async fn events(
         &self,
         request: wire::NodeEventsRequest,
@@ -152,10 +152,10 @@ impl Connection {
         }
     }
 
-    /// Asks for a new certificate.
+    /// Requests a new certificate for the node.
     ///
     /// # Errors
-    /// As with each call here.
+    /// Fails if the replica rejects the request or the connection breaks.
     pub async fn renew(&self, request: wire::RenewRequest) -> Answer<wire::RenewResponse> {
         match self {
             Connection::Grpc(channel) => answer(grpc(channel).renew(request).await),

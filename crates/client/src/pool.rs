@@ -1,10 +1,8 @@
-//! The replicas that a client knows, which of them to ask next, and the calls it makes to them.
+//! The connection pool ([`Pool`]) and the retry loop that fails over between replicas.
 //!
-//! What never lives here: what the calls mean (see `ops`), and how a connection is made (see
-//! [`crate::connect`]).
-//! Invariants: the replica that answered last is asked first, the others in random order, so that a lost
-//! replica's load spreads; a mutation goes out again only with the request id of its first try; a refusal
-//! ends the call; every call ends at its deadline, and says then what is known about its outcome.
+//! The replica that responded last is tried first and the others in random order, which spreads the load of a failed
+//! replica. A mutation is retried only with its original request id. A rejection stops the retries. Every call returns
+//! by its deadline, and its error says what is known about the outcome.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,34 +21,33 @@ use crate::bearer::Token;
 use crate::connect::{ConnectError, ConnectErrorKind, ConnectOptions, Missed, reach, reach_api};
 use crate::error::{Class, Error, Failure, classify, never_sent};
 use crate::ids::below;
-use crate::story::{Story, note, unreachable};
+use crate::retry_outcome::{RetryOutcome, record_connect_failure, unreachable};
 
-/// The longest pause between two rounds over all replicas.
-const PAUSE_MAX_MS: u64 = 1_000;
-/// How long a connection may take while there are other replicas that were not tried yet: one that hangs must
-/// not cost every command its full timeout. The second round has the patience that slow networks need.
+/// The maximum backoff between two rounds over all replicas.
+const BACKOFF_MAX_MS: u64 = 1_000;
+/// The connect timeout in the first round over several replicas, so that one unresponsive replica does not use up a
+/// command's timeout. Later rounds use the full connect timeout, for slow networks.
 const FIRST_CONNECT: Duration = Duration::from_millis(800);
-/// The longest first pause.
-const PAUSE_MIN_MS: u64 = 50;
+/// The upper bound of the first backoff.
+const BACKOFF_MIN_MS: u64 = 50;
 
-/// Where replicas can be reached: one or more `host:port`, each in its one spelling, without doubles, in the order
-/// given.
+/// A non-empty list of replica addresses (`host:port`), normalised and deduplicated, in the order given.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoints(Vec<String>);
 
 impl Endpoints {
-    /// Takes addresses as people write them. One without a port has the port of nodes and operators.
+    /// Parses addresses as users type them. The default port is that of the listener for nodes and operators.
     ///
     /// # Errors
-    /// [`Class::Invalid`] when there is none, or one is no address.
+    /// [`Class::Invalid`] if the list is empty or an entry is not an address.
     pub fn new<S: AsRef<str>>(entries: impl IntoIterator<Item = S>) -> Result<Endpoints, Error> {
         Endpoints::usual(entries, BASE_PORT + NODE_PORT)
     }
 
-    /// As [`Endpoints::new`], with another port for those that have none.
+    /// Like [`Endpoints::new`], but with `port` as the default port.
     ///
     /// # Errors
-    /// The same.
+    /// See [`Endpoints::new`].
     pub fn usual<S: AsRef<str>>(entries: impl IntoIterator<Item = S>, port: u16) -> Result<Endpoints, Error> {
         let mut list: Vec<String> = Vec::new();
         for entry in entries {
@@ -70,28 +67,28 @@ impl Endpoints {
             return Err(Error::local(
                 Class::Invalid,
                 "no endpoint is given",
-                "name one: --endpoint HOST:PORT",
+                "specify one: --endpoint HOST:PORT",
             ));
         }
         Ok(Endpoints(list))
     }
 
-    /// As [`Endpoints::new`], for addresses that were kept: those that are none are passed over while there are others.
+    /// Like [`Endpoints::new`], but for stored addresses: skips invalid entries as long as a valid one remains.
     ///
     /// # Errors
-    /// The same, when no address is left.
+    /// [`Class::Invalid`] if no entry is valid.
     pub fn kept(entries: &[String]) -> Result<Endpoints, Error> {
-        let good: Vec<&String> = entries
+        let valid: Vec<&String> = entries
             .iter()
             .filter(|entry| Endpoints::new([entry]).is_ok())
             .collect();
-        if good.is_empty() {
+        if valid.is_empty() {
             return Endpoints::new(entries);
         }
-        Endpoints::new(good)
+        Endpoints::new(valid)
     }
 
-    /// Takes a comma-separated list.
+    /// Parses a comma-separated list of addresses.
     ///
     /// # Errors
     /// See [`Endpoints::new`].
@@ -99,39 +96,39 @@ impl Endpoints {
         Endpoints::new(text.split(',').filter(|entry| !entry.trim().is_empty()))
     }
 
-    /// The addresses.
+    /// Returns the addresses as `host:port`.
     #[must_use]
     pub fn as_slice(&self) -> &[String] {
         &self.0
     }
 }
 
-/// How a call may be repeated.
+/// The retry policy of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repeat {
-    /// It changes nothing: repeated after any failure that is not a refusal.
+    /// The call is idempotent, and is retried after any failure except a rejection.
     Read,
-    /// It carries a request id, the same in each try: repeated like a read, and its outcome may stay unknown.
+    /// The call sends the same request id in each attempt. It is retried like a read, but its outcome may stay unknown.
     WithRequestId,
-    /// It must not be sent twice: repeated only when it was not sent, or the server says that it may be.
+    /// The call must not be applied twice. It is retried only if it was not sent or the server allows a retry.
     Once,
 }
 
-/// Limits of one call.
+/// The timeouts of one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// For the call with all its tries.
+    /// The timeout of the whole call, including all retries.
     pub total: Duration,
-    /// For one try at one replica.
+    /// The timeout of one attempt at one replica.
     pub attempt: Duration,
 }
 
-struct Slot {
+struct Replica {
     address: String,
     channel: tokio::sync::Mutex<Option<Channel>>,
 }
 
-/// The replicas that a client knows. Cheap to clone; clones share connections.
+/// Connections to the replicas that a client knows. Cheap to clone; clones share the connections.
 #[derive(Clone)]
 pub struct Pool {
     inner: Arc<Inner>,
@@ -139,8 +136,8 @@ pub struct Pool {
 }
 
 struct Inner {
-    slots: RwLock<Vec<Arc<Slot>>>,
-    good: AtomicUsize,
+    replicas: RwLock<Vec<Arc<Replica>>>,
+    preferred: AtomicUsize,
     tls: Arc<ClientConfig>,
     token: Option<Token>,
     options: ConnectOptions,
@@ -154,23 +151,23 @@ impl std::fmt::Debug for Pool {
     }
 }
 
-/// A channel and the address that it leads to.
+/// A connection to a replica, with the replica's address.
 #[derive(Debug, Clone)]
 pub struct Reached {
-    /// `host:port`.
+    /// The replica's `host:port`.
     pub address: String,
-    /// The connection.
+    /// The gRPC channel to the replica.
     pub channel: Channel,
 }
 
 impl Pool {
-    /// A pool over `endpoints`. Connects when it is first used.
+    /// Creates a pool for `endpoints`. It connects on first use.
     #[must_use]
     pub fn new(endpoints: &Endpoints, tls: Arc<ClientConfig>, options: ConnectOptions) -> Pool {
         Pool::with_token(endpoints, tls, None, options)
     }
 
-    /// With a token, the endpoints are HTTP listeners.
+    /// Creates a pool. If `token` is set, the endpoints are HTTP listeners.
     pub(crate) fn with_token(
         endpoints: &Endpoints,
         tls: Arc<ClientConfig>,
@@ -179,8 +176,8 @@ impl Pool {
     ) -> Pool {
         let inner = Inner {
             token,
-            slots: RwLock::default(),
-            good: AtomicUsize::new(0),
+            replicas: RwLock::default(),
+            preferred: AtomicUsize::new(0),
             tls,
             options,
         };
@@ -192,20 +189,23 @@ impl Pool {
         pool
     }
 
-    /// The same pool, whose calls give up after `patience` when no replica at all could be reached until
-    /// then.
+    /// Makes calls give up after `patience` if they have not reached any replica by then.
     #[must_use]
     pub fn with_patience(mut self, patience: Duration) -> Pool {
         self.patience = patience;
         self
     }
 
-    /// Adds replicas that were not known yet.
+    /// Adds the addresses that the pool does not know yet.
     pub fn learn(&self, addresses: &[String]) {
-        let mut slots = self.inner.slots.write().unwrap_or_else(PoisonError::into_inner);
+        let mut replicas = self
+            .inner
+            .replicas
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         for address in addresses {
-            if !slots.iter().any(|slot| slot.address == *address) {
-                slots.push(Arc::new(Slot {
+            if !replicas.iter().any(|replica| replica.address == *address) {
+                replicas.push(Arc::new(Replica {
                     address: address.clone(),
                     channel: tokio::sync::Mutex::default(),
                 }));
@@ -213,54 +213,59 @@ impl Pool {
         }
     }
 
-    /// All addresses, in the order they were learned.
+    /// Returns all replica addresses, in the order in which they were added.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
-        self.slots().iter().map(|slot| slot.address.clone()).collect()
+        self.replicas()
+            .iter()
+            .map(|replica| replica.address.clone())
+            .collect()
     }
 
-    /// Connects to one replica, the best first. `avoid` is tried last.
+    /// Connects to one replica, trying the one that responded last first, and `avoid` last.
     ///
     /// # Errors
-    /// [`Class::Unreachable`] or [`Class::Denied`] when none lets itself be reached, with what each try came
-    /// to.
+    /// [`Class::Unreachable`] or [`Class::Denied`] if no replica accepts a connection. The error lists the attempts.
     pub async fn reach(&self, avoid: Option<&str>) -> Result<Reached, Error> {
         let mut attempts = Vec::new();
         let mut refusal = None;
-        let mut hope = false;
+        let mut transient = false;
         let mut order = self.order();
-        order.sort_by_key(|(_, slot)| avoid == Some(slot.address.as_str()));
+        order.sort_by_key(|(_, replica)| avoid == Some(replica.address.as_str()));
         for connect in [self.first_connect(), self.inner.options] {
-            for (index, slot) in &order {
-                match self.channel(slot, &connect).await {
+            for (index, replica) in &order {
+                match self.channel(replica, &connect).await {
                     Ok(channel) => {
-                        self.inner.good.store(*index, Ordering::Relaxed);
-                        let address = slot.address.clone();
+                        self.inner.preferred.store(*index, Ordering::Relaxed);
+                        let address = replica.address.clone();
                         return Ok(Reached { address, channel });
                     }
                     Err(missed) => {
-                        hope |= missed.may_pass();
-                        note(&mut attempts, &mut refusal, missed);
+                        transient |= missed.may_pass();
+                        record_connect_failure(&mut attempts, &mut refusal, missed);
                     }
                 }
             }
         }
-        Err(unreachable(refusal, hope, attempts))
+        Err(unreachable(refusal, transient, attempts))
     }
 
-    /// Forgets the connection to `address`, so that the next call makes a new one.
+    /// Drops the cached connection to `address`, so that the next call reconnects.
     pub async fn forget(&self, address: &str) {
-        let slot = self.slots().into_iter().find(|slot| slot.address == address);
-        if let Some(slot) = slot {
-            *slot.channel.lock().await = None;
+        let replica = self
+            .replicas()
+            .into_iter()
+            .find(|replica| replica.address == address);
+        if let Some(replica) = replica {
+            *replica.channel.lock().await = None;
         }
     }
 
-    /// Makes a call, on other replicas when one fails, until it is answered or `limits` end.
+    /// Makes a call, failing over to other replicas until one responds or `limits` expire.
     ///
     /// # Errors
-    /// The refusal; or what is known when time ran out: [`Class::Unknown`] when a mutation may have been
-    /// applied, [`Class::Unreachable`] when no replica was reached, [`Class::Unavailable`] otherwise.
+    /// Returns a replica's rejection. On timeout, returns [`Class::Unknown`] if a mutation may have been applied,
+    /// [`Class::Unreachable`] if no replica was reached, and [`Class::Unavailable`] otherwise.
     pub async fn call<T, F, Fut>(&self, repeat: Repeat, limits: Limits, send: F) -> Result<T, Error>
     where
         F: Fn(Channel) -> Fut,
@@ -268,90 +273,91 @@ impl Pool {
     {
         let since = Instant::now();
         let deadline = since + limits.total;
-        let mut story = Story::default();
-        let mut pause = PAUSE_MIN_MS;
+        let mut outcome = RetryOutcome::default();
+        let mut backoff_ms = BACKOFF_MIN_MS;
         let mut connect = self.first_connect();
-        // Whoever lets itself be connected to first is asked first. Out of time, the loop says so.
+        // Prefer the replica that connects first. If this times out, the loop below reports the error.
         let _ = timeout_at(deadline, self.connect_any()).await;
         loop {
-            for (index, slot) in self.order() {
+            for (index, replica) in self.order() {
                 let until = deadline.min(Instant::now() + limits.attempt);
-                match self.attempt(&slot, connect, until, &send).await {
-                    Outcome::Answer(value) => {
-                        self.inner.good.store(index, Ordering::Relaxed);
+                match self.attempt(&replica, connect, until, &send).await {
+                    AttemptOutcome::Answer(value) => {
+                        self.inner.preferred.store(index, Ordering::Relaxed);
                         return Ok(value);
                     }
-                    Outcome::Final(error) => return Err(story.finish(error)),
-                    Outcome::NotSent(error) => story.not_sent(error),
-                    Outcome::Retryable(error) if repeat == Repeat::Once && error.unknown => {
-                        return Err(story.finish(error));
+                    AttemptOutcome::Final(error) => return Err(outcome.finish(error)),
+                    AttemptOutcome::NotSent(error) => outcome.not_sent(error),
+                    AttemptOutcome::Retryable(error) if repeat == Repeat::Once && error.unknown => {
+                        return Err(outcome.finish(error));
                     }
-                    Outcome::Retryable(error) => story.answered(&slot.address, error),
-                    Outcome::Lost { cause, refused } => {
-                        story.lost(&slot.address, cause, refused);
+                    AttemptOutcome::Retryable(error) => outcome.answered(&replica.address, error),
+                    AttemptOutcome::Lost { cause, refused } => {
+                        outcome.lost(&replica.address, cause, refused);
                         if repeat == Repeat::Once && !refused {
-                            return Err(story.give_up(repeat));
+                            return Err(outcome.give_up(repeat));
                         }
                     }
                 }
                 if Instant::now() >= deadline {
-                    return Err(story.give_up(repeat));
+                    return Err(outcome.give_up(repeat));
                 }
             }
-            if story.hopeless() || (!story.reached && since.elapsed() >= self.patience) {
-                return Err(story.give_up(repeat));
+            if outcome.is_permanent() || (!outcome.reached && since.elapsed() >= self.patience) {
+                return Err(outcome.give_up(repeat));
             }
-            // Full jitter: clients that lost the same replica must not come back in step.
-            let wait = Duration::from_millis(1 + below(pause));
+            // Full jitter keeps clients that lost the same replica from retrying at the same time.
+            let wait = Duration::from_millis(1 + below(backoff_ms));
             if Instant::now() + wait >= deadline {
-                return Err(story.give_up(repeat));
+                return Err(outcome.give_up(repeat));
             }
             tokio::time::sleep(wait).await;
-            pause = (pause * 2).min(PAUSE_MAX_MS);
+            backoff_ms = (backoff_ms * 2).min(BACKOFF_MAX_MS);
             connect = self.inner.options;
         }
     }
 
-    /// Connects to the best replica, and when that takes long, to others beside it; the first connection wins and
-    /// the rest is given up. Nothing is sent, and nothing is told: when all fail, the calls that follow say why.
+    /// Races connections to the replicas with staggered starts, and prefers the first that connects. It sends no
+    /// request and returns no error: if all connections fail, the following attempts report why.
     async fn connect_any(&self) {
         let options = self.inner.options;
         let mut waiting = self.order().into_iter();
-        let connected = |slot: &Slot| slot.channel.try_lock().is_ok_and(|place| place.is_some());
+        let connected = |replica: &Replica| replica.channel.try_lock().is_ok_and(|cached| cached.is_some());
         if waiting.len() < 2
             || waiting
                 .as_slice()
                 .first()
-                .is_some_and(|(_, slot)| connected(slot))
+                .is_some_and(|(_, replica)| connected(replica))
         {
             return;
         }
-        let mut under_way = JoinSet::new();
+        let mut connecting = JoinSet::new();
         loop {
-            if let Some((index, slot)) = waiting.next() {
+            if let Some((index, replica)) = waiting.next() {
                 let pool = self.clone();
-                under_way.spawn(async move { pool.channel(&slot, &options).await.is_ok().then_some(index) });
+                connecting
+                    .spawn(async move { pool.channel(&replica, &options).await.is_ok().then_some(index) });
             }
             let joined = if waiting.len() == 0 {
-                under_way.join_next().await
+                connecting.join_next().await
             } else {
-                match timeout(options.beside, under_way.join_next()).await {
+                match timeout(options.beside, connecting.join_next()).await {
                     Ok(joined) => joined,
                     Err(_) => continue,
                 }
             };
             match joined {
-                Some(Ok(Some(index))) => return self.inner.good.store(index, Ordering::Relaxed),
+                Some(Ok(Some(index))) => return self.inner.preferred.store(index, Ordering::Relaxed),
                 Some(_) => {}
                 None => return,
             }
         }
     }
 
-    /// How the first round over all replicas connects.
+    /// Returns the connect options for the first round over all replicas.
     fn first_connect(&self) -> ConnectOptions {
         let mut options = self.inner.options;
-        if self.slots().len() > 1 {
+        if self.replicas().len() > 1 {
             options.connect_timeout = options.connect_timeout.min(FIRST_CONNECT);
         }
         options
@@ -359,34 +365,34 @@ impl Pool {
 
     async fn attempt<T, F, Fut>(
         &self,
-        slot: &Slot,
+        replica: &Replica,
         connect: ConnectOptions,
         until: Instant,
         send: &F,
-    ) -> Outcome<T>
+    ) -> AttemptOutcome<T>
     where
         F: Fn(Channel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let unreachable = |cause: &str| {
             let error = ConnectError {
-                address: slot.address.clone(),
+                address: replica.address.clone(),
                 kind: ConnectErrorKind::Unreachable,
                 cause: cause.to_owned(),
                 chain: None,
             };
-            Outcome::NotSent(error.into())
+            AttemptOutcome::NotSent(error.into())
         };
-        let channel = match timeout_at(until, self.channel(slot, &connect)).await {
+        let channel = match timeout_at(until, self.channel(replica, &connect)).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(missed)) => return Outcome::NotSent(missed),
-            Err(_) => return unreachable("no connection in time"),
+            Ok(Err(missed)) => return AttemptOutcome::NotSent(missed),
+            Err(_) => return unreachable("timed out while connecting"),
         };
         let failure = match timeout_at(until, send(channel)).await {
-            Ok(Ok(response)) => return Outcome::Answer(response.into_inner()),
+            Ok(Ok(response)) => return AttemptOutcome::Answer(response.into_inner()),
             Ok(Err(status)) if never_sent(&status) => {
-                *slot.channel.lock().await = None;
-                return unreachable("the connection had ended");
+                *replica.channel.lock().await = None;
+                return unreachable("the connection was already closed");
             }
             Ok(Err(status)) => classify(&status),
             Err(_) => Failure::Lost {
@@ -395,49 +401,49 @@ impl Pool {
             },
         };
         match failure {
-            Failure::Answered(error) if error.retryable || error.unknown => Outcome::Retryable(error),
-            Failure::Answered(error) => Outcome::Final(error),
+            Failure::Answered(error) if error.retryable || error.unknown => AttemptOutcome::Retryable(error),
+            Failure::Answered(error) => AttemptOutcome::Final(error),
             Failure::Lost { cause, refused } => {
-                *slot.channel.lock().await = None;
-                Outcome::Lost { cause, refused }
+                *replica.channel.lock().await = None;
+                AttemptOutcome::Lost { cause, refused }
             }
         }
     }
 
-    async fn channel(&self, slot: &Slot, options: &ConnectOptions) -> Result<Channel, Missed> {
-        // Held while connecting: calls that come together share one connection.
-        let mut place = slot.channel.lock().await;
-        if let Some(channel) = place.as_ref() {
+    async fn channel(&self, replica: &Replica, options: &ConnectOptions) -> Result<Channel, Missed> {
+        // Hold the lock while connecting, so that concurrent calls share one connection.
+        let mut cached = replica.channel.lock().await;
+        if let Some(channel) = cached.as_ref() {
             return Ok(channel.clone());
         }
         let channel = match &self.inner.token {
-            Some(token) => reach_api(&slot.address, &self.inner.tls, options, token).await?,
-            None => reach(&slot.address, &self.inner.tls, options).await?,
+            Some(token) => reach_api(&replica.address, &self.inner.tls, options, token).await?,
+            None => reach(&replica.address, &self.inner.tls, options).await?,
         };
-        *place = Some(channel.clone());
+        *cached = Some(channel.clone());
         Ok(channel)
     }
 
-    fn slots(&self) -> Vec<Arc<Slot>> {
+    fn replicas(&self) -> Vec<Arc<Replica>> {
         self.inner
-            .slots
+            .replicas
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
-    /// The last good replica, then the others in random order.
-    fn order(&self) -> Vec<(usize, Arc<Slot>)> {
-        let mut order: Vec<(usize, Arc<Slot>)> = self.slots().into_iter().enumerate().collect();
-        let good = self
+    /// Returns the replica that responded last, then the others in random order.
+    fn order(&self) -> Vec<(usize, Arc<Replica>)> {
+        let mut order: Vec<(usize, Arc<Replica>)> = self.replicas().into_iter().enumerate().collect();
+        let preferred = self
             .inner
-            .good
+            .preferred
             .load(Ordering::Relaxed)
             .min(order.len().saturating_sub(1));
         if order.is_empty() {
             return order;
         }
-        order.swap(0, good);
+        order.swap(0, preferred);
         for end in (2..order.len()).rev() {
             let pick = 1 + usize::try_from(below(end as u64)).unwrap_or(0);
             order.swap(pick, end);
@@ -446,7 +452,7 @@ impl Pool {
     }
 }
 
-enum Outcome<T> {
+enum AttemptOutcome<T> {
     Answer(T),
     Final(Error),
     Retryable(Error),
@@ -469,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_checked_and_doubles_dropped() {
+    fn endpoints_are_validated_and_deduplicated() {
         let list = Endpoints::parse("a:1, b:2,https://A:1/,,[::1]:3,::1:7441,c").unwrap();
         let read = ["a:1", "b:2", "[::1]:3", "[::1]:7441", "c:7441"];
         assert_eq!(list.as_slice(), read);
@@ -490,9 +496,9 @@ mod tests {
     }
 
     #[test]
-    fn the_last_good_replica_is_first_and_every_one_is_in_the_order() {
+    fn preferred_replica_comes_first_and_others_are_shuffled() {
         let pool = pool(&["a:1", "b:2", "c:3", "d:4"]);
-        pool.inner.good.store(2, Ordering::Relaxed);
+        pool.inner.preferred.store(2, Ordering::Relaxed);
         let mut seconds = std::collections::BTreeSet::new();
         for _ in 0..200 {
             let order: Vec<usize> = pool.order().iter().map(|(index, _)| *index).collect();
@@ -510,7 +516,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_on_a_connection_that_had_ended_was_not_sent() {
+    async fn mutation_on_closed_connection_counts_as_not_sent() {
         use palyra_proto::access::v1::RemoveOperatorRequest;
         use palyra_proto::access::v1::access_service_client::AccessServiceClient;
         type Opened = std::io::Result<hyper_util::rt::TokioIo<tokio::io::DuplexStream>>;
@@ -527,7 +533,7 @@ mod tests {
         };
         for repeat in [Repeat::WithRequestId, Repeat::Once] {
             let channel = endpoint.connect_with_connector_lazy(tower::service_fn(ended));
-            *pool.slots()[0].channel.lock().await = Some(channel);
+            *pool.replicas()[0].channel.lock().await = Some(channel);
             let error = pool.call(repeat, limits, send).await.unwrap_err();
             assert_eq!(
                 (error.class, error.exit_code()),
@@ -538,7 +544,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unreachable_replicas_are_all_named() {
+    async fn error_lists_every_unreachable_replica() {
         let limits = Limits {
             total: Duration::from_millis(200),
             attempt: Duration::from_millis(200),

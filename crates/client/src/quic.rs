@@ -1,9 +1,8 @@
-//! One QUIC connection to one replica, and the calls of a node on it.
+//! A node's QUIC connection to one replica ([`QuicConnection`]). The calls themselves are in [`crate::plane`].
 //!
-//! What never lives here: which calls there are (see [`crate::plane`]), choosing a replica, fallbacks. Invariants: who
-//! the server is comes from its certificate's URI name and chain, as with gRPC; a connection counts as made only when
-//! the replica has answered on it, so that a network that lets only the first datagrams through is noticed; a call
-//! whose stream broke is reported as lost, never as refused.
+//! As with gRPC, the server's identity comes from its certificate's URI name and chain. A connection is established
+//! only after the replica has responded to a call on it, which detects networks that pass only the first datagrams. A
+//! call whose stream broke is reported as lost, never as rejected.
 
 mod socket;
 
@@ -32,21 +31,21 @@ use crate::error::{Failure, from_detail};
 use crate::plane::Answer;
 use socket::Socket;
 
-/// The largest message of a replica that is taken: an assignment with a payload of 512 KiB, and room.
+/// The largest message accepted from a replica. It fits a job assignment with a 512 KiB payload, with a margin.
 const MESSAGE: usize = 2 << 20;
-/// How long the last words of a connection may take.
-const LAST_WORDS: Duration = Duration::from_millis(200);
-/// The code of a TLS alert in CONNECTION_CLOSE is behind this.
+/// How long to wait for a connection to close cleanly.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
+/// In CONNECTION_CLOSE, the error code of a TLS alert is this value plus the alert's number.
 const ALERTS: u64 = 0x100;
 
-/// How connections are made and watched.
+/// The timeouts and keepalive settings of QUIC connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuicOptions {
-    /// For name lookup, handshake and the first answer together.
+    /// The timeout for DNS lookup, the handshake and the first response together.
     pub connect_timeout: Duration,
-    /// How often a sign of life is given when there is nothing else to say.
+    /// The interval between keepalive packets on an idle connection.
     pub keepalive: Duration,
-    /// Without a sign of the replica for this long, the connection counts as broken.
+    /// The connection counts as broken if the replica sends nothing for this long.
     pub idle: Duration,
 }
 
@@ -60,10 +59,10 @@ impl Default for QuicOptions {
     }
 }
 
-/// TLS of QUIC towards a replica of a known cluster, presenting `identity`. With `expected`, only that replica will do.
+/// Builds a mutual TLS configuration for QUIC that presents `identity`. With `expected`, it accepts only that replica.
 ///
 /// # Errors
-/// When the identity can't be used.
+/// Fails if the identity is unusable.
 pub fn mutual(
     trust: Arc<SharedTrust>,
     identity: Arc<SharedIdentity>,
@@ -72,7 +71,7 @@ pub fn mutual(
     tls::client_verified(trust, expected, Some(identity), &wall_clock(), &[ALPN_NODE])
 }
 
-/// One connection. Cheap to clone; closed when the last clone and the last stream of it are dropped.
+/// A QUIC connection to one replica. Cheap to clone. It closes when its last clone and last stream are dropped.
 #[derive(Clone)]
 pub struct QuicConnection(Arc<Inner>);
 
@@ -95,10 +94,10 @@ impl fmt::Debug for QuicConnection {
     }
 }
 
-/// Connects to `address` (`host:port`, UDP), and asks the replica whether it serves.
+/// Connects to `address` (`host:port`, UDP) and makes a health call to confirm that the replica responds.
 ///
 /// # Errors
-/// When there is no connection, or no answer on it in time.
+/// Fails if the connection or the health call fails or times out.
 pub async fn connect(
     address: &str,
     tls: &Arc<rustls::ClientConfig>,
@@ -123,7 +122,7 @@ pub async fn connect(
 
 type Why = (ConnectErrorKind, String);
 
-/// Connects to whichever address of a host lets this side in first.
+/// Connects to whichever of the host's addresses accepts the connection first.
 async fn open(
     address: &str,
     tls: &Arc<rustls::ClientConfig>,
@@ -141,11 +140,11 @@ async fn open(
         async move { open_one(peer, &name, tls, &options).await }
     });
     made.await.map_err(|failures| {
-        // Who refused this side says more than an address where nobody listens.
+        // A certificate error is more informative than an address where nothing listens.
         let is_telling = |(kind, _): &Why| *kind != ConnectErrorKind::Unreachable;
         let telling = failures.iter().position(is_telling).unwrap_or(0);
         let told = failures.into_iter().nth(telling);
-        told.unwrap_or_else(|| unreachable("nobody answers".to_owned()))
+        told.unwrap_or_else(|| unreachable("no address responded".to_owned()))
     })
 }
 
@@ -159,7 +158,7 @@ async fn open_one(
     let socket = Socket::towards(peer).map_err(|error| unreachable(format!("no UDP socket: {error}")))?;
     let crypto = QuicClientConfig::try_from(tls).map_err(|error| unreachable(error.to_string()))?;
     let mut config = ClientConfig::new(Arc::new(crypto));
-    // The replica opens no calls here.
+    // The replica never opens streams to the client, so allow none.
     config.transport_config(settings::transport(0, options.idle, options.keepalive));
     let (shared, runtime) = (Arc::clone(&socket), Arc::new(TokioRuntime));
     let endpoint = Endpoint::new_with_abstract_socket(EndpointConfig::default(), None, shared, runtime)
@@ -169,10 +168,10 @@ async fn open_one(
         .map_err(|error| unreachable(error.to_string()))?;
     let connection = tokio::select! {
         connected = connecting => connected.map_err(|error| explain(&error))?,
-        () = socket.refused() => return Err(unreachable("nobody listens on this UDP port".to_owned())),
+        () = socket.refused() => return Err(unreachable("nothing listens on this UDP port".to_owned())),
     };
     let connection = QuicConnection::new(connection, endpoint, socket);
-    // In TLS 1.3 the server looks at our certificate after we are done; a first answer is worth more than a handshake.
+    // In TLS 1.3 the server checks the client certificate after the handshake, so only a response proves acceptance.
     match connection.health().await {
         Ok(_) | Err(Failure::Answered(_)) => Ok(connection),
         Err(Failure::Lost { cause, refused: true }) => Err((ConnectErrorKind::Refused, cause)),
@@ -199,22 +198,22 @@ impl QuicConnection {
     /// Asks whether the replica serves nodes.
     ///
     /// # Errors
-    /// The replica's refusal, or a broken connection.
+    /// Fails if the replica rejects the request or the connection breaks.
     pub async fn health(&self) -> Answer<wire::HealthResponse> {
         self.unary(method::HEALTH, &wire::HealthRequest {}).await
     }
 
-    /// Closes the connection, and waits a moment for the replica to hear of it.
+    /// Closes the connection, and waits briefly so that the replica is notified.
     pub async fn close(&self) {
         self.0.connection.close(Close::Done.code(), b"");
-        // Whoever is gone already answers to nothing.
-        let _ = timeout(LAST_WORDS, self.0.endpoint.wait_idle()).await;
+        // Use a timeout, because a dead replica never acknowledges the close.
+        let _ = timeout(CLOSE_TIMEOUT, self.0.endpoint.wait_idle()).await;
     }
 
-    /// Goes on from another local address, as a machine does that changes networks.
+    /// Migrates the connection to another local socket, as happens when a machine changes networks.
     ///
     /// # Errors
-    /// When there is no such socket.
+    /// Fails if the socket cannot be used.
     pub fn rebind(&self, socket: std::net::UdpSocket) -> std::io::Result<()> {
         self.0.endpoint.rebind(socket)
     }
@@ -233,27 +232,27 @@ impl QuicConnection {
         Ok((writer, Reader::new(receive, MESSAGE)))
     }
 
-    /// A call with one request and one answer.
+    /// Makes a unary call.
     pub(crate) async fn unary<A: Message + Default>(
         &self,
         method: &str,
         request: &impl Message,
     ) -> Answer<A> {
         let (mut writer, reader) = self.begin(method).await?;
-        // A refusal may come before the request is through; then it is what counts.
+        // The replica may reject the call before the request is fully written. Ignore the write error and read why.
         if let Ok(()) = writer.message(request).await {
             writer.finish();
         }
         let mut answers = QuicIncoming::new(self, reader, None);
         let answer = answers.message().await?;
-        let answer = answer.ok_or_else(|| odd("the replica ended the call without an answer"))?;
+        let answer = answer.ok_or_else(|| protocol_error("the replica ended the call without an answer"))?;
         match answers.message::<A>().await? {
             None => Ok(answer),
-            Some(_) => Err(odd("the replica answered twice")),
+            Some(_) => Err(protocol_error("the replica answered twice")),
         }
     }
 
-    /// A call with one request and many answers.
+    /// Makes a server-streaming call.
     pub(crate) async fn many(&self, method: &str, request: &impl Message) -> Answer<QuicIncoming> {
         let (mut writer, reader) = self.begin(method).await?;
         if let Ok(()) = writer.message(request).await {
@@ -262,7 +261,7 @@ impl QuicConnection {
         Ok(QuicIncoming::new(self, reader, None))
     }
 
-    /// A call that sends what `messages` yields, and is answered with many.
+    /// Makes a bidirectional streaming call that sends the messages from `messages`.
     pub(crate) async fn stream<M: Message + 'static>(
         &self,
         method: &str,
@@ -271,7 +270,7 @@ impl QuicConnection {
         let (mut writer, reader) = self.begin(method).await?;
         let sending = tokio::spawn(async move {
             while let Some(message) = messages.recv().await {
-                // Who reads the answers finds out why.
+                // The reader of the responses reports the error.
                 if writer.message(&message).await.is_err() {
                     return;
                 }
@@ -283,18 +282,18 @@ impl QuicConnection {
 
     fn broken(&self, broken: Broken) -> Failure {
         match broken {
-            Broken::Fault(fault) => odd(&fault.to_string()),
+            Broken::Fault(fault) => protocol_error(&fault.to_string()),
             Broken::Connection(error) => lost(&error),
-            // A stream that is given up usually is one of a connection that is.
+            // A stream is usually reset because its connection closed, so prefer the connection's error.
             Broken::Stream => match self.0.connection.close_reason() {
                 Some(error) => lost(&error),
-                None => odd("the replica gave the call up"),
+                None => protocol_error("the replica aborted the call"),
             },
         }
     }
 }
 
-/// The messages that a call answers with.
+/// The stream of responses to a QUIC call.
 #[derive(Debug)]
 pub struct QuicIncoming {
     connection: QuicConnection,
@@ -321,7 +320,7 @@ impl QuicIncoming {
         }
     }
 
-    /// The next message; nothing after the last. Safe to cancel.
+    /// Returns the next message, or `None` after the last. Cancel safe.
     pub(crate) async fn message<A: Message + Default>(&mut self) -> Answer<Option<A>> {
         if self.is_over {
             return Ok(None);
@@ -329,7 +328,8 @@ impl QuicIncoming {
         let item = self.reader.next().await;
         match item.map_err(|broken| self.connection.broken(broken))? {
             Some(Item::Message(bytes)) => {
-                let message = A::decode(bytes).map_err(|_| odd("an answer is no message of this call"))?;
+                let message =
+                    A::decode(bytes).map_err(|_| protocol_error("the response cannot be decoded"))?;
                 Ok(Some(message))
             }
             Some(Item::Status(status)) => {
@@ -339,20 +339,20 @@ impl QuicIncoming {
                     None => Ok(None),
                 }
             }
-            Some(Item::Header(_)) => Err(odd("an answer has a header")),
-            None => Err(odd("the stream ended without a status")),
+            Some(Item::Header(_)) => Err(protocol_error("the response has an unexpected header")),
+            None => Err(protocol_error("the stream ended without a status")),
         }
     }
 }
 
-fn odd(cause: &str) -> Failure {
+fn protocol_error(cause: &str) -> Failure {
     Failure::Lost {
         cause: cause.to_owned(),
         refused: false,
     }
 }
 
-/// What the end of a connection says about a call on it.
+/// Converts a connection error into the failure of a call on that connection.
 fn lost(error: &ConnectionError) -> Failure {
     let (kind, cause) = explain(error);
     Failure::Lost {
@@ -361,7 +361,7 @@ fn lost(error: &ConnectionError) -> Failure {
     }
 }
 
-/// The end of a connection, for a human.
+/// Returns the kind of a connection error and a human-readable cause.
 fn explain(error: &ConnectionError) -> Why {
     use ConnectErrorKind::{Refused, Unreachable, WrongServer};
     match error {
@@ -394,21 +394,22 @@ fn explain(error: &ConnectionError) -> Why {
             }
             None if closed.error_code == TransportErrorCode::CONNECTION_REFUSED => (
                 Unreachable,
-                "the replica takes no more QUIC connections now".to_owned(),
+                "the replica is not accepting more QUIC connections".to_owned(),
             ),
             None => (
                 Unreachable,
                 format!("the replica closed the connection: {closed}"),
             ),
         },
-        // An alert that this side gives: the server is not who it should be.
+        // The client raised this TLS alert itself, because it rejected the server's certificate.
         ConnectionError::TransportError(own) if alert(own.code).is_some() => {
             (WrongServer, own.reason.clone())
         }
         ConnectionError::TimedOut => (Unreachable, "the replica went silent".to_owned()),
-        ConnectionError::LocallyClosed => {
-            (Unreachable, "nobody listens on this UDP port any more".to_owned())
-        }
+        ConnectionError::LocallyClosed => (
+            Unreachable,
+            "nothing listens on this UDP port any more".to_owned(),
+        ),
         ConnectionError::Reset => (
             Unreachable,
             "the replica does not know the connection: it was restarted".to_owned(),

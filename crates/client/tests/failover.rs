@@ -1,5 +1,5 @@
-//! Calls and feeds over servers that fail in each way, with real TLS: what is asked again, where, and with
-//! which request id; and what a caller is told when nobody answers.
+//! Tests calls and feeds against fake replicas that fail in various ways, over real TLS: which requests are retried,
+//! where and with which request id, and which error the caller gets.
 #![allow(clippy::unwrap_used)]
 
 mod replica;
@@ -14,7 +14,7 @@ use replica::{Behaviour, Cluster, Replica};
 
 fn client(cluster: &Cluster, replicas: &[&Replica]) -> Client {
     let endpoints = Endpoints::new(replicas.iter().map(|replica| replica.address.as_str())).unwrap();
-    // In their order, however slow this machine is.
+    // Try the replicas strictly in order, even on a slow machine.
     let options = ConnectOptions {
         beside: Duration::from_secs(60),
         ..ConnectOptions::default()
@@ -30,7 +30,7 @@ fn request() -> RemoveOperatorRequest {
 }
 
 #[tokio::test]
-async fn what_one_replica_cannot_do_another_does_with_the_same_request_id() {
+async fn mutation_fails_over_with_same_request_id() {
     let cluster = Cluster::new();
     for behaviour in [Behaviour::NoLeader, Behaviour::Unknown, Behaviour::BreaksOff] {
         let first = cluster.start(1, behaviour).await;
@@ -48,7 +48,7 @@ async fn what_one_replica_cannot_do_another_does_with_the_same_request_id() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_final() {
+async fn rejection_is_not_retried() {
     let cluster = Cluster::new();
     let first = cluster.start(1, Behaviour::Refuses).await;
     let second = cluster.start(2, Behaviour::Works).await;
@@ -62,7 +62,7 @@ async fn a_refusal_is_final() {
 }
 
 #[tokio::test]
-async fn the_replica_that_answered_is_asked_first_the_next_time() {
+async fn replica_that_responded_is_tried_first_next_time() {
     let cluster = Cluster::new();
     let first = cluster.start(1, Behaviour::NoLeader).await;
     let second = cluster.start(2, Behaviour::Works).await;
@@ -74,7 +74,7 @@ async fn the_replica_that_answered_is_asked_first_the_next_time() {
 }
 
 #[tokio::test]
-async fn a_mutation_without_an_answer_is_unknown_and_names_its_request() {
+async fn unanswered_mutation_reports_unknown_outcome_and_request_id() {
     let cluster = Cluster::new();
     let silent = cluster.start(1, Behaviour::Silent).await;
     let client = client(&cluster, &[&silent]).with_timeout(Duration::from_millis(300));
@@ -90,7 +90,7 @@ async fn a_mutation_without_an_answer_is_unknown_and_names_its_request() {
 }
 
 #[tokio::test]
-async fn no_leader_until_the_deadline_is_unavailable() {
+async fn no_leader_until_deadline_reports_unavailable() {
     let cluster = Cluster::new();
     let replica = cluster.start(1, Behaviour::NoLeader).await;
     let client = client(&cluster, &[&replica]).with_timeout(Duration::from_millis(300));
@@ -104,15 +104,15 @@ async fn no_leader_until_the_deadline_is_unavailable() {
 }
 
 #[tokio::test]
-async fn a_replica_that_accepts_and_says_nothing_is_not_waited_for() {
+async fn frozen_replica_does_not_delay_call() {
     let cluster = Cluster::new();
-    // Like a stopped process: the kernel completes the connection, nobody answers the handshake.
+    // Acts like a stopped process: the kernel accepts the connection, but the TLS handshake never completes.
     let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = frozen.local_addr().unwrap().to_string();
     let second = cluster.start(2, Behaviour::Works).await;
     let endpoints = Endpoints::new([address.as_str(), second.address.as_str()]).unwrap();
     let options = ConnectOptions {
-        // Whoever waits for the first connection alone is out of time before it is given up.
+        // A client that waited for the first replica alone would time out long before this connect timeout.
         connect_timeout: Duration::from_secs(3_600),
         beside: Duration::from_millis(10),
         ..ConnectOptions::default()
@@ -123,7 +123,7 @@ async fn a_replica_that_accepts_and_says_nothing_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_told_at_once_and_gets_no_request() {
+async fn replica_of_another_cluster_is_rejected_before_request_is_sent() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
     let replica = other.start(1, Behaviour::Works).await;
     let error = client(&cluster, &[&replica])
@@ -135,7 +135,7 @@ async fn another_cluster_is_told_at_once_and_gets_no_request() {
 }
 
 #[tokio::test]
-async fn at_a_wrong_port_the_right_one_is_told() {
+async fn wrong_port_error_suggests_correct_endpoint() {
     let cluster = Cluster::new();
     for (roles, behind) in [(None, 2), (Some(&[Role::Replica][..]), 4)] {
         let port = cluster.listen(roles).await;
@@ -149,7 +149,7 @@ async fn at_a_wrong_port_the_right_one_is_told() {
 }
 
 #[tokio::test]
-async fn a_clock_that_is_wrong_is_told_with_dates() {
+async fn clock_skew_error_reports_time_difference() {
     const HOUR_MS: u64 = 3_600_000;
     for (now_ms, told) in [
         (
@@ -171,7 +171,7 @@ async fn a_clock_that_is_wrong_is_told_with_dates() {
 }
 
 #[tokio::test]
-async fn a_feed_goes_on_at_another_replica_without_loss_or_double() {
+async fn journal_feed_fails_over_without_lost_or_duplicate_rows() {
     let cluster = Cluster::new();
     let first = cluster.start(1, Behaviour::BreaksOff).await;
     let second = cluster.start(2, Behaviour::Works).await;
@@ -205,7 +205,7 @@ async fn a_feed_goes_on_at_another_replica_without_loss_or_double() {
 }
 
 #[tokio::test]
-async fn an_outage_is_told_once_and_the_feed_comes_back_behind_its_last_row() {
+async fn outage_is_reported_once_and_feed_resumes_after_last_row() {
     let cluster = Cluster::new();
     let first = cluster.start(1, Behaviour::BreaksOff).await;
     let client = client(&cluster, &[&first]);
@@ -236,7 +236,7 @@ async fn an_outage_is_told_once_and_the_feed_comes_back_behind_its_last_row() {
 }
 
 #[tokio::test]
-async fn a_replica_that_ends_each_stream_is_not_hammered_and_patience_still_ends() {
+async fn feed_backs_off_and_gives_up_when_replica_closes_every_stream() {
     let cluster = Cluster::new();
     let replica = cluster.start(1, Behaviour::EndsStreams).await;
     let client = client(&cluster, &[&replica]);
@@ -248,13 +248,13 @@ async fn a_replica_that_ends_each_stream_is_not_hammered_and_patience_still_ends
         }
     };
     assert_eq!(error.class, Class::Unavailable);
-    // Pauses double: a handful, where a loop without them makes hundreds.
+    // Exponential backoff allows only a few attempts. Without it there would be hundreds.
     let asked = replica.asked().len();
     assert!((1..50).contains(&asked), "{asked} times");
 }
 
 #[tokio::test]
-async fn events_go_on_at_another_replica_and_come_once() {
+async fn event_feed_fails_over_and_delivers_each_row_once() {
     let cluster = Cluster::new();
     let first = cluster.start(1, Behaviour::BreaksOff).await;
     let second = cluster.start(2, Behaviour::Works).await;

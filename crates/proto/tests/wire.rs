@@ -1,7 +1,7 @@
-//! What is once on the wire stays as it is: numbers and types of fields, values of enums, calls and their messages.
+//! Checks wire compatibility: field numbers and types, enum values, and the messages of each call must never change.
 //!
-//! `wire.txt` lists them all, and may only grow. `UPDATE_EXPECT=1` adds lines for what is new. It never removes one:
-//! nodes, operators and replicas of an older release count on it.
+//! `wire.txt` lists them all and may only grow. `UPDATE_EXPECT=1` adds lines for new items but never removes one,
+//! because nodes, clients and replicas of older releases depend on them.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use prost_types::{
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/wire.txt");
 
 #[test]
-fn the_list_only_grows() {
+fn wire_schema_only_grows() {
     let text = std::fs::read_to_string(FILE).unwrap();
     let listed: BTreeSet<String> = text.lines().map(str::to_owned).collect();
     let today = today();
@@ -33,7 +33,7 @@ fn the_list_only_grows() {
     assert!(new.is_empty(), "not listed; UPDATE_EXPECT=1 adds it: {new:#?}");
 }
 
-/// One line for all that the other side counts on.
+/// Returns one line for each field, enum value and call in the current schema.
 fn today() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for file in FileDescriptorSet::decode(palyra_proto::DESCRIPTORS).unwrap().file {

@@ -1,7 +1,7 @@
-//! How a context reaches the HTTP listeners, for commands that run with a token.
+//! A context's settings for the HTTP listeners ([`ApiSettings`]), used by commands that authenticate with a token.
 //!
-//! The settings lie beside the credential, because the first release refuses a contexts file with entries that it does
-//! not know. Invariant: they hold no secret; the token of `palyra login` has a file of its own.
+//! The settings are in a file next to the credential, because the first release rejects unknown keys in the contexts
+//! file. They contain no secret: the token from `palyra login` has its own file.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,24 +13,24 @@ use serde::{Deserialize, Serialize};
 use super::{CREDENTIALS, Context, check_name, file_error, put, read_text, remove};
 use crate::error::{Class, Error};
 
-/// The HTTP listeners of a context.
+/// The addresses and trusted CAs of a context's HTTP listeners.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ApiSettings {
-    /// `host:port` of each; empty: they follow from the context's endpoints.
+    /// The `host:port` of each HTTP listener. If empty, they are derived from the context's endpoints.
     pub endpoints: Vec<String>,
-    /// Authorities that are trusted besides the cluster's roots; PEM.
+    /// PEM certificates of CAs to trust in addition to the cluster's root CAs.
     pub authorities: String,
-    /// The address that `palyra login` was given.
+    /// The address that was passed to `palyra login`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub login_url: String,
 }
 
 impl Context {
-    /// A context that has no credential, and is used with a token. Its endpoints are HTTP listeners.
+    /// Creates a context that uses a token instead of a credential. Its endpoints are HTTP listeners.
     ///
     /// # Errors
-    /// [`Class::Invalid`] when `name` is no name for a context.
+    /// [`Class::Invalid`] if `name` is not a valid context name.
     pub fn for_tokens(name: &str, endpoints: Vec<String>) -> Result<Context, Error> {
         check_name(name)?;
         Ok(Context {
@@ -41,16 +41,16 @@ impl Context {
         })
     }
 
-    /// Whether it was made by [`Context::for_tokens`].
+    /// Returns whether this context was created by [`Context::for_tokens`].
     #[must_use]
     pub fn is_for_tokens(&self) -> bool {
         self.cluster_id.is_empty()
     }
 
-    /// Reads the settings; the defaults when there are none.
+    /// Reads the HTTP settings, or returns the defaults if there is no file.
     ///
     /// # Errors
-    /// When their file can't be read or holds something else.
+    /// Fails if the file cannot be read or parsed.
     pub fn api(&self, home: &Path) -> Result<ApiSettings, Error> {
         let path = self.api_path(home);
         match read_text(&path) {
@@ -67,10 +67,10 @@ impl Context {
         }
     }
 
-    /// Writes the settings.
+    /// Writes the HTTP settings.
     ///
     /// # Errors
-    /// When the folder of contexts can't be written.
+    /// Fails if the contexts directory cannot be written.
     pub fn set_api(&self, home: &Path, settings: &ApiSettings) -> Result<(), Error> {
         let path = self.api_path(home);
         let failed = |error| file_error("write", &path, &error);
@@ -81,17 +81,17 @@ impl Context {
         put(&path, text.as_bytes(), Mode::Initial(0o600))
     }
 
-    /// The token that `palyra login` has stored, if any.
+    /// Returns the token that `palyra login` has stored, if any.
     ///
     /// # Errors
-    /// When its file can't be read, or others than its owner may read it.
+    /// Fails if the token file is unreadable, or is accessible to other users.
     pub fn login_token(&self, home: &Path) -> Result<Option<String>, Error> {
         let path = self.token_path(home);
         match path.metadata() {
             _ if !self.is_for_tokens() => Ok(None),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Ok(found) if found.permissions().mode() & 0o077 != 0 => {
-                let message = format!("others than its owner may read the token {}", path.display());
+                let message = format!("other users can read the token {}", path.display());
                 Err(Error::local(
                     Class::Denied,
                     message,
@@ -104,10 +104,10 @@ impl Context {
         }
     }
 
-    /// Stores or deletes that token, beside the settings.
+    /// Stores the token from `palyra login` next to the settings, or deletes it if `token` is `None`.
     ///
     /// # Errors
-    /// When the folder of contexts can't be written.
+    /// Fails if the contexts directory cannot be written.
     pub fn set_login_token(&self, home: &Path, token: Option<&str>) -> Result<(), Error> {
         match token {
             Some(token) => put(&self.token_path(home), token.as_bytes(), Mode::Secret),
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_golden_file_reads_and_writes_the_same() {
+    fn api_settings_and_login_token_round_trip() {
         let text = include_str!("../../tests/golden/ci.api.toml");
         let home = tempfile::tempdir().unwrap();
         let context = Context::for_tokens("ci", Vec::new()).unwrap();

@@ -1,10 +1,10 @@
-//! A UDP socket that says when the other machine has no such port.
+//! A UDP socket that reports ICMP "port unreachable" errors.
 //!
-//! TCP tells at once when a replica's process is gone; QUIC would wait for its idle timeout. Machines do answer, with
-//! ICMP, and the kernel checks that it is about a datagram of ours. The socket stays unconnected, so that a machine
-//! whose own address changes keeps its connections.
+//! TCP notices immediately when a replica's process has exited, but QUIC would wait for its idle timeout. The ICMP
+//! error gives the same early signal, and the kernel checks that it refers to one of our datagrams. The socket stays
+//! unconnected, so that connections survive a change of the local address.
 //!
-//! Invariant: an error is a hint for who asks for it, and never a failure of the socket.
+//! An ICMP error is only a hint for [`Socket::refused`]. It never makes a send or a receive fail.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -19,10 +19,10 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::sync::Notify;
 
-/// Datagrams of one call of the system, at most.
+/// The maximum number of datagrams to process in one batch.
 const BURST: usize = 64;
 
-/// The socket. See the module.
+/// A UDP socket for quinn that reports ICMP "port unreachable" errors.
 #[derive(Debug)]
 pub(super) struct Socket {
     io: tokio::net::UdpSocket,
@@ -31,7 +31,7 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    /// A socket that can reach `peer`.
+    /// Binds a socket of the same address family as `peer`.
     pub(super) fn towards(peer: SocketAddr) -> io::Result<Arc<Socket>> {
         let any: SocketAddr = if peer.is_ipv4() {
             (std::net::Ipv4Addr::UNSPECIFIED, 0).into()
@@ -44,7 +44,7 @@ impl Socket {
         } else {
             setsockopt(&socket, sockopt::Ipv6RecvErr, &true)
         };
-        // Without it a dead replica is noticed later, which is no reason not to go on.
+        // Ignore a failure: without this option, a dead replica is only noticed later.
         let _ = told;
         socket.set_nonblocking(true)?;
         Ok(Arc::new(Socket {
@@ -54,12 +54,12 @@ impl Socket {
         }))
     }
 
-    /// Completes when the other machine said that nobody listens there.
+    /// Completes when an ICMP error reports that nothing listens on the peer's port.
     pub(super) async fn refused(&self) {
         self.refused.notified().await;
     }
 
-    /// Takes note of an error, and of those that wait behind it: they would fill the receive buffer.
+    /// Records a socket error and drains the error queue, which would otherwise fill the receive buffer.
     fn hint(&self, error: &io::Error) {
         if error.kind() == io::ErrorKind::ConnectionRefused {
             self.refused.notify_one();
@@ -88,7 +88,7 @@ impl AsyncUdpSocket for Socket {
         });
         match sent {
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
-                // The datagram is lost, as any may be: QUIC sends it again.
+                // Treat the datagram as lost. QUIC retransmits its contents.
                 self.hint(&error);
                 Ok(())
             }
@@ -134,7 +134,7 @@ impl AsyncUdpSocket for Socket {
 
 type Waiting = Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>;
 
-/// Waits until the socket takes datagrams again.
+/// Waits until the socket is writable again.
 struct Writable {
     socket: Arc<Socket>,
     waiting: Option<Waiting>,

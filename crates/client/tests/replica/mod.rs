@@ -1,4 +1,4 @@
-//! A stand-in for a replica: real TLS under a real root, and one behaviour.
+//! A fake replica for tests, with real TLS certificates and one configurable [`Behaviour`].
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -29,31 +29,31 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
-/// The highest index in the journal of a replica that works.
+/// The highest journal index of a healthy fake replica.
 const HEAD: u64 = 6;
-/// Where a replica that breaks off ends its journal.
+/// The last journal index that a [`Behaviour::BreaksOff`] replica sends.
 const BREAK: u64 = 3;
 
-/// What a replica does with requests.
+/// How a fake replica handles requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Behaviour {
-    /// Answers.
+    /// Responds normally.
     Works,
-    /// Says that there is no leader.
+    /// Returns a "no leader" error.
     NoLeader,
-    /// Says that the outcome is unknown.
+    /// Returns an "unknown outcome" error.
     Unknown,
-    /// Refuses for good.
+    /// Returns a permanent rejection.
     Refuses,
-    /// Never answers.
+    /// Never responds.
     Silent,
-    /// Loses the connection after the request came.
+    /// Simulates a broken connection after it has received the request.
     BreaksOff,
-    /// Lets a stream begin and ends it at once, each time.
+    /// Accepts every stream and closes it immediately.
     EndsStreams,
 }
 
-/// The keys of a cluster.
+/// The CA and trust bundle of a fake cluster.
 pub(crate) struct Cluster {
     authority: Authority,
     trust: TrustBundle,
@@ -61,9 +61,9 @@ pub(crate) struct Cluster {
     now_ms: u64,
 }
 
-/// A running stand-in.
+/// A running fake replica.
 pub(crate) struct Replica {
-    /// `host:port`.
+    /// The replica's `host:port`.
     pub(crate) address: String,
     asked: Arc<Mutex<Vec<String>>>,
     server: tokio::task::JoinHandle<()>,
@@ -76,19 +76,19 @@ impl Drop for Replica {
 }
 
 impl Replica {
-    /// The request ids that came, in order.
+    /// Returns the request ids that the replica has received, in order.
     pub(crate) fn asked(&self) -> Vec<String> {
         self.asked.lock().unwrap().clone()
     }
 }
 
 impl Cluster {
-    /// Fresh keys.
+    /// Creates a cluster with new keys.
     pub(crate) fn new() -> Cluster {
         Cluster::at(wall_ms())
     }
 
-    /// One whose clocks show `now_ms`.
+    /// Creates a cluster that issues its certificates at the time `now_ms`.
     pub(crate) fn at(now_ms: u64) -> Cluster {
         let cluster_id = new_ulid();
         let domain = TrustDomain::for_cluster(&cluster_id).unwrap();
@@ -118,13 +118,13 @@ impl Cluster {
         (vec![issued.der, self.authority.der().to_vec()], key)
     }
 
-    /// An operator's credential.
+    /// Issues an operator's credential.
     pub(crate) fn credential(&self) -> Credential {
         let (chain, key) = self.leaf(Role::Operator, "admin");
         Credential::new(&self.trust, vec!["127.0.0.1:1".to_owned()], &chain, &key).unwrap()
     }
 
-    /// Something of this cluster that lets in nobody but `roles`, or asks nobody who he is. Answers its port.
+    /// Starts a TLS listener that accepts only `roles`, or requests no certificate if `None`. Returns its port.
     pub(crate) async fn listen(&self, roles: Option<&[Role]>) -> u16 {
         let (chain, key) = self.leaf(Role::Replica, "1");
         let clock = palyra_client::connect::wall_clock();
@@ -153,7 +153,7 @@ impl Cluster {
         port
     }
 
-    /// Starts a stand-in with an id.
+    /// Starts a fake replica with the given id and behaviour.
     pub(crate) async fn start(&self, id: u64, behaviour: Behaviour) -> Replica {
         let (chain, key) = self.leaf(Role::Replica, &id.to_string());
         let identity = SharedIdentity::new(chain, &key).unwrap();
@@ -349,7 +349,7 @@ impl JournalService for Service {
         let after = request.into_inner().after.unwrap_or_default().index;
         let breaks = self.behaviour == Behaviour::BreaksOff;
         let end = if breaks { BREAK } else { HEAD };
-        // One row before what was asked for: a reader must drop what it has.
+        // Start one row early, to check that the client drops rows it already has.
         let rows = (after.max(1)..=end).map(|index| Row {
             cursor: Some(Cursor { index, ordinal: 0 }),
             ..Row::default()

@@ -1,40 +1,39 @@
-//! What the tries of one call came to, and what its caller is told when they end.
+//! Collects the failed attempts of one call ([`RetryOutcome`]) and builds the error that the caller gets.
 //!
-//! What never lives here: making tries (see [`crate::pool`]).
-//! Invariants: a mutation that may have been applied ends as unknown, whatever else happened; an error lists
-//! the tries, the first ones and the last, and never more than a handful.
+//! If any attempt of a mutation may have been applied, running out of time reports an unknown outcome. An error lists a
+//! bounded number of attempts: the first ones and the last. The retry loop itself is in [`crate::pool`].
 
 use crate::connect::{ConnectError, ConnectErrorKind, Missed};
 use crate::error::{Attempt, Class, E_NO_ANSWER, E_UNKNOWN_OUTCOME, E_UNREACHABLE, Error};
 use crate::pool::Repeat;
 
-/// How many attempts an error lists at most.
+/// The maximum number of attempts that an error lists.
 const ATTEMPTS_SHOWN: usize = 16;
 
-/// What the tries of one call came to.
+/// The combined outcome of the failed attempts of one call.
 #[derive(Default)]
-pub(crate) struct Story {
+pub(crate) struct RetryOutcome {
     attempts: Vec<Attempt>,
-    /// The last typed answer that allowed another try.
+    /// The last retryable error that a replica returned.
     answer: Option<Error>,
-    /// A try may have been applied.
+    /// An attempt may have been applied.
     ambiguous: bool,
-    /// Some replica was connected to and given the request.
+    /// The request was sent to at least one replica.
     pub(crate) reached: bool,
-    /// This side's certificate or the server's was refused, or something else listens there.
+    /// A permanent connection failure: a rejected certificate on either side, or the wrong kind of listener.
     refusal: Option<Missed>,
-    /// Some try failed for a reason that may pass: another may still succeed.
-    hope: bool,
+    /// At least one attempt failed for a transient reason, so a retry may succeed.
+    transient: bool,
 }
 
-impl Story {
+impl RetryOutcome {
     pub(crate) fn not_sent(&mut self, missed: Missed) {
-        self.hope |= missed.may_pass();
-        note(&mut self.attempts, &mut self.refusal, missed);
+        self.transient |= missed.may_pass();
+        record_connect_failure(&mut self.attempts, &mut self.refusal, missed);
     }
 
     pub(crate) fn answered(&mut self, address: &str, error: Error) {
-        self.hope = true;
+        self.transient = true;
         self.reached = true;
         self.ambiguous |= error.unknown;
         push(
@@ -65,15 +64,15 @@ impl Story {
             };
             self.refusal = Some(error.into());
         } else {
-            self.hope = true;
+            self.transient = true;
             self.reached = true;
             self.ambiguous = true;
         }
     }
 
-    /// Every replica refuses to talk to this side: waiting won't change it.
-    pub(crate) fn hopeless(&self) -> bool {
-        self.refusal.is_some() && !self.hope
+    /// Returns whether every attempt failed permanently, so that retrying is pointless.
+    pub(crate) fn is_permanent(&self) -> bool {
+        self.refusal.is_some() && !self.transient
     }
 
     pub(crate) fn finish(self, mut error: Error) -> Error {
@@ -86,7 +85,7 @@ impl Story {
             let mut error = Error::new(
                 Class::Unknown,
                 E_UNKNOWN_OUTCOME,
-                "the request was sent and no answer came: it may have been applied",
+                "the request was sent but no response arrived: it may have been applied",
             );
             error.unknown = true;
             error.retryable = repeat == Repeat::WithRequestId;
@@ -102,13 +101,17 @@ impl Story {
                     .with_next("palyra cluster status, or give more time: --timeout 30s");
                 self.finish(error)
             }
-            None => unreachable(self.refusal, self.hope, self.attempts),
+            None => unreachable(self.refusal, self.transient, self.attempts),
         }
     }
 }
 
-/// Takes down a connection that was not made.
-pub(crate) fn note(attempts: &mut Vec<Attempt>, refusal: &mut Option<Missed>, missed: Missed) {
+/// Records a failed connection in `attempts`, and also in `refusal` if the failure is permanent.
+pub(crate) fn record_connect_failure(
+    attempts: &mut Vec<Attempt>,
+    refusal: &mut Option<Missed>,
+    missed: Missed,
+) {
     push(
         attempts,
         Attempt {
@@ -121,7 +124,7 @@ pub(crate) fn note(attempts: &mut Vec<Attempt>, refusal: &mut Option<Missed>, mi
     }
 }
 
-/// Keeps the first tries and the last one: a long outage must not make a long error.
+/// Appends an attempt, keeping only the first ones and the last so that a long outage gives a short error.
 fn push(attempts: &mut Vec<Attempt>, attempt: Attempt) {
     if attempts.last() == Some(&attempt) {
         return;
@@ -132,10 +135,11 @@ fn push(attempts: &mut Vec<Attempt>, attempt: Attempt) {
     attempts.push(attempt);
 }
 
-/// The error when no replica let itself be reached. A refusal tells more than a closed port, but where there is
-/// `hope` (some replica did not refuse), another try may still go well. A wrong port says nothing about the others.
-pub(crate) fn unreachable(refusal: Option<Missed>, hope: bool, attempts: Vec<Attempt>) -> Error {
-    let mut error = match refusal.filter(|missed| !hope || missed.wrong_port.is_none()) {
+/// Builds the error for a call that reached no replica. A permanent failure is more informative than a closed port, so
+/// it is preferred, except for a wrong port when other replicas failed transiently. `transient` makes the error
+/// retryable.
+pub(crate) fn unreachable(refusal: Option<Missed>, transient: bool, attempts: Vec<Attempt>) -> Error {
+    let mut error = match refusal.filter(|missed| !transient || missed.wrong_port.is_none()) {
         Some(refusal) => Error::from(refusal),
         None => {
             let mut tried: Vec<String> = Vec::new();
@@ -153,7 +157,7 @@ pub(crate) fn unreachable(refusal: Option<Missed>, hope: bool, attempts: Vec<Att
             .with_next("is the cluster running? see `palyra context show` for the addresses in use")
         }
     };
-    error.retryable = hope || error.code == E_UNREACHABLE;
+    error.retryable = transient || error.code == E_UNREACHABLE;
     error.trail.attempts = attempts;
     error
 }
@@ -163,33 +167,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_mutation_is_unknown_and_a_lost_read_is_not() {
-        let story = || {
-            let mut story = Story::default();
-            story.lost("a:1", "broken pipe".to_owned(), false);
-            story
+    fn lost_mutation_has_unknown_outcome_but_lost_read_is_unavailable() {
+        let outcome = || {
+            let mut outcome = RetryOutcome::default();
+            outcome.lost("a:1", "broken pipe".to_owned(), false);
+            outcome
         };
-        let error = story().give_up(Repeat::WithRequestId);
+        let error = outcome().give_up(Repeat::WithRequestId);
         assert_eq!(
             (error.class, error.unknown, error.exit_code()),
             (Class::Unknown, true, 13)
         );
-        assert_eq!(story().give_up(Repeat::Read).exit_code(), 9);
-        assert_eq!(story().give_up(Repeat::Once).exit_code(), 13);
+        assert_eq!(outcome().give_up(Repeat::Read).exit_code(), 9);
+        assert_eq!(outcome().give_up(Repeat::Once).exit_code(), 13);
     }
 
     #[test]
-    fn a_refused_certificate_is_told_as_such_unless_another_replica_gives_hope() {
-        let mut story = Story::default();
-        story.lost("a:1", "the server does not know who issued this".to_owned(), true);
-        assert!(story.hopeless());
-        story.answered("b:1", Error::new(Class::Unavailable, "E1", "no leader"));
-        assert!(!story.hopeless());
-        assert_eq!(story.give_up(Repeat::Read).exit_code(), 9);
+    fn certificate_rejection_is_permanent_unless_another_replica_responds() {
+        let mut outcome = RetryOutcome::default();
+        outcome.lost("a:1", "the server does not know who issued this".to_owned(), true);
+        assert!(outcome.is_permanent());
+        outcome.answered("b:1", Error::new(Class::Unavailable, "E1", "no leader"));
+        assert!(!outcome.is_permanent());
+        assert_eq!(outcome.give_up(Repeat::Read).exit_code(), 9);
     }
 
     #[test]
-    fn attempts_are_bounded() {
+    fn error_lists_bounded_number_of_attempts() {
         let mut attempts = Vec::new();
         for index in 0..100 {
             push(

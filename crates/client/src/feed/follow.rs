@@ -1,9 +1,8 @@
-//! The journal, read to its end over several replicas. What goes on for ever is [`crate::Events`].
+//! Reads the journal ([`Follow`]), failing over between replicas. For a permanent event feed, see [`crate::Events`].
 //!
-//! What never lives here: checking the hash chain (the server does), and printing.
-//! Invariants: a row is delivered once and in order, over all replicas: the cursor of the last one is where
-//! the next stream begins; rows that were trimmed meanwhile are told as a gap, never passed over in silence;
-//! what is held is one message, so that a slow reader costs no memory.
+//! Each row is delivered once and in order, because a new stream starts at the cursor of the last row. Rows that were
+//! trimmed in the meantime are reported as a gap. Only one message is buffered, so a slow reader uses no extra memory.
+//! The client does not verify the hash chain; the server does.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,53 +11,53 @@ use palyra_proto::common::v1::ReadInfo;
 use palyra_proto::journal::v1::{Cursor, Row, TailRequest, TailResponse};
 use tokio::time::timeout;
 
+use super::journal;
+use super::reconnect::{OpenOutcome, OpenStream, Reconnector};
 use crate::client::Client;
 use crate::error::{Error, Failure, classify};
-use crate::road::{Open, Road, Tried};
-use crate::services::journal;
 
-/// What happened on a feed.
+/// An item of a journal feed, returned by [`Follow::next`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Rows, oldest first; never empty.
+    /// Journal rows, oldest first. Never empty.
     Rows(Vec<Row>),
-    /// Rows before this cursor were trimmed; some were missed.
+    /// The reader missed rows, because the rows before this cursor were trimmed.
     Gap(Cursor),
-    /// No replica lets the feed go on now; it keeps trying. Told once for each outage.
+    /// No replica can serve the feed, and the client keeps retrying. Reported once per outage.
     Lost {
-        /// Why.
+        /// Why the last attempt to connect failed.
         cause: String,
     },
-    /// The feed goes on at another connection.
+    /// The feed has resumed on a new connection.
     Moved {
-        /// `host:port` that it is read from now.
+        /// The `host:port` of the replica that now serves the feed.
         endpoint: String,
-        /// Why the former one ended.
+        /// Why the previous stream closed.
         cause: String,
     },
-    /// The server has no more rows, and none are awaited.
+    /// The feed has reached the end of the journal, and the request did not set `follow`.
     End,
 }
 
 /// A feed of journal rows.
 #[derive(Debug)]
 pub struct Follow {
-    road: Road,
+    reconnector: Reconnector,
     request: TailRequest,
-    stream: Option<Box<Open<TailResponse>>>,
+    stream: Option<Box<OpenStream<TailResponse>>>,
     ready: VecDeque<Step>,
     ended: bool,
     read: Option<ReadInfo>,
 }
 
-/// Whether the first cursor is behind the second.
+/// Returns whether the first cursor comes before the second.
 fn before(first: &Cursor, second: &Cursor) -> bool {
     (first.index, first.ordinal) < (second.index, second.ordinal)
 }
 
 impl Client {
-    /// The journal from where `request` says. With `follow` it goes on until `patience` passes without any
-    /// replica being reachable; without `patience`, for ever.
+    /// Reads the journal from the position in `request`. The feed fails once no replica has been reachable for
+    /// `patience`. With `None`, it retries forever.
     #[must_use]
     pub fn follow(&self, request: TailRequest, patience: Option<Duration>) -> Follow {
         let request = TailRequest {
@@ -67,7 +66,7 @@ impl Client {
         };
         let ready = VecDeque::new();
         Follow {
-            road: Road::new(self.clone(), patience),
+            reconnector: Reconnector::new(self.clone(), patience),
             request,
             stream: None,
             ready,
@@ -78,10 +77,10 @@ impl Client {
 }
 
 impl Follow {
-    /// The next step. Safe to drop and call again.
+    /// Returns the next item of the feed. Cancel safe.
     ///
     /// # Errors
-    /// A refusal, or [`Class::Unreachable`] when patience ended.
+    /// Fails if a replica rejects the request, or with [`crate::Class::Unreachable`] when `patience` expires.
     pub async fn next(&mut self) -> Result<Step, Error> {
         loop {
             if let Some(step) = self.ready.pop_front() {
@@ -94,9 +93,9 @@ impl Follow {
                 self.open().await?;
                 continue;
             };
-            // A feed that follows may be quiet for hours, and a dead connection is found by its pings. One that
-            // ends has to come to its end.
-            let patience = self.road.patience().filter(|_| !self.request.follow);
+            // With `follow`, a feed may be idle for hours, and HTTP/2 pings detect a dead connection. Without it the
+            // stream must make progress, so each message has a timeout.
+            let patience = self.reconnector.patience().filter(|_| !self.request.follow);
             let message = match patience {
                 Some(patience) => timeout(patience, open.stream.message()).await,
                 None => Ok(open.stream.message().await),
@@ -115,13 +114,13 @@ impl Follow {
         }
     }
 
-    /// The cursor after which the feed goes on; nothing before the first row.
+    /// Returns the cursor after which the feed continues, or `None` if there is none yet.
     #[must_use]
     pub fn cursor(&self) -> Option<Cursor> {
         self.request.after
     }
 
-    /// Where and when the last answer was true; nothing before the first.
+    /// Returns the log index, replica and age of the last response, or `None` before the first.
     #[must_use]
     pub fn read(&self) -> Option<ReadInfo> {
         self.read
@@ -134,7 +133,7 @@ impl Follow {
         }
         let after = self.request.after;
         let mut rows = answer.rows;
-        // A replica that was asked again may begin a little early; what was delivered is dropped.
+        // A reopened stream may start slightly early, so drop the rows that were already delivered.
         rows.retain(|row| match (&after, &row.cursor) {
             (Some(after), Some(cursor)) => before(after, cursor),
             _ => true,
@@ -144,35 +143,35 @@ impl Follow {
             self.request.last = 0;
         }
         if !rows.is_empty() {
-            self.road.went_well();
+            self.reconnector.reset_backoff();
             self.ready.push_back(Step::Rows(rows));
         }
     }
 
-    /// The stream is over, but not the feed.
+    /// Discards the broken stream, so that the next call reconnects.
     async fn lose(&mut self, cause: String) {
         if let Some(open) = self.stream.take() {
-            self.road.lose(open, cause).await;
+            self.reconnector.lose(open, cause).await;
         }
     }
 
-    /// One try to go on somewhere.
+    /// Makes one attempt to open the stream at some replica.
     async fn open(&mut self) -> Result<(), Error> {
         let request = self.request.clone();
         let tried = self
-            .road
+            .reconnector
             .open(|channel| async move { journal(channel).tail(request).await })
             .await?;
         match tried {
-            Tried::Open { open, cause } => {
+            OpenOutcome::Open { open, cause } => {
                 if let Some(cause) = cause {
                     let endpoint = open.endpoint.clone();
                     self.ready.push_back(Step::Moved { endpoint, cause });
                 }
                 self.stream = Some(open);
             }
-            Tried::Lost { cause } => self.ready.push_back(Step::Lost { cause }),
-            Tried::Again => {}
+            OpenOutcome::Lost { cause } => self.ready.push_back(Step::Lost { cause }),
+            OpenOutcome::Again => {}
         }
         Ok(())
     }
@@ -204,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rows_come_once_and_move_the_cursor() {
+    async fn rows_are_delivered_once_and_advance_cursor() {
         let mut feed = follow(TailRequest {
             follow: true,
             last: 5,
@@ -229,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_gap_is_told_before_the_rows_behind_it() {
+    async fn gap_is_reported_before_following_rows() {
         let mut feed = follow(TailRequest {
             follow: true,
             ..TailRequest::default()
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn patience_ends() {
+    async fn journal_feed_fails_when_no_replica_is_reachable_in_time() {
         let error = follow(TailRequest::default()).next().await.unwrap_err();
         assert_eq!(error.class, Class::Unreachable);
     }

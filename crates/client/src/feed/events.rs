@@ -1,15 +1,14 @@
-//! What happens in the cluster, as a feed that survives the replicas it is read from.
+//! A feed of the cluster's events ([`Events`]) that resumes at another replica when its connection is lost.
 //!
-//! What never lives here: printing, and what a row means. Invariants: every row comes once and in order, over all
-//! replicas and reconnects, or the feed ends with an error; rows that were trimmed while nobody read are told as a gap,
-//! with the index at which a list makes the reader whole again; what is held is one message.
+//! Each row is delivered once and in order across reconnects, or the feed fails. Rows that were trimmed before they
+//! were read are reported as a gap, with the log index at which to resynchronise. Only one message is buffered.
 //!
 //! ```no_run
 //! # async fn example(client: palyra_client::Client) -> Result<(), palyra_client::Error> {
 //! use palyra_client::Event;
 //! use palyra_proto::journal::v1::StreamEventsRequest;
 //!
-//! // From now on; a saved `Bookmark` goes on where it stopped: `bookmark.request()`.
+//! // Start from now. To resume from a saved `Bookmark`, use `bookmark.request()`.
 //! let request = StreamEventsRequest { action_prefix: "dispatch.".into(), ..Default::default() };
 //! let mut events = client.events(request, None);
 //! loop {
@@ -18,11 +17,11 @@
 //!             for row in rows {
 //!                 println!("{} {}", row.action, row.subject);
 //!             }
-//!             // Saved now, not before: what follows it has not been printed yet.
+//!             // Save the bookmark only after the rows have been processed.
 //!             println!("resume after {}", events.bookmark().expect("there is one after rows"));
 //!         }
 //!         Event::Gap { rescan, .. } => {
-//!             // List what is followed at `client.at_least(rescan)`, and go on after that list's index:
+//!             // List the objects with `client.at_least(rescan)`, then resume after that list's index:
 //!             events.go_on_after(rescan);
 //!         }
 //!         Event::CaughtUp { .. } | Event::Moved { .. } | Event::Lost { .. } => {}
@@ -41,58 +40,58 @@ use palyra_proto::journal::v1::stream_events_response::Body;
 use palyra_proto::journal::v1::{Cursor, Row, StreamEventsRequest, StreamEventsResponse};
 use tokio::time::timeout;
 
+use super::journal;
+use super::reconnect::{OpenOutcome, OpenStream, Reconnector};
 use crate::client::Client;
 use crate::error::{Class, E_OUT_OF_ORDER, Error, Failure, classify};
-use crate::road::{Open, Road, Tried};
-use crate::services::journal;
 
-/// Pause between the heartbeats that are asked for.
+/// The heartbeat interval that the client requests by default.
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// A replica that misses so many heartbeats has gone.
+/// The client treats a replica as failed after this many missed heartbeats.
 const SILENT_HEARTBEATS: u32 = 3;
 
-/// What happened on the feed.
+/// An item of the event feed, returned by [`Events::next`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// Rows, oldest first; never empty.
+    /// Journal rows, oldest first. Never empty.
     Rows(Vec<Row>),
-    /// Everything that had happened when the feed began was told.
+    /// The feed has delivered every row that existed when it was opened.
     CaughtUp {
-        /// The log index up to which.
+        /// The log index up to which all rows were delivered.
         index: u64,
     },
-    /// Rows before `first` were trimmed; some were missed.
+    /// The reader missed rows, because the rows before `first` were trimmed.
     Gap {
-        /// The first row that is held, with which the feed goes on.
+        /// The oldest stored row, at which the feed continues.
         first: Cursor,
-        /// List anew at an index of at least this, and go on after that list with [`Events::go_on_after`].
+        /// To resynchronise, list the objects at this log index or later, then call [`Events::go_on_after`].
         rescan: u64,
     },
-    /// No replica lets the feed go on now; it keeps trying. Told once for each outage.
+    /// No replica can serve the feed, and the client keeps retrying. Reported once per outage.
     Lost {
-        /// Why.
+        /// Why the last attempt to connect failed.
         cause: String,
     },
-    /// The feed goes on at another connection.
+    /// The feed has resumed on a new connection.
     Moved {
-        /// `host:port` that it is read from now.
+        /// The `host:port` of the replica that now serves the feed.
         endpoint: String,
-        /// Why the former one ended.
+        /// Why the previous stream closed.
         cause: String,
     },
 }
 
-/// A place in the feed of one cluster, to be kept: `<cluster id>/<index>.<ordinal>`.
+/// A position in one cluster's event feed that can be saved as text: `<cluster id>/<index>.<ordinal>`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bookmark {
-    /// The cluster.
+    /// The id of the cluster that the cursor belongs to.
     pub cluster_id: String,
-    /// The last row that was told, or a place behind it up to which nothing was for the reader.
+    /// The last delivered row, or a later position if there were no rows for the reader up to it.
     pub cursor: Cursor,
 }
 
 impl Bookmark {
-    /// A request that goes on here.
+    /// Returns a request that resumes the feed at this bookmark.
     #[must_use]
     pub fn request(&self) -> StreamEventsRequest {
         StreamEventsRequest {
@@ -129,29 +128,29 @@ impl FromStr for Bookmark {
         parts().ok_or_else(|| {
             Error::local(
                 Class::Invalid,
-                format!("{text:?} is no place in a feed"),
+                format!("{text:?} is not a valid feed position"),
                 "write CLUSTER/INDEX.ORDINAL, as it was printed",
             )
         })
     }
 }
 
-/// The feed.
+/// A feed of the cluster's events that reconnects automatically. Created by [`Client::events`].
 #[derive(Debug)]
 pub struct Events {
-    road: Road,
+    reconnector: Reconnector,
     request: StreamEventsRequest,
-    stream: Option<Box<Open<StreamEventsResponse>>>,
+    stream: Option<Box<OpenStream<StreamEventsResponse>>>,
     ready: VecDeque<Event>,
-    /// The last row that was told, on whichever replica.
-    told: Option<Cursor>,
+    /// The cursor of the last delivered row, across all replicas.
+    delivered: Option<Cursor>,
     heartbeat: Duration,
     read: Option<ReadInfo>,
 }
 
 impl Client {
-    /// What happens, from where `request` says. It goes on until `patience` passes without any replica being
-    /// reachable; without `patience`, for ever.
+    /// Opens the event feed at the position in `request`. The feed fails once no replica has been reachable for
+    /// `patience`. With `None`, it retries forever.
     #[must_use]
     pub fn events(&self, request: StreamEventsRequest, patience: Option<Duration>) -> Events {
         let mut request = request;
@@ -160,11 +159,11 @@ impl Client {
         }
         Events {
             heartbeat: Duration::from_millis(request.heartbeat_ms.into()),
-            road: Road::new(self.clone(), patience),
+            reconnector: Reconnector::new(self.clone(), patience),
             request,
             stream: None,
             ready: VecDeque::new(),
-            told: None,
+            delivered: None,
             read: None,
         }
     }
@@ -175,11 +174,11 @@ fn place(cursor: &Cursor) -> (u64, u32) {
 }
 
 impl Events {
-    /// The next event. Safe to drop and call again.
+    /// Returns the next event. Cancel safe.
     ///
     /// # Errors
-    /// A refusal; [`Class::Unreachable`] or [`Class::Unavailable`] when patience ended; `E1074` when rows come twice
-    /// or out of order.
+    /// Fails if a replica rejects the request; with [`Class::Unreachable`] or [`Class::Unavailable`] when `patience`
+    /// expires; and with `E1074` if rows arrive twice or out of order.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             if let Some(event) = self.ready.pop_front() {
@@ -203,8 +202,8 @@ impl Events {
         }
     }
 
-    /// Where the feed goes on; nothing before the first [`Event::CaughtUp`] or, when it began at a cursor of a known
-    /// cluster, before the first row.
+    /// Returns the position to resume from. `None` until the cursor and the cluster id are both known, from the request
+    /// or from the first [`Event::CaughtUp`].
     #[must_use]
     pub fn bookmark(&self) -> Option<Bookmark> {
         let cursor = self.request.after?;
@@ -212,37 +211,37 @@ impl Events {
         (!cluster_id.is_empty()).then_some(Bookmark { cluster_id, cursor })
     }
 
-    /// The cursor after which the feed goes on; nothing while that is not known.
+    /// Returns the cursor after which the feed continues, or `None` if it is not known yet.
     #[must_use]
     pub fn cursor(&self) -> Option<Cursor> {
         self.request.after
     }
 
-    /// Where and when the last [`Event::CaughtUp`] was true.
+    /// Returns the log index, replica and age of the last [`Event::CaughtUp`].
     #[must_use]
     pub fn read(&self) -> Option<ReadInfo> {
         self.read
     }
 
-    /// `host:port` that the feed is read from; nothing between two.
+    /// Returns the `host:port` of the replica that serves the feed, or `None` while disconnected.
     #[must_use]
     pub fn endpoint(&self) -> Option<&str> {
         self.stream.as_ref().map(|open| open.endpoint.as_str())
     }
 
-    /// Goes on behind everything of a log index, of which the caller knows by another way. Never back.
+    /// Skips all rows up to and including log index `index`, which the caller has already seen. Never moves back.
     pub fn go_on_after(&mut self, index: u64) {
         let ordinal = u32::MAX;
         self.advance(Some(Cursor { index, ordinal }));
-        self.told = self.told.max_by_place(self.request.after);
+        self.delivered = self.delivered.later(self.request.after);
         self.ready.retain(|event| !matches!(event, Event::Rows(_)));
         self.stream = None;
     }
 
-    /// Leaves the present replica; the feed goes on at another one if it can.
+    /// Disconnects from the current replica. The feed resumes at another replica if possible.
     pub fn leave(&mut self, cause: &str) {
         if let Some(open) = self.stream.take() {
-            self.road.leave(open, cause);
+            self.reconnector.leave(open, cause);
         }
     }
 
@@ -250,9 +249,9 @@ impl Events {
         match message.body {
             Some(Body::Rows(rows)) => {
                 self.in_order(&rows.rows)?;
-                self.advance(rows.cursor.or(self.told));
+                self.advance(rows.cursor.or(self.delivered));
                 if !rows.rows.is_empty() {
-                    self.road.went_well();
+                    self.reconnector.reset_backoff();
                     self.ready.push_back(Event::Rows(rows.rows));
                 }
             }
@@ -264,78 +263,78 @@ impl Events {
                 self.ready.push_back(Event::CaughtUp { index });
             }
             Some(Body::Heartbeat(heartbeat)) => {
-                self.road.went_well();
+                self.reconnector.reset_backoff();
                 self.advance(heartbeat.cursor);
             }
             Some(Body::Gap(gap)) => {
                 let (first, rescan) = (gap.first.unwrap_or_default(), gap.rescan);
                 self.ready.push_back(Event::Gap { first, rescan });
             }
-            // What this release does not know is none of its business.
+            // Ignore message types that a newer release has added.
             None => {}
         }
         Ok(())
     }
 
-    /// Rows must rise over everything that was told before.
+    /// Checks that each row's cursor is greater than that of every row delivered before.
     fn in_order(&mut self, rows: &[Row]) -> Result<(), Error> {
         for row in rows {
             let cursor = row.cursor.unwrap_or_default();
-            let before = self.told.max_by_place(self.request.after);
+            let before = self.delivered.later(self.request.after);
             if let Some(before) = before.filter(|before| place(&cursor) <= place(before)) {
                 let message = format!(
-                    "the feed told {}.{} after {}.{}: rows must rise",
+                    "the feed delivered row {}.{} after {}.{}: rows must be in order",
                     cursor.index, cursor.ordinal, before.index, before.ordinal
                 );
                 let next =
-                    "report it with the logs of the replicas; palyra journal verify checks the record itself";
+                    "report this with the replicas' logs; palyra journal verify checks the journal itself";
                 return Err(Error::new(Class::Internal, E_OUT_OF_ORDER, message).with_next(next));
             }
-            self.told = Some(cursor);
+            self.delivered = Some(cursor);
         }
         Ok(())
     }
 
-    /// Never back: a replica's word that nothing happened may be older than the last row.
+    /// Moves the cursor forward only, because a heartbeat's cursor may be older than the last row.
     fn advance(&mut self, to: Option<Cursor>) {
-        self.request.after = self.request.after.max_by_place(to);
+        self.request.after = self.request.after.later(to);
         self.request.from_first &= self.request.after.is_none();
     }
 
     async fn lose(&mut self, cause: String) {
         if let Some(open) = self.stream.take() {
-            self.road.lose(open, cause).await;
+            self.reconnector.lose(open, cause).await;
         }
     }
 
     async fn open(&mut self) -> Result<(), Error> {
         let request = self.request.clone();
         let tried = self
-            .road
+            .reconnector
             .open(|channel| async move { journal(channel).stream_events(request).await })
             .await?;
         match tried {
-            Tried::Open { open, cause } => {
+            OpenOutcome::Open { open, cause } => {
                 if let Some(cause) = cause {
                     let endpoint = open.endpoint.clone();
                     self.ready.push_back(Event::Moved { endpoint, cause });
                 }
                 self.stream = Some(open);
             }
-            Tried::Lost { cause } => self.ready.push_back(Event::Lost { cause }),
-            Tried::Again => {}
+            OpenOutcome::Lost { cause } => self.ready.push_back(Event::Lost { cause }),
+            OpenOutcome::Again => {}
         }
         Ok(())
     }
 }
 
-/// The later of two places, where there may be none.
+/// Picks the later of two optional cursors.
 trait Later {
-    fn max_by_place(self, other: Self) -> Self;
+    fn later(self, other: Self) -> Self;
 }
 
 impl Later for Option<Cursor> {
-    fn max_by_place(self, other: Option<Cursor>) -> Option<Cursor> {
+    fn later(self, other: Option<Cursor>) -> Option<Cursor> {
         match (self, other) {
             (Some(one), Some(two)) => Some(if place(&one) >= place(&two) { one } else { two }),
             (one, two) => one.or(two),
@@ -387,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_move_the_cursor_and_nothing_moves_it_back() {
+    fn heartbeats_advance_cursor_and_never_move_it_back() {
         let mut events = events(StreamEventsRequest {
             from_first: true,
             ..StreamEventsRequest::default()
@@ -401,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_comes_twice_or_late_ends_the_feed() {
+    fn duplicate_or_out_of_order_row_fails_feed() {
         for again in [at(3, 1), at(3, 0), at(2, 9)] {
             let mut events = events(StreamEventsRequest::default());
             events.take(rows(&[at(3, 0), at(3, 1)], at(3, 1))).unwrap();
@@ -419,7 +418,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn after_a_gap_the_feed_goes_on_behind_the_list() {
+    async fn feed_resumes_after_rescan_index_following_gap() {
         let mut events = events(StreamEventsRequest {
             after: Some(at(1, 0)),
             ..StreamEventsRequest::default()
@@ -445,14 +444,14 @@ mod tests {
         assert_eq!(events.cursor(), Some(at(12, u32::MAX)));
         assert!(
             events.ready.is_empty(),
-            "what the list has shown is not told again"
+            "what the list has shown is not delivered again"
         );
         assert!(events.take(rows(&[at(12, 3)], at(12, 3))).is_err());
         assert!(events.take(rows(&[at(13, 0)], at(13, 0))).is_ok());
     }
 
     #[test]
-    fn a_bookmark_is_a_text() {
+    fn bookmark_round_trips_through_text() {
         let text = "01ARZ3NDEKTSV4RRFFQ69G5FAV/81.2";
         let bookmark: Bookmark = text.parse().unwrap();
         assert_eq!(bookmark.to_string(), text);
@@ -463,7 +462,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn patience_ends() {
+    async fn event_feed_fails_when_no_replica_is_reachable_in_time() {
         let error = events(StreamEventsRequest::default()).next().await.unwrap_err();
         assert_eq!(error.class, Class::Unreachable);
     }

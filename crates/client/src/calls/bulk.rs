@@ -1,0 +1,58 @@
+//! Bulk actions, which apply one operation to a selection of nodes, workers, jobs or runs.
+
+use std::time::Duration;
+
+use palyra_proto::bulk::v1::{BulkRequest, BulkResponse};
+use palyra_proto::calls;
+
+use crate::client::Client;
+use crate::error::Error;
+
+/// How long a replica may take to commit the log entries for one page of targets.
+const COMMIT_TIME: Duration = Duration::from_secs(5);
+
+/// An action that [`Client::bulk`] applies to a selection of nodes, workers, jobs or runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum BulkAction {
+    /// Rejects new jobs for the nodes, and gives them no new runs. Accepted work continues.
+    CordonNodes,
+    /// Lets the nodes accept new work again.
+    UncordonNodes,
+    /// Asks devices to rotate their certificate and key. Without `states`, selects trusted devices.
+    RotateDevices,
+    /// Gives the workers no new runs. Their current runs may continue until the deadline.
+    DrainWorkers,
+    /// Cancels the drain of the workers.
+    ReleaseWorkers,
+    /// Revokes the workers' leases, and gives them no work until they are reverified.
+    QuarantineWorkers,
+    /// Cancels jobs. Without `states`, selects unfinished jobs.
+    CancelJobs,
+    /// Cancels runs. Without `states`, selects unfinished runs.
+    CancelRuns,
+}
+
+impl Client {
+    /// Applies an action to a selection, or previews it. Rejected targets appear in the results and do not fail the
+    /// call.
+    pub async fn bulk(&self, action: BulkAction, request: BulkRequest) -> Result<BulkResponse, Error> {
+        let mut call = match action {
+            BulkAction::CordonNodes => calls::CORDON_NODES,
+            BulkAction::UncordonNodes => calls::UNCORDON_NODES,
+            BulkAction::RotateDevices => calls::ROTATE_DEVICES,
+            BulkAction::DrainWorkers => calls::DRAIN_WORKERS,
+            BulkAction::ReleaseWorkers => calls::RELEASE_WORKERS,
+            BulkAction::QuarantineWorkers => calls::QUARANTINE_WORKERS,
+            BulkAction::CancelJobs => calls::CANCEL_JOBS,
+            BulkAction::CancelRuns => calls::CANCEL_RUNS,
+        };
+        if request.dry_run {
+            // A preview changes nothing, so it is sent as a read.
+            call.request_id = None;
+        } else {
+            call.wait = COMMIT_TIME;
+        }
+        self.call(call, request).await
+    }
+}

@@ -1,0 +1,56 @@
+//! Calls about the replicas themselves (leadership, snapshots, diagnostics), and the poll of `palyra login`.
+
+use palyra_proto::access::v1::login_service_client::LoginServiceClient;
+use palyra_proto::access::v1::{PollLoginRequest, PollLoginResponse};
+use palyra_proto::calls;
+use palyra_proto::cluster::v1::{
+    TransferLeaderRequest, TransferLeaderResponse, TriggerSnapshotRequest, TriggerSnapshotResponse,
+};
+use palyra_proto::debug::v1::{
+    CollectLogsRequest, InspectReplicasRequest, ReplicaReports, SetLogLevelRequest,
+};
+
+use crate::client::Client;
+use crate::error::Error;
+
+impl Client {
+    /// Transfers leadership to replica `to`, or to the most up-to-date voter if `to` is 0. The client does not retry
+    /// when the outcome is unknown: check [`Client::status`].
+    pub async fn transfer_leader(&self, to: u64) -> Result<TransferLeaderResponse, Error> {
+        self.call_once(calls::TRANSFER_LEADER, TransferLeaderRequest { to })
+            .await
+    }
+
+    /// Makes the replica that receives the call take a snapshot.
+    pub async fn trigger_snapshot(&self) -> Result<TriggerSnapshotResponse, Error> {
+        self.call_once(calls::TRIGGER_SNAPSHOT, TriggerSnapshotRequest {})
+            .await
+    }
+
+    /// Returns a health report for each replica. Needs no quorum.
+    pub async fn inspect_replicas(&self, request: &InspectReplicasRequest) -> Result<ReplicaReports, Error> {
+        self.call(calls::INSPECT_REPLICAS, request.clone()).await
+    }
+
+    /// Temporarily overrides the log level of replicas. The call is idempotent, so it is retried like a read.
+    pub async fn set_log_level(&self, request: &SetLogLevelRequest) -> Result<ReplicaReports, Error> {
+        self.call(calls::SET_LOG_LEVEL, request.clone()).await
+    }
+
+    /// Returns the recent log lines and the settings of replicas.
+    pub async fn collect_logs(&self, request: &CollectLogsRequest) -> Result<ReplicaReports, Error> {
+        self.call(calls::COLLECT_LOGS, request.clone()).await
+    }
+
+    /// Checks whether this client's token was approved in a browser, and adds the listed replicas to the pool.
+    pub async fn poll_login(&self) -> Result<PollLoginResponse, Error> {
+        let poll = |channel| async move {
+            LoginServiceClient::new(channel)
+                .poll_login(PollLoginRequest {})
+                .await
+        };
+        let response = self.read(poll).await?;
+        self.pool().learn(&response.http_addrs);
+        Ok(response)
+    }
+}

@@ -1,0 +1,141 @@
+//! Generates the constants and macros of `palyra_proto::calls` from `calls.txt` and the protobuf descriptors.
+
+use std::collections::BTreeSet;
+
+use protox::prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
+
+/// The generated code, by destination.
+#[derive(Default)]
+struct Output {
+    constants: String,
+    routes: String,
+    methods: String,
+    methods_without_request: String,
+    mutations: BTreeSet<String>,
+}
+
+/// The options of one row, which `calls.txt` explains.
+#[derive(Default)]
+struct Options<'a> {
+    local: bool,
+    manual: bool,
+    client: Option<&'a str>,
+    no_request: bool,
+    overwrite_read: bool,
+    wait_seconds: u64,
+}
+
+/// Returns the Rust code for `table`, or an error that names the invalid line.
+pub(crate) fn generate(table: &str, pool: &DescriptorPool) -> Result<String, String> {
+    let mut output = Output::default();
+    let mut service = None;
+    for (index, line) in table.lines().enumerate() {
+        let invalid = |cause: &str| format!("crates/proto/calls.txt:{}: {cause}", index + 1);
+        match line.split_whitespace().collect::<Vec<_>>().as_slice() {
+            [] => {}
+            [first, ..] if first.starts_with('#') => {}
+            [name] => service = Some(pool.get_service_by_name(name).ok_or(invalid("unknown service"))?),
+            [name, role, handler, options @ ..] => {
+                let mut rpcs = service.iter().flat_map(|service| service.methods());
+                let rpc = rpcs.find(|rpc| rpc.name() == *name);
+                let rpc = rpc.ok_or(invalid("the service has no such RPC"))?;
+                let options = parse_options(options).ok_or(invalid("invalid option"))?;
+                output.add(&rpc, role, handler, &options);
+            }
+            _ => return Err(invalid("expected an RPC, a role and a handler")),
+        }
+    }
+    let client = format!(
+        "with_request {{ {} }} without_request {{ {} }} mutations {{ {} }}",
+        output.methods,
+        output.methods_without_request,
+        String::from_iter(output.mutations)
+    );
+    Ok(output.constants
+        + &list_macro("with_routes", &output.routes)
+        + &list_macro("with_client_methods", &client))
+}
+
+fn parse_options<'a>(words: &[&'a str]) -> Option<Options<'a>> {
+    let mut options = Options::default();
+    for word in words {
+        match word.split_once('=').unwrap_or((word, "")) {
+            ("local", "") => options.local = true,
+            ("manual", "") => options.manual = true,
+            ("client", name) => options.client = Some(name),
+            ("no-request", "") => options.no_request = true,
+            ("overwrite-read", "") => options.overwrite_read = true,
+            ("wait", time) => options.wait_seconds = time.strip_suffix('s')?.parse().ok()?,
+            _ => return None,
+        }
+    }
+    Some(options)
+}
+
+impl Output {
+    fn add(&mut self, rpc: &MethodDescriptor, role: &str, handler: &str, options: &Options) {
+        let path = format!("/{}/{}", rpc.parent_service().full_name(), rpc.name());
+        let kind = match (rpc.is_client_streaming(), rpc.is_server_streaming()) {
+            (true, _) => "duplex",
+            (false, true) => "stream",
+            (false, false) if options.local => "local",
+            (false, false) => "unary",
+        };
+        self.routes += &format!("{path:?} {role} {kind} {handler};\n");
+        if rpc.is_server_streaming() {
+            return;
+        }
+
+        let (request, response) = (rust_type(&rpc.input()), rust_type(&rpc.output()));
+        let has = |field| rpc.input().get_field_by_name(field).is_some();
+        let accessor = |field| match has(field) {
+            true => format!("Some(|request| &mut request.{field})"),
+            false => "None".to_owned(),
+        };
+        let constant = handler.to_uppercase();
+        self.constants += &format!(
+            "pub const {constant}: Call<crate::{request}, crate::{response}> = Call {{ path: {path:?}, request_id: {}, \
+             read: {}, overwrite_read: {}, wait: Duration::from_secs({}), response: PhantomData }};\n",
+            accessor("request_id"),
+            accessor("read"),
+            options.overwrite_read,
+            options.wait_seconds,
+        );
+        if has("request_id") {
+            self.mutations.insert(format!("$crate::{request};\n"));
+        }
+        if options.manual {
+            return;
+        }
+
+        let doc = comment(rpc).unwrap_or_else(|| format!("Calls `{path}`."));
+        let name = options.client.unwrap_or(handler);
+        let method = format!("{doc:?} {name} {constant} ($crate::{request}) -> $crate::{response};\n");
+        if options.no_request {
+            self.methods_without_request += &method;
+        } else {
+            self.methods += &method;
+        }
+    }
+}
+
+/// Returns the path of a message's type, relative to the crate's root.
+fn rust_type(message: &MessageDescriptor) -> String {
+    let name = message.full_name();
+    name.trim_start_matches("palyra.").replace('.', "::")
+}
+
+/// Returns the comment above an RPC.
+fn comment(rpc: &MethodDescriptor) -> Option<String> {
+    let file = rpc.parent_file();
+    let locations = &file.file_descriptor_proto().source_code_info.as_ref()?.location;
+    let location = locations.iter().find(|location| location.path == rpc.path())?;
+    location.leading_comments.clone()
+}
+
+/// Returns an exported macro that passes `list` to a macro of the caller.
+fn list_macro(name: &str, list: &str) -> String {
+    format!(
+        "#[macro_export]\nmacro_rules! {name} {{ ($callback:ident) => {{ $callback! {{\n{list}}} }}; }}\n"
+    )
+}
