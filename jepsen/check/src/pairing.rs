@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `mint` | `{method, ttl_ms}`, method `pin` or `ticket`; with a request id | `ok` adds `code` |
 //! | `close` | `{code}`: an operator withdraws the code | `ok` |
-//! | `redeem` | `{code, device}`: a proof of the code, with the device's own key | `ok` adds `pairing`; `fail`: rejected |
+//! | `redeem` | `{code, device}`: a proof with the device's own key | `ok` adds `pairing`; `fail`: rejected |
 //! | `approve` | `{pairing}`; with a request id | `ok` adds `certificate` |
 //! | `reject` | `{pairing}` | `ok` |
 //! | `fetch` | `{pairing, device}` | `ok` adds `state`, and `certificate` when it is `approved` |

@@ -18,10 +18,10 @@ use serde_json::{Value, json};
 
 use crate::chance;
 use crate::cluster::{Answer, Cluster, Phase};
-use crate::fleet;
+use crate::commands;
 use crate::history::{Asked, Deed, Outcome};
 use crate::line::{Broken, Line};
-use crate::tape::{kind, told};
+use crate::recorder::{kind, told};
 
 /// The error code for a result sent from a stale session.
 const STALE: &str = "E0609";
@@ -116,7 +116,7 @@ impl Agent {
             .filter(|(_, work)| work.begun == Begun::Held)
             .map(|(id, work)| (*id, *work))
             .collect();
-        let peer = fleet::node_peer(&self.cluster.papers, self.device, 0);
+        let peer = commands::node_peer(&self.cluster.papers, self.device, 0);
         let invoked = self.cluster.history.borrow_mut().tick();
         let named: Vec<(Id, u32)> = held.iter().map(|(id, work)| (*id, work.attempt)).collect();
         let Some(line) = Line::open(&self.cluster, at, peer, self.device, &named).await else {
@@ -279,7 +279,7 @@ impl Agent {
             // Responses name only the job and arrive in any order, so send one result per job at a time.
             return;
         }
-        let request = fleet::fresh();
+        let request = commands::fresh();
         let invoked = self.cluster.history.borrow_mut().tick();
         let failed = result.outcome == "failed";
         let completion = Completion {
@@ -398,16 +398,16 @@ pub(crate) async fn operator(cluster: Rc<Cluster>, devices: Vec<Id>) {
     while cluster.phase.get() == Phase::Faults {
         platform::sleep(Duration::from_millis(chance::between(20, 250))).await;
         let device = devices[usize::try_from(chance::below(devices.len() as u64)).unwrap_or(0)];
-        let id = fleet::fresh();
+        let id = commands::fresh();
         let capability = if chance::percent(50) {
-            fleet::ONCE
+            commands::ONCE
         } else {
-            fleet::AGAIN
+            commands::AGAIN
         };
         // Occasionally use a payload larger than one snapshot chunk.
         let bytes = if chance::percent(10) { 60_000 } else { 40 };
         let timeout_ms = chance::between(1_000, 4_000);
-        let envelope = fleet::submit(id, device, capability, bytes, timeout_ms);
+        let envelope = commands::submit(id, device, capability, bytes, timeout_ms);
         let answer = submit(&cluster, envelope, id, device, capability).await;
         if answer.outcome.index().is_none() {
             continue;
@@ -437,7 +437,7 @@ pub(crate) async fn submit(
     device: Id,
     capability: &str,
 ) -> Answer {
-    let effect = if capability == fleet::ONCE {
+    let effect = if capability == commands::ONCE {
         "once"
     } else {
         "idempotent"
@@ -452,7 +452,7 @@ pub(crate) async fn submit(
 
 /// Cancels a job and records the resulting state.
 async fn cancel(cluster: &Cluster, id: Id) {
-    let (envelope, at) = (fleet::cancel(id), cluster.any_member());
+    let (envelope, at) = (commands::cancel(id), cluster.any_member());
     let request = envelope.request_id;
     let value = json!({"job": id.to_string()});
     let call = cluster.invoke("cancel", value.clone(), Some(at), Some(request));

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::chance;
 use crate::cluster::{Cluster, Phase};
-use crate::fleet;
+use crate::commands;
 use crate::world::Life;
 
 /// Maximum membership changes per run, not counting those injected as faults. Keeps replica ids small.
@@ -33,7 +33,8 @@ pub(crate) async fn birth(cluster: &Rc<Cluster>) -> bool {
     let born = platform::scope_sync(life.tag(), || {
         platform::spawn(async move { first.initialize().await })
     });
-    if !matches!(born.await, Ok(Ok(()))) || cluster.insist(fleet::genesis(&cluster.papers)).await.is_none() {
+    if !matches!(born.await, Ok(Ok(()))) || cluster.insist(commands::genesis(&cluster.papers)).await.is_none()
+    {
         return false;
     }
     for id in 2..=cluster.setup.replicas {
@@ -101,7 +102,7 @@ async fn comes_back_wiped(cluster: &Cluster, id: u64) {
     let Some((_, Some(name))) = cluster.read(cluster.any_member(), named).await else {
         return;
     };
-    let [mint, allocate] = fleet::invite(&name);
+    let [mint, allocate] = commands::invite(&name);
     // Ignore the outcome of minting the token: only the allocation's response matters.
     drop(cluster.ask(cluster.any_member(), mint).await);
     let answer = cluster.ask(cluster.any_member(), allocate).await;
@@ -117,13 +118,13 @@ async fn comes_back_wiped(cluster: &Cluster, id: u64) {
 async fn invite(cluster: &Cluster) -> Option<u64> {
     // A removed replica's name may be reused, so one random number is enough to keep the few names distinct.
     let name = format!("r-{:08x}", platform::random_u64() >> 32);
-    let [mint, allocate] = fleet::invite(&name);
+    let [mint, allocate] = commands::invite(&name);
     cluster.insist(mint).await?;
     let Some(Reply::ReplicaAllocated(allocated)) = cluster.insist(allocate).await else {
         return None;
     };
     let id = allocated.replica_id;
-    cluster.insist(fleet::admit(id, &cluster.papers)).await?;
+    cluster.insist(commands::admit(id, &cluster.papers)).await?;
     Some(id)
 }
 
@@ -145,7 +146,7 @@ async fn joined(cluster: &Rc<Cluster>, id: u64) {
 /// unaware of the removal.
 async fn leave(cluster: &Rc<Cluster>, id: u64) {
     // `insist` already reports a rejection as a problem.
-    let _ = cluster.insist(fleet::remove(id)).await;
+    let _ = cluster.insist(commands::remove(id)).await;
     while cluster.phase.get() != Phase::Over {
         // A replica that was partitioned during its handover and then removed considers itself leader until it exits
         // (docs/decisions/simulation.md). So ask only the remaining replicas.

@@ -13,9 +13,9 @@ use serde_json::json;
 
 use crate::chance;
 use crate::cluster::{Cluster, Phase};
-use crate::fleet;
+use crate::commands;
 use crate::history::{Asked, Outcome};
-use crate::tape;
+use crate::recorder;
 
 /// The interval between writes of a fixed-rate client.
 const RATE: Duration = Duration::from_millis(60);
@@ -61,7 +61,7 @@ pub(crate) async fn steady(cluster: Rc<Cluster>, number: u64, keys: Vec<Id>) {
 
 /// Sets a register.
 pub(crate) async fn write(cluster: &Cluster, at: u64, key: Id, value: u64) -> Outcome {
-    let envelope = fleet::write(fleet::node(key, 0), key, value);
+    let envelope = commands::write(commands::node(key, 0), key, value);
     let wanted = json!({"key": key.to_string(), "value": value});
     let call = cluster.invoke("write", wanted.clone(), Some(at), Some(envelope.request_id));
     let answer = cluster
@@ -79,7 +79,7 @@ pub(crate) async fn write(cluster: &Cluster, at: u64, key: Id, value: u64) -> Ou
     // Values are unique, so a no-op write means that another request already wrote this value.
     let kind = match answer.outcome {
         Outcome::Quiet(_) => Kind::Info,
-        ref outcome => tape::kind(outcome),
+        ref outcome => recorder::kind(outcome),
     };
     let told = Told {
         value: told,
@@ -95,7 +95,7 @@ pub(crate) async fn read(cluster: &Cluster, at: u64, key: Id) -> Outcome {
     let invoked = cluster.history.borrow_mut().tick();
     let wanted = json!({"key": key.to_string()});
     let call = cluster.invoke("read", wanted, Some(at), None);
-    let found = cluster.read(at, move |view| fleet::register(view, key)).await;
+    let found = cluster.read(at, move |view| commands::register(view, key)).await;
     let read = found.map(|(index, (value, _))| (index, value));
     let kind = if read.is_some() { Kind::Ok } else { Kind::Info };
     let value = read.map(|(_, value)| value).filter(|value| *value > 0);

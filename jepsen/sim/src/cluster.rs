@@ -23,10 +23,10 @@ use palyra_storage::Engine;
 use crate::breaks::Break;
 use crate::bus::Bus;
 use crate::chance;
+use crate::commands;
 use crate::disk::SimDisk;
-use crate::fleet;
-use crate::held::Resource;
 use crate::history::{Asked, History, Op, Outcome, changes_nothing};
+use crate::lease::Resource;
 use crate::load::{self, Load};
 use crate::oracle::{self, Glimpse, Oracle};
 use crate::papers::{CLUSTER, Papers};
@@ -520,7 +520,7 @@ impl Cluster {
                 Err(error) => self.problem(format!("{error}")),
             }
             if self.world.broken() == Some(Break::RetryAnew) {
-                envelope.request_id = fleet::fresh();
+                envelope.request_id = commands::fresh();
             }
         }
         Answer {

@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 
 use crate::chance;
 use crate::cluster::{Answer, Cluster, Phase};
-use crate::fleet;
+use crate::commands;
 use crate::history::{Asked, Deed, Outcome};
+use crate::recorder::told;
 use crate::revocation;
-use crate::tape::told;
 
 /// Failed attempts that a run may use. Twenty failures within ten minutes would lock pairing for everybody.
 const SPENT_MAX: u64 = 14;
@@ -99,12 +99,12 @@ async fn somebody(cluster: &Cluster) -> Option<Proved> {
 
 async fn mint(cluster: &Cluster, method: pairing::Method) -> Option<Code> {
     let code = Code {
-        id: fleet::fresh(),
+        id: commands::fresh(),
         method,
     };
     let value = json!({"method": method.as_str(), "ttl_ms": limits::CODE_TTL});
     let told = json!({"code": code.id.to_string()});
-    let (at, mint) = (cluster.any_member(), fleet::mint(code.id, method));
+    let (at, mint) = (cluster.any_member(), commands::mint(code.id, method));
     let minted = cluster
         .send(at, mint, Deed::Plain("mint"), ("mint", value), |_| told)
         .await;
@@ -113,7 +113,7 @@ async fn mint(cluster: &Cluster, method: pairing::Method) -> Option<Code> {
 
 async fn close(cluster: &Cluster, code: Code) {
     let value = json!({"code": code.id.to_string()});
-    let (at, close) = (cluster.any_member(), fleet::close(code.id));
+    let (at, close) = (cluster.any_member(), commands::close(code.id));
     cluster
         .send(at, close, Deed::Plain("close"), ("close", value), |_| json!({}))
         .await;
@@ -123,21 +123,21 @@ async fn close(cluster: &Cluster, code: Code) {
 async fn redeem(cluster: &Cluster, code: Code, alone: bool) -> Option<Proved> {
     let at = cluster.any_member();
     let proved = Proved {
-        pairing: fleet::fresh(),
-        device: fleet::fresh(),
+        pairing: commands::fresh(),
+        device: commands::fresh(),
     };
     let is_pin = code.method == pairing::Method::Pin;
-    let attempt = is_pin.then(fleet::fresh);
+    let attempt = is_pin.then(commands::fresh);
     let mut value = json!({"code": code.id.to_string(), "device": proved.device.to_string()});
     if alone {
         value["alone"] = true.into();
     }
-    let prove = fleet::prove(at, attempt, code.id, proved.device, proved.pairing);
+    let prove = commands::prove(at, attempt, code.id, proved.device, proved.pairing);
     let request = prove.request_id;
     let call = cluster.invoke("redeem", value.clone(), Some(at), Some(request));
     if let Some(attempt) = attempt {
         cluster.spent.set(cluster.spent.get() + 1);
-        let begin = fleet::begin(at, attempt, code.id, proved.device);
+        let begin = commands::begin(at, attempt, code.id, proved.device);
         let begun = noted(cluster, at, begin, Deed::Plain("begin")).await;
         if begun.outcome.index().is_none() {
             // The attempt did not start, so no proof is sent and the redeem certainly failed.
@@ -176,7 +176,7 @@ async fn decided(cluster: &Cluster, proved: Proved) -> Option<u64> {
 
 async fn reject(cluster: &Cluster, proved: Proved) {
     let value = json!({"pairing": proved.pairing.to_string()});
-    let (at, reject) = (cluster.any_member(), fleet::reject(proved.pairing));
+    let (at, reject) = (cluster.any_member(), commands::reject(proved.pairing));
     cluster
         .send(
             at,
@@ -190,7 +190,7 @@ async fn reject(cluster: &Cluster, proved: Proved) {
 
 /// Approves a pairing with a certificate signed by `by`, and sometimes retries. Returns `by` if this approval won.
 async fn approve(cluster: &Cluster, proved: Proved, by: u64) -> Option<u64> {
-    let approve = fleet::approve(proved.pairing, proved.device, by);
+    let approve = commands::approve(proved.pairing, proved.device, by);
     let value = json!({"pairing": proved.pairing.to_string()});
     let (at, deed) = (cluster.any_member(), Deed::Plain("approve"));
     let asked = ("approve", value.clone());

@@ -62,7 +62,7 @@ pub(crate) fn check(cluster: &Cluster, times: &Times, rows: &[Row]) -> Vec<Strin
         let name = check.name.as_str();
         (exact || !BY_CLOCKS.contains(&name)) && !WITHOUT_MATTER.contains(&name)
     });
-    // Count the checks that reached a result. A check that is unknown in every seed does not pass; see `many`.
+    // Count the checks that reached a result. A check that is unknown in every seed does not pass; see `seeds`.
     for check in &checks {
         if !matches!(check.outcome, Outcome::Unknown { .. }) {
             cluster.world.reach(&check.name);

@@ -11,22 +11,21 @@ mod bus;
 mod case;
 mod chance;
 mod change;
+mod check_names;
 mod clients;
 mod cluster;
+mod commands;
 mod disk;
 mod enrol;
 mod faults;
-mod fleet;
 mod fork;
-mod held;
 mod history;
 mod judge;
+mod lease;
 mod ledger;
 mod line;
 mod load;
-mod many;
 mod memory;
-mod named;
 mod nemesis;
 mod oracle;
 mod papers;
@@ -35,13 +34,14 @@ mod provider;
 mod raft;
 mod reach;
 mod readers;
+mod recorder;
 mod revocation;
 mod run;
 mod runs;
 mod schedules;
+mod seeds;
 mod setup;
 mod shrink;
-mod tape;
 mod tasks;
 mod watchers;
 mod workers;
@@ -61,7 +61,7 @@ use breaks::Break;
 use case::Case;
 use faults::Kind;
 use load::Workload;
-use many::Many;
+use seeds::Many;
 use setup::Setup;
 use world::World;
 
@@ -237,7 +237,7 @@ fn simulate(case: &Case, trace: bool) -> String {
         Some(first) => format!(
             "FAIL {first} ({} problems) checks={} {facts}",
             problems.len(),
-            named::checks(&problems)
+            check_names::checks(&problems)
         ),
     }
 }

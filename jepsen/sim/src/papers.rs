@@ -1,7 +1,7 @@
 //! The simulated cluster's real keys and certificates: the root CA, the KEK, and each replica's intermediate CA.
 //!
 //! They are the same in every seed and survive replica crashes. Device and operator certificates are placeholders (see
-//! `fleet`), because only TLS would parse them, and TLS is not simulated.
+//! `commands`), because only TLS would parse them, and TLS is not simulated.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

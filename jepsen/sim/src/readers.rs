@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::chance;
 use crate::cluster::{Cluster, Phase};
-use crate::tape::{self, place, told};
+use crate::recorder::{self, place, told};
 
 /// Maximum rows per response.
 const PAGE: usize = 40;
@@ -97,7 +97,7 @@ fn page(view: &dyn Read, after: Option<Cursor>) -> Value {
     match journal::rows_after(view, from, PAGE) {
         Rows::Gap { first } => json!({"after": after, "gap": place(first)}),
         Rows::Rows(rows) => {
-            let told: Vec<Value> = rows.iter().map(tape::row).collect();
+            let told: Vec<Value> = rows.iter().map(recorder::row).collect();
             json!({"after": after, "rows": told, "end": rows.len() < PAGE})
         }
     }

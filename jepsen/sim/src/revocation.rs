@@ -26,8 +26,8 @@ use serde_json::{Value, json};
 use crate::agents;
 use crate::chance;
 use crate::cluster::{Cluster, Phase};
+use crate::commands;
 use crate::enrol::noted;
-use crate::fleet;
 use crate::history::Deed;
 use crate::line::Line;
 
@@ -196,10 +196,10 @@ fn judge(cluster: &Cluster, at: u64, device: Id, invoked: u64, found: Probe) {
 
 /// Registers a device, usually attaches it and gives it a job, and revokes it while it keeps sending requests.
 pub(crate) async fn use_and_revoke(cluster: &Cluster, device: Id, by: u64) {
-    let actor = fleet::node(device, by);
-    let peer = fleet::node_peer(&cluster.papers, device, by);
+    let actor = commands::node(device, by);
+    let peer = commands::node_peer(&cluster.papers, device, by);
     cluster.probed.show(device, peer.clone());
-    let write = |value| fleet::write(actor.clone(), device, value);
+    let write = |value| commands::write(actor.clone(), device, value);
     let deed = || Deed::ByDevice { device };
     let registered = noted(cluster, cluster.any_member(), write(1), deed()).await;
     if registered.outcome.index().is_none() {
@@ -208,9 +208,9 @@ pub(crate) async fn use_and_revoke(cluster: &Cluster, device: Id, by: u64) {
     let mut line = None;
     if chance::percent(60) {
         line = Line::open(cluster, cluster.any_member(), peer, device, &[]).await;
-        let dispatch = fleet::fresh();
-        let submit = fleet::submit(dispatch, device, fleet::ONCE, 10, 5_000);
-        agents::submit(cluster, submit, dispatch, device, fleet::ONCE).await;
+        let dispatch = commands::fresh();
+        let submit = commands::submit(dispatch, device, commands::ONCE, 10, 5_000);
+        agents::submit(cluster, submit, dispatch, device, commands::ONCE).await;
     }
     let talk = async {
         for value in 2..5 {
@@ -251,7 +251,7 @@ fn answer(value: Value) -> Told {
 /// the revocation is enforced everywhere, or `None` if the outcome is unknown.
 async fn revoke_anyhow(cluster: &Cluster, device: Id) -> Option<bool> {
     if chance::percent(40) {
-        let revoke = fleet::revoke(device);
+        let revoke = commands::revoke(device);
         let revoked = noted(cluster, cluster.any_member(), revoke, Deed::Revoke { device }).await;
         if let Some(Ok(Reply::Revoked(reply))) = &revoked.reply
             && reply.cancelled > 0
@@ -265,7 +265,7 @@ async fn revoke_anyhow(cluster: &Cluster, device: Id) -> Option<bool> {
             .close(device, binds, "the answer to its revocation bound all");
         return Some(false);
     }
-    let operator = fleet::operator_peer(&cluster.papers);
+    let operator = commands::operator_peer(&cluster.papers);
     let wait = chance::between(1, 8_000);
     let at = cluster.any_member();
     let asked = cluster.call(at, move |control| async move {
@@ -321,7 +321,7 @@ async fn is_closed(cluster: &Cluster, device: Id, mut line: Line) {
 
 /// Checks that every replica serves nodes again at the end.
 pub(crate) async fn opens(cluster: &Rc<Cluster>, device: Id) {
-    let peer = fleet::node_peer(&cluster.papers, device, 0);
+    let peer = commands::node_peer(&cluster.papers, device, 0);
     let end = platform::now() + OPEN_WITHIN;
     for id in cluster.members() {
         loop {

@@ -19,8 +19,8 @@ use crate::agents;
 use crate::change;
 use crate::clients;
 use crate::cluster::{Cluster, Phase};
+use crate::commands;
 use crate::enrol;
-use crate::fleet;
 use crate::history;
 use crate::judge::{self, Times};
 use crate::ledger;
@@ -76,7 +76,7 @@ struct Devices {
 
 /// Bootstraps the cluster, then pairs and registers its devices.
 async fn birth(cluster: &Rc<Cluster>) -> Devices {
-    let fresh = |count: usize| (0..count).map(|_| fleet::fresh()).collect::<Vec<Id>>();
+    let fresh = |count: usize| (0..count).map(|_| commands::fresh()).collect::<Vec<Id>>();
     let devices = Devices {
         registers: fresh(REGISTERS),
         nodes: fresh(cluster.load.nodes),
@@ -100,7 +100,7 @@ async fn birth(cluster: &Rc<Cluster>) -> Devices {
         .map(|(id, key)| (*id, Some(Fingerprint::from_bytes(key.spki_sha256()))));
     // `insist` records a rejection as a problem, which ends the run.
     let pair = async |(device, key)| {
-        for envelope in fleet::pair(device, key) {
+        for envelope in commands::pair(device, key) {
             let _ = cluster.insist(envelope).await;
         }
     };
@@ -108,11 +108,11 @@ async fn birth(cluster: &Rc<Cluster>) -> Devices {
     let workers = devices.workers.iter().map(|(id, _)| id);
     let register = async |node: &Id| {
         let _ = cluster
-            .insist(fleet::write(fleet::node(*node, 0), *node, 1))
+            .insist(commands::write(commands::node(*node, 0), *node, 1))
             .await;
     };
     join_all(devices.nodes.iter().chain(workers).map(register)).await;
-    let _ = cluster.insist(fleet::policy()).await;
+    let _ = cluster.insist(commands::policy()).await;
     devices
 }
 

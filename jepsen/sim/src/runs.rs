@@ -15,10 +15,10 @@ use serde_json::json;
 
 use crate::chance;
 use crate::cluster::{Cluster, Phase};
+use crate::commands;
 use crate::enrol::noted;
-use crate::fleet;
 use crate::history::Deed;
-use crate::tape::kind;
+use crate::recorder::kind;
 
 /// Starts and sometimes cancels runs until the faults end.
 pub(crate) async fn operator(cluster: Rc<Cluster>) {
@@ -37,8 +37,8 @@ pub(crate) async fn operator(cluster: Rc<Cluster>) {
 
 /// Requests a grant for a new run and decides its approval. Returns the run's id unless that fails.
 async fn granted(cluster: &Cluster) -> Option<Id> {
-    let (run, approval) = (fleet::fresh(), fleet::fresh());
-    let create = fleet::grant(run, approval);
+    let (run, approval) = (commands::fresh(), commands::fresh());
+    let create = commands::grant(run, approval);
     let created = noted(cluster, cluster.any_member(), create, Deed::Plain("grant")).await;
     let Some(Ok(Reply::GrantCreated(created))) = created.reply else {
         return None;
@@ -46,7 +46,7 @@ async fn granted(cluster: &Cluster) -> Option<Id> {
     if created.state() == GrantState::Pending {
         // Race two decisions; only one may take effect.
         let decide = async |allow| {
-            let decide = fleet::decide(approval, allow);
+            let decide = commands::decide(approval, allow);
             noted(cluster, cluster.any_member(), decide, Deed::Plain("decide")).await
         };
         let allow = chance::percent(90);
@@ -62,7 +62,7 @@ async fn granted(cluster: &Cluster) -> Option<Id> {
 async fn start(cluster: &Cluster, run: Id) {
     let again = chance::percent(60);
     let (ttl_ms, timeout_ms) = (chance::between(1_000, 3_000), chance::between(3_000, 9_000));
-    let envelope = fleet::start(run, again, ttl_ms, timeout_ms);
+    let envelope = commands::start(run, again, ttl_ms, timeout_ms);
     let at = cluster.any_member();
     let effect = if again { "idempotent" } else { "once" };
     let value = json!({"run": run.to_string(), "effect": effect, "max_attempts": if again { 3 } else { 1 }});
@@ -73,7 +73,7 @@ async fn start(cluster: &Cluster, run: Id) {
 
 async fn cancel(cluster: &Cluster, run: Id) {
     let at = cluster.any_member();
-    let envelope = fleet::cancel_run(run);
+    let envelope = commands::cancel_run(run);
     let value = json!({"run": run.to_string()});
     let call = cluster.invoke("cancel-run", value, Some(at), Some(envelope.request_id));
     // The history does not record whether the run was still cancellable.

@@ -19,7 +19,7 @@ use tokio::task::spawn_local;
 use crate::cluster::Cluster;
 use crate::faults::Kind;
 use crate::world::EPOCH_MS;
-use crate::{chance, fleet, history, nemesis, oracle, run};
+use crate::{chance, commands, history, nemesis, oracle, run};
 
 const SCHEDULES: u64 = 1_000;
 const LEADER_CHANGES: u64 = 50;
@@ -79,12 +79,12 @@ async fn sleep(ms: u64) {
 /// Runs the workload and its checks on a bootstrapped cluster.
 pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
     for id in cluster.members() {
-        let _ = cluster.insist(fleet::announce_level(id)).await;
+        let _ = cluster.insist(commands::announce_level(id)).await;
     }
     let raise = palyra_state::cluster::RaiseFeatureLevel {
         level: limits::FEATURE_LEVEL,
     };
-    let _ = cluster.insist(fleet::envelope(Actor::System, raise)).await;
+    let _ = cluster.insist(commands::envelope(Actor::System, raise)).await;
     let clock = Rc::new(Clock::default());
     spawn_local(clock.clone().observe(cluster.clone()));
     let all = (0..SCHEDULES).map(|number| create(cluster, number, node, clock.read(cluster)));
@@ -122,7 +122,7 @@ async fn create(cluster: &Cluster, number: u64, device_id: Id, wall_ms: u64) -> 
     let first = (wall_ms / every + 1) * every;
     let job = dispatch::Submit {
         device_id,
-        capability: fleet::ONCE.to_owned(),
+        capability: commands::ONCE.to_owned(),
         timeout_ms: chance::between(1_000, 25_000),
         ..Default::default()
     };
@@ -141,7 +141,9 @@ async fn create(cluster: &Cluster, number: u64, device_id: Id, wall_ms: u64) -> 
         next_at: first,
         ..Set::default()
     };
-    let _ = cluster.insist(fleet::envelope(fleet::operator(), set)).await;
+    let _ = cluster
+        .insist(commands::envelope(commands::operator(), set))
+        .await;
     (
         name,
         Account {
@@ -243,7 +245,7 @@ async fn repeat_firing(cluster: &Cluster, accounts: &BTreeMap<String, Account>) 
         name: it.name,
         revision: it.revision,
         settled_at: it.settled_at - every,
-        slot: it.settled_at,
+        occurrence: it.settled_at,
         next_at: it.next_at,
         ..Firing::default()
     };
@@ -252,7 +254,7 @@ async fn repeat_firing(cluster: &Cluster, accounts: &BTreeMap<String, Account>) 
         firings: vec![firing],
     };
     if cluster
-        .propose(at, fleet::envelope(Actor::System, fire))
+        .propose(at, commands::envelope(Actor::System, fire))
         .await
         .is_ok()
     {

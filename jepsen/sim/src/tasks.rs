@@ -20,7 +20,7 @@ use tokio::task::spawn_local;
 
 use crate::cluster::{Cluster, Phase};
 use crate::world::EPOCH_MS;
-use crate::{agents, chance, fleet, history, nemesis, oracle, provider, run};
+use crate::{agents, chance, commands, history, nemesis, oracle, provider, run};
 
 pub(crate) const CHECKS: [&str; 5] = [
     "task.whole-answer",
@@ -88,12 +88,12 @@ pub(crate) async fn live(cluster: &Rc<Cluster>, node: Id) {
 
 async fn configure(cluster: &Cluster, limit: u64) {
     for id in cluster.members() {
-        let _ = cluster.insist(fleet::announce_level(id)).await;
+        let _ = cluster.insist(commands::announce_level(id)).await;
     }
     let raise = palyra_state::cluster::RaiseFeatureLevel {
         level: limits::FEATURE_LEVEL,
     };
-    let _ = cluster.insist(fleet::envelope(Actor::System, raise)).await;
+    let _ = cluster.insist(commands::envelope(Actor::System, raise)).await;
     let provider = Provider {
         name: NAME.to_owned(),
         url: "http://127.0.0.1:1".to_owned(),
@@ -108,7 +108,7 @@ async fn configure(cluster: &Cluster, limit: u64) {
         ..Provider::default()
     };
     let _ = cluster
-        .insist(fleet::envelope(fleet::operator(), SetProvider { provider }))
+        .insist(commands::envelope(commands::operator(), SetProvider { provider }))
         .await;
     let budget = Budget {
         name: NAME.to_owned(),
@@ -117,19 +117,23 @@ async fn configure(cluster: &Cluster, limit: u64) {
         ..Budget::default()
     };
     let set = SetBudget { budget, reset: false };
-    let _ = cluster.insist(fleet::envelope(fleet::operator(), set)).await;
+    let _ = cluster
+        .insist(commands::envelope(commands::operator(), set))
+        .await;
     // The run begins at the turn of a month. An empty call opens the new window, so a slow clock cannot count in the
     // previous one.
-    let call_id = fleet::fresh();
+    let call_id = commands::fresh();
     let reserve = Reserve {
         call_id,
         model: NAME.to_owned(),
         wall_ms: EPOCH_MS,
         ..Reserve::default()
     };
-    let _ = cluster.insist(fleet::envelope(fleet::operator(), reserve)).await;
     let _ = cluster
-        .insist(fleet::envelope(
+        .insist(commands::envelope(commands::operator(), reserve))
+        .await;
+    let _ = cluster
+        .insist(commands::envelope(
             Actor::System,
             Settle {
                 call_id,
@@ -142,7 +146,7 @@ async fn configure(cluster: &Cluster, limit: u64) {
 async fn start_tasks(cluster: Rc<Cluster>, device_id: Id) {
     let job = dispatch::Submit {
         device_id,
-        capability: fleet::ONCE.to_owned(),
+        capability: commands::ONCE.to_owned(),
         timeout_ms: 3_000,
         ..Default::default()
     };
@@ -154,7 +158,7 @@ async fn start_tasks(cluster: Rc<Cluster>, device_id: Id) {
     while cluster.phase.get() == Phase::Faults {
         let at = cluster.any_member();
         let start = Start {
-            task_id: fleet::fresh(),
+            task_id: commands::fresh(),
             model: NAME.to_owned(),
             spec: Spec {
                 tools: vec![tool.clone()],
@@ -166,7 +170,9 @@ async fn start_tasks(cluster: Rc<Cluster>, device_id: Id) {
             driver: at,
             ..Start::default()
         };
-        cluster.ask(at, fleet::envelope(fleet::operator(), start)).await;
+        cluster
+            .ask(at, commands::envelope(commands::operator(), start))
+            .await;
         platform::sleep(Duration::from_millis(chance::between(200, 1_500))).await;
     }
 }

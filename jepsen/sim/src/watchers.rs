@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 use crate::breaks::Break;
 use crate::chance;
 use crate::cluster::{Cluster, Phase};
-use crate::fleet;
-use crate::tape::{place, told};
+use crate::commands;
+use crate::recorder::{place, told};
 use crate::world::Life;
 
 /// How long a watcher waits for a row before it considers moving to another replica.
@@ -212,7 +212,7 @@ impl Watcher {
             return Some((life, Source::Inside(Box::new(feed))));
         }
         let (life, control) = self.cluster.control(self.at)?;
-        let peer = fleet::operator_peer(&self.cluster.papers);
+        let peer = commands::operator_peer(&self.cluster.papers);
         let request = EventsRequest {
             after,
             from_first: self.after == After::First,

@@ -25,8 +25,8 @@ use serde_json::{Value, json};
 use crate::breaks::Break;
 use crate::chance;
 use crate::cluster::{Cluster, Phase};
-use crate::fleet;
-use crate::held::{Lease, Stage, answer, clean, refused, succeeded};
+use crate::commands;
+use crate::lease::{Lease, Stage, answer, clean, refused, succeeded};
 use crate::line::{Broken, Line};
 
 /// A worker's maximum clock drift, in parts per million. The worker shortens each lease by twice this.
@@ -116,7 +116,7 @@ impl Worker {
 
     async fn attach(&mut self) {
         let at = self.cluster.any_member();
-        let peer = fleet::node_peer(&self.cluster.papers, self.device, 0);
+        let peer = commands::node_peer(&self.cluster.papers, self.device, 0);
         let Some(line) = Line::open(&self.cluster, at, peer, self.device, &[]).await else {
             return;
         };
@@ -128,7 +128,7 @@ impl Worker {
             .collect();
         let value = json!({"device": self.device.to_string(), "held": told});
         self.report = Some(self.cluster.invoke("report", value, Some(at), None));
-        self.says(fleet::fresh(), Statement::Report { held });
+        self.says(commands::fresh(), Statement::Report { held });
     }
 
     /// Handles a lost connection: unanswered messages get unknown outcomes and are resent in the next session.
@@ -228,7 +228,7 @@ impl Worker {
     fn hear(&mut self, message: ToWorker) {
         match message {
             ToWorker::Challenge(challenge) => {
-                let statement = fleet::statement(self.device, &challenge, SLOTS).encode_to_vec();
+                let statement = commands::statement(self.device, &challenge, SLOTS).encode_to_vec();
                 let Ok(signature) = sign_statement(&self.key, &statement) else {
                     return self.cluster.problem("a worker cannot sign".into());
                 };
@@ -237,7 +237,7 @@ impl Worker {
                     public_key: public_key(&self.key).into(),
                     statement: statement.into(),
                 };
-                self.says(fleet::fresh(), attest);
+                self.says(commands::fresh(), attest);
             }
             ToWorker::Attested(answer) => {
                 self.admitted |= answer.admitted;
@@ -285,7 +285,7 @@ impl Worker {
             slot: format!("{}/{}", self.device, offer.slot),
             fence: offer.fence,
             stage: Stage::Offered,
-            request: fleet::fresh(),
+            request: commands::fresh(),
             said_at: None,
             until: 0,
             stopped: false,
@@ -521,7 +521,7 @@ impl Worker {
             id: id.to_string(),
             fence,
         };
-        self.says(fleet::fresh(), Statement::Cleaned(named, clean()));
+        self.says(commands::fresh(), Statement::Cleaned(named, clean()));
     }
 
     /// Crashes the worker: its runs stop, and it restarts without its leases.

@@ -10,7 +10,7 @@ use palyra_jepsen_check::history::Answer;
 use palyra_state::Id;
 use serde_json::Value;
 
-use crate::fleet;
+use crate::commands;
 
 /// A fenced resource. It rejects a write whose fencing token is below the highest seen for that run or slot.
 #[derive(Default)]
@@ -70,7 +70,7 @@ impl Lease {
     /// Moves to `stage`, with a fresh request id.
     pub(crate) fn next(&mut self, stage: Stage) {
         self.stage = stage;
-        self.request = fleet::fresh();
+        self.request = commands::fresh();
         self.said_at = None;
     }
 

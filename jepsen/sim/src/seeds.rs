@@ -10,9 +10,9 @@ use palyra_jepsen_check::{Check, Outcome, Verdict, Violation};
 use serde_json::json;
 
 use crate::case::Case;
+use crate::check_names;
 use crate::fork::{self, Ended};
 use crate::judge;
-use crate::named;
 use crate::reach::{MANY_SEEDS, Reached};
 use crate::{Args, HARNESS, Output, simulate};
 
@@ -221,7 +221,7 @@ impl<'a> Many<'a> {
                 events: Vec::new(),
             };
             by_name
-                .entry(named::check_of(&failure.what).to_owned())
+                .entry(check_names::check_of(&failure.what).to_owned())
                 .or_default()
                 .push(violation);
         }
