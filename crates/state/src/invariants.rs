@@ -6,29 +6,27 @@
 mod approvals;
 mod authorities;
 mod dispatches;
-mod models;
+mod members;
 mod nodes;
-mod people;
 mod rights;
 mod runs;
-mod schedules;
 mod shares;
 mod steps;
-mod tasks;
 mod trust;
 mod vault;
 mod workers;
 
 pub use steps::check_step;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use prost::Message;
 
+use crate::extras::EXTRAS;
 use crate::ids::Id;
 use crate::read::Read;
-use crate::tables::{self, Table};
+use crate::tables::{self, Present, Table};
 use crate::{dedup, journal, limits, meta};
 
 /// A rule that a state breaks.
@@ -42,13 +40,13 @@ pub struct Violation {
 
 /// Collects violations.
 #[derive(Default)]
-struct Findings {
+pub(crate) struct Findings {
     found: Vec<Violation>,
 }
 
 impl Findings {
     /// Notes a violation unless `holds`.
-    fn expect(&mut self, rule: &'static str, holds: bool, detail: impl FnOnce() -> String) {
+    pub(crate) fn expect(&mut self, rule: &'static str, holds: bool, detail: impl FnOnce() -> String) {
         if !holds {
             self.found.push(Violation {
                 rule,
@@ -58,7 +56,13 @@ impl Findings {
     }
 
     /// Notes a violation unless both are equal.
-    fn equal<T: PartialEq + std::fmt::Debug>(&mut self, rule: &'static str, what: &str, is: T, should: T) {
+    pub(crate) fn equal<T: PartialEq + std::fmt::Debug>(
+        &mut self,
+        rule: &'static str,
+        what: &str,
+        is: T,
+        should: T,
+    ) {
         self.expect(rule, is == should, || {
             format!("{what}: is {is:?}, should be {should:?}")
         });
@@ -80,7 +84,7 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     let mut findings = Findings::default();
     tables_are_known(r, &mut findings);
     requests_are_counted(r, &mut findings);
-    people::check(r, &mut findings);
+    members::check(r, &mut findings);
     rights::check(r, &mut findings);
     trust::check(r, &mut findings);
     nodes::check(r, &mut findings);
@@ -89,22 +93,38 @@ pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     approvals::check(r, &mut findings);
     workers::check(r, &mut findings);
     runs::check(r, &mut findings);
-    schedules::check(r, &mut findings);
     shares::check(r, &mut findings);
-    models::check(r, &mut findings);
-    tasks::check(r, &mut findings);
     vault::check(r, &mut findings);
+    for extra in EXTRAS {
+        (extra.invariants)(r, &mut findings);
+    }
     findings.found
 }
 
 /// All rows of a table.
-fn all<V: Message + Default>(r: &dyn Read, table: &Table<V>) -> Vec<V> {
+pub(crate) fn all<V: Message + Default>(r: &dyn Read, table: &Table<V>) -> Vec<V> {
     table.list(r, (), usize::MAX)
 }
 
 /// The bytes behind a table's tag, of every key.
-fn keys<V: Message + Default>(r: &dyn Read, table: &Table<V>) -> Vec<Vec<u8>> {
+pub(crate) fn keys<V: Message + Default>(r: &dyn Read, table: &Table<V>) -> Vec<Vec<u8>> {
     table.suffixes(r, (), usize::MAX)
+}
+
+/// The keys of an index, without its tag.
+type Keys = BTreeSet<Vec<u8>>;
+
+/// Checks that an index holds exactly the expected keys.
+fn indexed(r: &dyn Read, table: &Table<Present>, expected: &Keys, findings: &mut Findings) {
+    let is: Keys = keys(r, table).into_iter().collect();
+    findings.expect("indexes follow their records", is == *expected, || {
+        format!(
+            "{}: {} rows instead of {}",
+            table.name(),
+            is.len(),
+            expected.len()
+        )
+    });
 }
 
 fn tables_are_known(r: &dyn Read, findings: &mut Findings) {

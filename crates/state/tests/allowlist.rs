@@ -1,4 +1,4 @@
-//! The egress verdict: a table of cases by kind, and properties of the parser and the verdict. URLs are text only.
+//! The egress decision: a table of cases by kind, and properties of the parser and the decision. URLs are text only.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -30,11 +30,11 @@ fn judge(list: &Allowlist, url: &str, answers: &str) -> Result<Target, Denial> {
     Ok(target)
 }
 
-fn code(verdict: Result<Target, Denial>) -> &'static str {
-    verdict.map_or_else(|denial| denial.code, |_| "yes")
+fn code(decision: Result<Target, Denial>) -> &'static str {
+    decision.map_or_else(|denial| denial.code, |_| "yes")
 }
 
-/// Each line is a kind, a verdict, and the texts behind `https://` that get it.
+/// Each line is a kind, a decision, and the texts behind `https://` that get it.
 const URLS: &str = r"
 exact     yes    api.test API.Test. api.test?q api.test#@x.test api.test/@x.test
 exact     E1302  test www.api.test api.tes api.test.x.test x.test/api.test x.test#.org.test
@@ -56,7 +56,7 @@ private   E1304  10.0.0.1 [fd00::1]
 loopback  E1305  127.0.0.1 [::1] [::ffff:7f00:1] localhost a.LOCALHOST.
 ";
 
-/// Each line is the verdict without and with `allow_private = true`, and answers that get it.
+/// Each line is the decision without and with `allow_private = true`, and answers that get it.
 const ANSWERS: &str = "
 yes   yes    1.0.0.0 9.255.255.255 11.0.0.0 100.63.255.255 100.128.0.0 126.255.255.255 128.0.0.0 169.253.255.255
 yes   yes    169.255.0.0 172.15.255.255 172.32.0.0 192.0.1.0 192.0.3.0 192.169.0.0 198.17.255.255 198.20.0.0
@@ -83,14 +83,14 @@ fn cases(table: &str) -> Vec<(&str, &str, &str)> {
 #[test]
 fn cases_by_kind() {
     let (closed, open) = (list(&[]), list(&PRIVATE_RANGES));
-    for (kind, verdict, rest) in cases(URLS) {
+    for (kind, decision, rest) in cases(URLS) {
         let url = format!("https://{rest}");
-        assert_eq!(code(judge(&closed, &url, "9.9.9.9")), verdict, "{kind}: {url}");
+        assert_eq!(code(judge(&closed, &url, "9.9.9.9")), decision, "{kind}: {url}");
         assert!(judge(&Allowlist::default(), &url, "9.9.9.9").is_err());
     }
     for (without, with, answers) in cases(ANSWERS) {
-        let verdicts = [&closed, &open].map(|list| code(judge(list, "https://api.test", answers)));
-        assert_eq!(verdicts, [without, with], "{answers}");
+        let decisions = [&closed, &open].map(|list| code(judge(list, "https://api.test", answers)));
+        assert_eq!(decisions, [without, with], "{answers}");
     }
     for (label, more, legal) in [(63, 0, true), (64, 0, false), (1, 126, true), (2, 126, false)] {
         assert_eq!(
@@ -101,7 +101,7 @@ fn cases_by_kind() {
 }
 
 #[test]
-fn only_an_untolerated_verdict_on_the_destination_counts() {
+fn only_an_untolerated_decision_on_the_destination_counts() {
     let list = list(&["100.64.0.0/24"]);
     assert!(judge(&list, "HTTPS://api.test", "100.64.0.255").is_ok());
     for (url, answers, rule, counts) in [
@@ -189,7 +189,7 @@ fn the_canonical_form_is_a_fixed_point() {
 }
 
 #[test]
-fn an_address_has_one_verdict_in_any_form_and_company() {
+fn an_address_has_one_decision_in_any_form_and_company() {
     let (list, host) = (list(&[]), Host::parse("api.test").unwrap());
     let allows = |answers: &[IpAddr]| list.judge_answers(&host, answers).is_ok();
     for_all(|rng| {

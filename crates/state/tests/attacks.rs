@@ -1,7 +1,6 @@
 //! The attack table against apply: what each attack is refused with, and that none leaves a worker admitted.
 //!
 //! `cargo test --workspace --test state attacks -- --nocapture` prints the table as it came out.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use crate::kit;
 use std::collections::BTreeSet;
@@ -238,8 +237,8 @@ fn names_are_unique_and_every_code_of_a_statement_is_hit() {
     let names: BTreeSet<&str> = table.iter().map(|attack| attack.name).collect();
     assert_eq!(names.len(), table.len());
     let hit: BTreeSet<&str> = table.iter().map(|attack| attack.code).collect();
-    let judging = (Code::NoPolicy as i32..=Code::EvidenceTooLow as i32)
-        .chain([Code::TooManyWorkers as i32])
+    let judging = (Code::NoPolicy.number()..=Code::EvidenceTooLow.number())
+        .chain([Code::TooManyWorkers.number()])
         .map(|number| format!("E{number:04}"));
     let missing: Vec<String> = judging.filter(|code| !hit.contains(code.as_str())).collect();
     assert!(missing.is_empty(), "no attack meets {missing:?}");

@@ -5,7 +5,7 @@ use palyra_state::identity::{self, CertificateKind, NewCertificate};
 use palyra_state::{Actor, approvals, ca, dispatch, limits, nodes, runs, tables, vault};
 
 use crate::kit::backup::{readmit, restore, schedule, stored};
-use crate::kit::{World, certificate, commands, fingerprint, fleet, operator, replica};
+use crate::kit::{World, certificate, commands, fingerprint, leasing, operator, replica};
 use crate::script;
 
 const UNKNOWN: &str = "E0303";
@@ -288,12 +288,12 @@ fn what_the_lost_cluster_may_have_used_is_not_used_again() {
     );
     world.accept(root.clone(), code);
     world.accept(root.clone(), token);
-    fleet::policy(&mut world, 1);
-    fleet::lax(&mut world);
-    fleet::ready(&mut world, "w", &[]);
-    fleet::grant(&mut world, "unstarted", "lint");
+    leasing::policy(&mut world, 1);
+    leasing::lax(&mut world);
+    leasing::ready(&mut world, "w", &[]);
+    leasing::grant(&mut world, "unstarted", "lint");
     for name in ["leased", "queued"] {
-        fleet::grant(&mut world, name, "lint");
+        leasing::grant(&mut world, name, "lint");
         let start = runs::StartRun {
             run_id: world.id(name),
             tool: "lint".to_owned(),
@@ -448,7 +448,7 @@ fn a_rekey_reseals_the_session_token() {
     };
     let mut world = with_schedule(5, temporary);
     rekey(&mut world, "k1", "k2");
-    let reseal = |(place, blob): (vault::Place, bytes::Bytes)| vault::Resealed {
+    let reseal = |(place, blob): (vault::SealedRecord, bytes::Bytes)| vault::Resealed {
         before: palyra_state::Digest::of(&blob),
         after: [b"new ", &blob[..]].concat().into(),
         place: Some(place),

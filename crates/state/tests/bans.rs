@@ -1,6 +1,5 @@
 //! What is left of removed devices is bounded, is never pushed out, and goes when it is of no use any more. And what is
 //! left of certificates that nobody fetched.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,5 @@
 //! The cases whose instructions are counted (`benches/commands.rs`): there is one for each command, it is run, and its
 //! entry is accepted.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 #[path = "kit/cases.rs"]
 mod cases;
@@ -11,22 +10,30 @@ use palyra_state::Command;
 
 use crate::kit::large;
 
+/// `UPDATE_EXPECT=1` rewrites the list of cases in `benches/commands.rs`.
 #[test]
 fn every_command_has_a_case_that_is_run() {
     let cases = cases::names();
-    let (found, runs) = (
-        cases.iter().copied().collect(),
-        include_str!("../benches/commands.rs"),
-    );
+    let found: BTreeSet<&str> = cases.iter().copied().collect();
     assert_eq!(BTreeSet::from_iter(Command::ALL.iter().copied()), found);
-    assert_eq!(cases.len(), found.len(), "a case is told twice");
-    for name in cases {
-        let id = name.replace('.', "_");
-        assert!(
-            runs.contains(&format!("#[bench::{id}(\"{name}\")]")),
-            "{name} is not run by benches/commands.rs"
-        );
-    }
+    assert_eq!(cases.len(), found.len(), "a case is listed twice");
+    let source = std::fs::read_to_string("benches/commands.rs").unwrap();
+    let (from, to) = (
+        source.find("#[bench::").unwrap(),
+        source.find("fn apply(").unwrap(),
+    );
+    let attribute = |name: &&str| {
+        format!(
+            "#[bench::{}({name:?})]
+",
+            name.replace('.', "_")
+        )
+    };
+    let list: String = Command::ALL.iter().map(attribute).collect();
+    crate::expect_file(
+        "benches/commands.rs",
+        &[&source[..from], &list, &source[to..]].concat(),
+    );
 }
 
 #[test]

@@ -1,5 +1,4 @@
 //! Every code has its page in `docs/errors`, and every page its code.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,13 +6,67 @@ use std::path::{Path, PathBuf};
 use palyra_state::{Class, Code, Reject};
 use prost::Message as _;
 
+use crate::kit::EXTRAS;
+
 fn pages() -> PathBuf {
     Path::new(".").join("../../docs/errors")
 }
 
+/// The headings of the index, by the prefix of their codes. Each extra domain names its own in `kit/extras`.
+const SECTIONS: &[(&str, &str)] = &[
+    ("E01", "Cluster and replicas"),
+    ("E02", "Operators and access policy"),
+    ("E03", "Devices and their certificates"),
+    ("E04", "Pairing"),
+    ("E05", "Nodes"),
+    ("E06", "Jobs"),
+    ("E07", "Root CAs, intermediate CAs and revocation lists"),
+    ("E08", "Workers, runs and leases"),
+    ("E09", "Requests, approvals and grants"),
+    (
+        "E10",
+        "Errors from a replica: admission, sessions, QUIC and the feed",
+    ),
+    ("E12", "Secrets and the key encryption key"),
+    ("E13", "Egress proxies and their policy"),
+    ("E14", "Backups"),
+    ("E15", "Replica replacement and health"),
+    ("E90", "`palyra` and other clients"),
+    ("E91", "The `palyrad` process"),
+    ("N", "The agent of a node or worker"),
+];
+
+const INTRODUCTION: &str = "# Error codes
+
+<!-- Generated from the titles of the pages by crates/state/tests/errors.rs. UPDATE_EXPECT=1 rewrites it. -->
+
+Every error has a code, and each code has a page that explains the cause and what to do. Programs can rely on the code
+and on its class; the wording may change. On a page, `…` stands for a name or value in the message.
+";
+
+#[test]
+fn index_lists_every_page() {
+    let files = std::fs::read_dir(pages()).unwrap();
+    let names: BTreeSet<_> = files
+        .map(|file| file.unwrap().file_name().into_string().unwrap())
+        .collect();
+    let (mut index, mut section) = (INTRODUCTION.to_owned(), "");
+    for name in names.iter().filter(|name| *name != "README.md") {
+        let mut sections = SECTIONS.iter().chain(EXTRAS.iter().map(|extra| &extra.errors));
+        let (prefix, heading) = sections.find(|(prefix, _)| name.starts_with(prefix)).expect(name);
+        if std::mem::replace(&mut section, prefix) != *prefix {
+            index += &format!("\n## {prefix:x<5}: {heading}\n");
+        }
+        let page = std::fs::read_to_string(pages().join(name)).unwrap();
+        let (code, title) = page.lines().next().unwrap()[2..].split_once(' ').expect(name);
+        index += &format!("- [{code}]({name}) {title}\n");
+    }
+    crate::expect_file("../../docs/errors/README.md", &index);
+}
+
 #[test]
 fn every_code_has_a_page() {
-    for code in Code::ALL {
+    for code in Code::all() {
         let path = pages().join(format!("{code}.md"));
         let page =
             std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
@@ -32,7 +85,7 @@ fn every_code_has_a_page() {
 
 #[test]
 fn every_page_of_a_refusal_has_a_code() {
-    let codes: BTreeSet<String> = Code::ALL.iter().map(|code| format!("{code}.md")).collect();
+    let codes: BTreeSet<String> = Code::all().map(|code| format!("{code}.md")).collect();
     // Other planes of errors may have pages of other letters or numbers beside these.
     let mine = |name: &str| {
         let domain = name.strip_prefix("E0").and_then(|rest| rest.get(..1));
@@ -65,8 +118,8 @@ fn times_are_dates() {
 
 #[test]
 fn texts_are_complete_sentences_without_an_end() {
-    for code in Code::ALL {
-        let reject = Reject::decode(prost_message(*code as i32).as_slice()).unwrap();
+    for code in Code::all() {
+        let reject = Reject::decode(prost_message(code.number()).as_slice()).unwrap();
         for text in [reject.message(), reject.next()] {
             assert!(!text.is_empty() && !text.ends_with('.'), "{code}: {text}");
         }
@@ -75,8 +128,8 @@ fn texts_are_complete_sentences_without_an_end() {
 
 #[test]
 fn pages_quote_what_is_said() {
-    for code in Code::ALL {
-        let reject = Reject::decode(prost_message(*code as i32).as_slice()).unwrap();
+    for code in Code::all() {
+        let reject = Reject::decode(prost_message(code.number()).as_slice()).unwrap();
         let page = std::fs::read_to_string(pages().join(format!("{code}.md"))).unwrap();
         let quoted: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("> ")).collect();
         let said = [sentence(&reject.message()), sentence(&reject.next())];

@@ -4,10 +4,8 @@
 //! A worker here does what a good one does: it begins when its acceptance was accepted, counts its deadline
 //! from the moment at which it sent what was answered, and kills at it also when it is paused. All that it
 //! sends may arrive late, twice, or never.
-#![allow(clippy::unwrap_used)]
 
-#[path = "exclusion/judges.rs"]
-mod judges;
+mod checks;
 
 use std::collections::BTreeMap;
 
@@ -48,7 +46,7 @@ struct Letter {
 }
 
 /// What the judges know of a lease, from rows and answers alone.
-struct Known {
+struct ObservedLease {
     run_id: Id,
     worker_id: Id,
     slot: String,
@@ -62,7 +60,7 @@ struct Sim {
     names: Vec<String>,
     machines: Vec<Machine>,
     letters: Vec<Letter>,
-    known: BTreeMap<Id, Known>,
+    known: BTreeMap<Id, ObservedLease>,
     /// The highest fence that each run's resource has seen.
     resource: BTreeMap<Id, u64>,
     newest: u64,
@@ -94,11 +92,11 @@ impl Sim {
     fn new(workers: usize, slots: u32, strict: bool) -> Sim {
         let mut world = World::born();
         world.checked = false;
-        kit::fleet::policy(&mut world, slots);
+        kit::leasing::policy(&mut world, slots);
         let names: Vec<String> = (0..workers).map(|number| format!("w{number}")).collect();
         let mut machines = Vec::new();
         for name in &names {
-            kit::fleet::ready(&mut world, name, &[&format!("slots {slots}")]);
+            kit::leasing::ready(&mut world, name, &[&format!("slots {slots}")]);
             machines.push(Machine {
                 epoch: kit::workers::epoch(&mut world, name),
                 ..Machine::default()
@@ -170,7 +168,7 @@ impl Sim {
         }
         self.started += 1;
         let name = format!("run-{}", self.started);
-        kit::fleet::grant(&mut self.world, &name, "lint");
+        kit::leasing::grant(&mut self.world, &name, "lint");
         let effect = if step.two.is_multiple_of(3) {
             Effect::Once
         } else {
@@ -353,7 +351,7 @@ impl Sim {
         let epoch = self.world.index;
         let mine = &mut self.machines[machine];
         mine.epoch = epoch;
-        let held = mine.traces.iter().map(|(id, fence)| runs::Held {
+        let held = mine.traces.iter().map(|(id, fence)| runs::HeldLease {
             lease_id: *id,
             fence: *fence,
             state: if mine.programs.contains_key(id) {
@@ -363,7 +361,7 @@ impl Sim {
             } as i32,
             message: String::new(),
         });
-        let held: Vec<runs::Held> = held.take(palyra_state::limits::LEASES_HELD).collect();
+        let held: Vec<runs::HeldLease> = held.take(palyra_state::limits::LEASES_HELD).collect();
         let report = runs::Reconcile {
             worker_id,
             epoch,

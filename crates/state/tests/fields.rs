@@ -1,14 +1,9 @@
 //! Every field of every command has a bound: one step below it is accepted, one above is refused, with nothing
 //! changed.
-#![allow(clippy::unwrap_used)]
 
-#[path = "fields/cluster.rs"]
 mod about_cluster;
-#[path = "fields/authorities.rs"]
 mod authorities;
-#[path = "fields/dispatch.rs"]
 mod dispatches;
-#[path = "fields/fleet.rs"]
 mod workers;
 
 use std::collections::BTreeMap;

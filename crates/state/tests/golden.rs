@@ -3,44 +3,22 @@
 //!
 //! `UPDATE_EXPECT=1` adds lines for new names. It does not rewrite a line: that takes a hand, and a reason.
 
-#[path = "golden/approvals.rs"]
 mod approvals;
-#[path = "golden/authorities.rs"]
 mod authorities;
-#[path = "golden/backup.rs"]
 mod backup;
-#[path = "golden/egress.rs"]
+mod certificates;
+mod dispatches;
 mod egress;
-#[path = "golden/fleet.rs"]
-mod fleet;
-#[path = "golden/later.rs"]
-mod later;
-#[path = "golden/leases.rs"]
-mod leases;
-#[path = "golden/levels.rs"]
 mod levels;
-#[path = "golden/lives.rs"]
-mod lives;
-#[path = "golden/models.rs"]
-mod models;
-#[path = "golden/policy.rs"]
 mod policy;
-#[path = "golden/records.rs"]
 mod records;
-#[path = "golden/replies.rs"]
 mod replies;
-#[path = "golden/retention.rs"]
 mod retention;
-#[path = "golden/rights.rs"]
 mod rights;
-#[path = "golden/schedules.rs"]
-mod schedules;
-#[path = "golden/shares.rs"]
+mod runs;
 mod shares;
-#[path = "golden/tasks.rs"]
-mod tasks;
-#[path = "golden/vault.rs"]
 mod vault;
+mod workers;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -98,20 +76,20 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
     approvals::shapes(&mut all);
     backup::samples(&mut all);
     rights::samples(&mut all);
-    schedules::samples(&mut all);
     retention::samples(&mut all);
-    models::samples(&mut all);
-    tasks::samples(&mut all);
     egress::samples(&mut all);
-    fleet::records(&mut all);
-    fleet::commands(&mut all);
-    fleet::shapes(&mut all);
+    workers::records(&mut all);
+    workers::commands(&mut all);
+    workers::shapes(&mut all);
     all.extend(command_samples());
     all.extend(shape_samples());
-    leases::records(&mut all);
+    runs::records(&mut all);
     policy::samples(&mut all);
     shares::samples(&mut all);
     vault::samples(&mut all);
+    for extra in kit::EXTRAS {
+        (extra.samples)(&mut all);
+    }
     for name in Command::ALL {
         assert!(
             all.contains_key(&format!("command.{name}")),
@@ -213,7 +191,7 @@ fn command_samples() -> BTreeMap<String, Vec<u8>> {
     };
     let with_times = Envelope::new(base.request_id, base.actor.clone(), with_times);
     samples.insert("command.nodes.detach_replica.with_times".to_owned(), with_times);
-    later::fields(&mut samples);
+    dispatches::fields(&mut samples);
     let base = &samples["command.identity.renew_certificate"];
     let counted = identity::RenewCertificate {
         device_id: id(3),
@@ -352,7 +330,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
     commands.extend(identity_commands(&mut world));
     commands.extend(pairing_commands(&mut world));
     commands.extend(node_commands(&mut world));
-    commands.extend(later::dispatch_commands(&mut world));
+    commands.extend(dispatches::dispatch_commands(&mut world));
     // What came later follows: the place in the list is in the request id, and so in the bytes.
     commands.extend(liveness_commands(&mut world));
     let ids = vec![world.id("d1")];
@@ -373,7 +351,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
     let ca = (300..).zip(authorities::commands(&mut world));
     let bans = (400..).zip(ban_commands(&mut world));
     let certificates = (500..).zip(certificate_commands(&mut world));
-    let runs = (700..).zip(leases::commands());
+    let runs = (700..).zip(runs::commands());
     let access = [
         commands::recover_admin("alice").into(),
         commands::create_token("ci", 5).into(),
@@ -389,7 +367,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
     };
     let names = (900..)
         .zip([rename.into()])
-        .chain((950..).zip(later::cordons(world.id("n1"))));
+        .chain((950..).zip(dispatches::cordons(world.id("n1"))));
     let later = runs.chain(admins).chain(names);
     for (at, command) in ca.chain(bans).chain(certificates).chain(later) {
         let envelope = Envelope {
@@ -580,7 +558,7 @@ fn node_commands(world: &mut World) -> Vec<Command> {
 fn liveness_commands(world: &mut World) -> Vec<Command> {
     vec![
         nodes::DetachMany {
-            ends: vec![nodes::Ended {
+            ends: vec![nodes::SessionEnd {
                 device_id: world.id("n1"),
                 epoch: 7,
                 reason: text("silent"),

@@ -231,7 +231,7 @@ fn a_failed_job_has_its_message_in_its_row_from_level_5_on() {
 
 #[test]
 fn every_action_has_a_class() {
-    for known in AUDIENCES {
+    for known in AUDIENCES.iter() {
         assert!(
             Class::by_rule(known.action).is_some(),
             "classify {} in journal/class.rs",
@@ -246,7 +246,7 @@ fn every_action_has_a_class() {
 fn the_manual_lists_every_action_with_its_class() {
     const HEAD: &str = "| class | actions |\n|---|---|\n";
     let mut groups: BTreeMap<(&str, Class), Vec<String>> = BTreeMap::new();
-    for known in AUDIENCES {
+    for known in AUDIENCES.iter() {
         let domain = known.action.split('.').next().unwrap();
         groups
             .entry((domain, Class::of(known.action)))
@@ -258,9 +258,6 @@ fn the_manual_lists_every_action_with_its_class() {
         .map(|((_, class), actions)| format!("| {} | {} |\n", class.as_str(), actions.join(", ")));
     let (table, path) = (lines.collect::<String>(), "../../docs/journal-actions.md");
     let page = std::fs::read_to_string(path).unwrap();
-    let (text, listed) = page.split_once(HEAD).unwrap();
-    if std::env::var("UPDATE_EXPECT").is_ok() {
-        return std::fs::write(path, [text, HEAD, &table].concat()).unwrap();
-    }
-    assert_eq!(listed, table, "UPDATE_EXPECT=1 rewrites the table");
+    let (text, _) = page.split_once(HEAD).unwrap();
+    crate::expect_file(path, &[text, HEAD, &table].concat());
 }

@@ -1,5 +1,4 @@
 //! Every list, queue and payload has a limit, and reaching it is a refusal or a forgetting, never growth.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 
@@ -271,7 +270,7 @@ fn a_lost_replica_is_detached_in_batches_that_spare_those_who_came_back() {
 fn batches_of_ends_and_of_late_nodes_have_an_end() {
     let mut world = World::born();
     let device_id = world.id("n1");
-    let ended = nodes::Ended {
+    let ended = nodes::SessionEnd {
         device_id,
         epoch: 1,
         reason: "silent".to_owned(),
@@ -291,7 +290,7 @@ fn batches_of_ends_and_of_late_nodes_have_an_end() {
     };
     world.accept(Actor::System, late(limits::LAPSE_BATCH));
     world.refuse("E0907", Actor::System, late(limits::LAPSE_BATCH + 1));
-    let long = nodes::Ended {
+    let long = nodes::SessionEnd {
         reason: "x".repeat(limits::REASON_MAX + 1),
         ..ended.clone()
     };

@@ -1,7 +1,7 @@
 //! The tests of the state machine, as one program: by themselves, each would compile the kit anew.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "kit/script.rs"]
+#[path = "kit/script/mod.rs"]
 mod script;
 #[path = "kit/times.rs"]
 mod times;
@@ -21,15 +21,26 @@ mod golden;
 mod grants;
 mod journal;
 mod labels;
-mod leases;
 mod limits;
 mod models;
 mod props;
 mod requests;
 mod rights;
+mod runs;
 mod schedules;
 mod scripts;
 mod shares;
 mod tasks;
 mod vault;
 mod workers;
+
+/// Asserts that a generated file is up to date. With `UPDATE_EXPECT=1`, rewrites it instead.
+fn expect_file(path: &str, generated: &str) {
+    if std::fs::read_to_string(path).unwrap() != generated {
+        assert!(
+            std::env::var("UPDATE_EXPECT").is_ok(),
+            "{path} is out of date; UPDATE_EXPECT=1 rewrites it"
+        );
+        std::fs::write(path, generated).unwrap();
+    }
+}

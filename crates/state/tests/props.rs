@@ -1,13 +1,12 @@
 //! Random histories: invariants after each entry, and one log makes one state.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "kit/history.rs"]
+#[path = "kit/history/mod.rs"]
 mod history;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 
-use crate::kit::{World, id_at};
+use crate::kit::{EXTRAS, World, id_at};
 use history::{Step, command, fleet, step};
 use palyra_state::{
     Code, Command, Envelope, MemRead, Position, Reject, Reply, Row, apply, decode, invariants, journal,
@@ -68,12 +67,8 @@ fn play(steps: &[Step]) -> World {
         if let Some((actor, command)) = history::vaults::command(&mut world, step) {
             world.run(actor, command);
         }
-        if steps.len().is_multiple_of(8) {
-            crate::kit::schedules::step(&mut world, step.kind);
-        }
-        if steps.len() % 8 == 4 {
-            crate::kit::models::step(&mut world, step.kind);
-            crate::kit::tasks::step(&mut world, step.kind);
+        for extra in EXTRAS.iter().filter(|extra| steps.len() % 8 == extra.histories) {
+            (extra.step)(&mut world, step.kind);
         }
         let (actor, command) = command(&mut world, step);
         let request_id = id_at(world.at, (3 << 40) + world.index);

@@ -1,5 +1,4 @@
 //! Remembered requests: a retry is answered, and what was forgotten is never applied again.
-#![allow(clippy::unwrap_used)]
 
 use crate::kit::{self, World, commands, id_at, operator, replica};
 use palyra_state::{Actor, Envelope, Id, access, invariants, limits, meta, pairing, tables};

@@ -519,20 +519,21 @@ fn a_long_list_is_cut_and_counted() {
 fn every_table_and_command_is_classified() {
     let lines = include_str!("rights.txt")
         .lines()
-        .filter(|line| !line.starts_with('#'));
+        .filter(|line| !line.starts_with('#'))
+        .chain(kit::EXTRAS.iter().flat_map(|extra| extra.rights).copied());
     let (mut kinds, mut classified) = (BTreeSet::new(), BTreeSet::new());
     for (class, names) in lines.filter_map(|line| line.split_once(':')) {
         kinds.insert(class);
         classified.extend(names.split_whitespace());
     }
     assert!(Kind::ALL.iter().all(|kind| kinds.contains(kind.as_str())));
-    let declared = include_str!("../src/tables.rs").lines();
+    let declared = include_str!("../src/machine/tables.rs").lines();
     let records = declared.filter(|line| line.starts_with("    0x") && !line.ends_with(": Present;"));
     let tables = records.filter_map(|line| line.split('"').nth(1));
     let names = tables.chain(Command::ALL.iter().copied());
     let missing: Vec<&str> = names.filter(|name| !classified.contains(name)).collect();
     assert!(
         missing.is_empty(),
-        "add {missing:?} to tests/rights.txt; a record that acts later in its creator's name needs a rights::Kind"
+        "add {missing:?} to rights.txt or kit/extras; a record that acts later for its creator needs a rights::Kind"
     );
 }

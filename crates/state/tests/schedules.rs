@@ -31,7 +31,7 @@ fn at(world: &mut World, wall_ms: u64) -> (u64, u64, usize) {
 fn backfill(it: &schedules::Schedule, minutes: &[u64]) -> Backfill {
     Backfill {
         name: it.name.clone(),
-        slots: minutes.iter().map(|at| at * MINUTE).collect(),
+        occurrences: minutes.iter().map(|at| at * MINUTE).collect(),
         revision: it.revision,
         wall_ms: it.settled_at,
         include_restored: false,
@@ -163,14 +163,7 @@ fn an_approval_covers_every_run_until_the_schedule_changes() {
         scheduled(|set| (set.spec.target, set.spec.overlap) = (Some(run("1")), Overlap::Replace.into()));
     assert_eq!(at(&mut world, MINUTE), (0, 1, 0));
     let approval_id = tick(&world).approval_id.unwrap();
-    world.accept(
-        operator("root"),
-        approvals::Decide {
-            approval_id,
-            allow: true,
-            ..Default::default()
-        },
-    );
+    world.accept(operator("root"), commands::allow(approval_id));
     world.advance(8 * 24 * 60 * MINUTE);
     assert!(world.accept(operator("ann"), set.clone()).rows.is_empty());
     assert_eq!(
@@ -198,7 +191,11 @@ fn slots_from_before_a_restore_start_only_when_asked_for_whatever_the_logs_time(
         backup::restore(&mut world, true);
         assert_eq!(at(&mut world, now * MINUTE), (0, now, 0));
         let it = tick(&world);
-        assert!(it.history.iter().all(|slot| slot.outcome.contains("restore")));
+        assert!(
+            it.history
+                .iter()
+                .all(|occurrence| occurrence.outcome.contains("restore"))
+        );
         assert_eq!(at(&mut world, (now + 2) * MINUTE).0, 1);
         let mut asked = backfill(&it, &[2]);
         world.refuse("E1703", operator("ann"), asked.clone());
@@ -309,11 +306,7 @@ fn four_eyes_cover_no_slot_from_before_the_decision() {
     };
     world.accept(operator("root"), approvals::SetPolicy { policy });
     at(&mut world, 2 * MINUTE);
-    let allow = approvals::Decide {
-        approval_id: tick(&world).approval_id.unwrap(),
-        allow: true,
-        ..Default::default()
-    };
+    let allow = commands::allow(tick(&world).approval_id.unwrap());
     world.accept(operator("root"), allow);
     world.advance(3 * MINUTE + 30_000);
     at(&mut world, 9 * MINUTE);

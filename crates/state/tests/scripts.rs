@@ -5,13 +5,12 @@
 //! below it, up to the next command, are what came of it. `given ..` makes what a script about leases begins with.
 //! `# ..` is a comment. Names stand for ids, `$name`
 //! in what is expected.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 use std::fmt::Write as _;
 use std::path::Path;
 
 use crate::kit::{self, World, fingerprint};
-use crate::script::{self, duration, lease_script};
+use crate::script::{self, duration, runs_script};
 use crate::times::relative_times;
 use palyra_state::Envelope;
 
@@ -70,11 +69,11 @@ fn play(script: &str) -> String {
             continue;
         }
         if let Some(made) = line.strip_prefix("given ") {
-            lease_script::given(&mut world, made);
+            runs_script::given(&mut world, made);
             continue;
         }
         let outcome = run(&mut world, line);
-        lease_script::name_all(&mut world);
+        runs_script::name_all(&mut world);
         for line in outcome.lines() {
             writeln!(out, "  {}", named(&world, line)).unwrap();
         }

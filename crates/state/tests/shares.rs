@@ -57,14 +57,7 @@ fn run(world: &mut World, who: &Actor) -> runs::StartRun {
     let grant = grant(world);
     let (run_id, approval_id) = (grant.run_id, grant.approval_id);
     world.accept(who.clone(), grant);
-    world.accept(
-        who.clone(),
-        approvals::Decide {
-            approval_id,
-            allow: true,
-            ..Default::default()
-        },
-    );
+    world.accept(who.clone(), commands::allow(approval_id));
     runs::StartRun {
         run_id,
         tool: "sum".to_owned(),

@@ -3,7 +3,7 @@
 use palyra_state::{Code, Reject, Reply, limits, runs, vault};
 
 use crate::kit::World;
-use crate::script::{self, lease_script};
+use crate::script::{self, runs_script};
 
 const GIT: &str = "root vault.set_secret name=git hosts=a,b header=k tools=lint";
 
@@ -15,7 +15,7 @@ fn run(world: &mut World, line: &str) -> Result<Reply, Reject> {
 fn with_secret() -> World {
     let mut world = World::new();
     for given in ["cluster born", "policy 4", "lax policy", "worker w1 slots 4"] {
-        lease_script::given(&mut world, given);
+        runs_script::given(&mut world, given);
     }
     world.raise_level(limits::FEATURE_LEVEL);
     run(&mut world, GIT).unwrap();
@@ -25,7 +25,7 @@ fn with_secret() -> World {
 #[test]
 fn a_run_gets_new_versions_and_nothing_that_its_approval_did_not_show() {
     let mut world = with_secret();
-    lease_script::given(&mut world, "grant a lint");
+    runs_script::given(&mut world, "grant a lint");
     run(
         &mut world,
         "root vault.set_secret name=late hosts=z header=k tools=lint",

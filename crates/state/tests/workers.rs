@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use crate::kit::{self, World, attack, commands, operator, replica, workers};
+use crate::kit::{self, World, attack, commands, operator, replica};
 use palyra_state::workers::lifecycle::{TRANSITIONS, allowed, of};
 use palyra_state::workers::{Attested, Hold, Lifecycle, Policy, Statement, Worker, diff};
 use palyra_state::{Actor, Id, limits, runs, workers};
@@ -128,8 +128,8 @@ fn a_policy_is_kept_in_order_and_what_changed_is_told_entry_by_entry() {
     let mut policy = attack::policy();
     policy.images = vec![attack::digest("b"), attack::digest("a")];
     policy.heartbeat_timeout = 0;
-    let set = workers::set_policy(&world, policy);
-    workers::ask(&mut world, set);
+    let set = kit::workers::set_policy(&world, policy);
+    kit::workers::ask(&mut world, set);
     let kept = workers::policy(&world.state).unwrap();
     assert!(kept.images.is_sorted());
     assert_eq!(kept.heartbeat_timeout, limits::HEARTBEAT_TIMEOUT);
@@ -164,8 +164,8 @@ fn a_policy_is_kept_in_order_and_what_changed_is_told_entry_by_entry() {
     );
     assert_eq!(diff(Some(&kept), &kept), []);
     // The same again is no new version.
-    let again = workers::set_policy(&world, kept);
-    let applied = workers::ask(&mut world, again);
+    let again = kit::workers::set_policy(&world, kept);
+    let applied = kit::workers::ask(&mut world, again);
     assert!(applied.rows.is_empty());
 }
 
@@ -209,7 +209,7 @@ fn a_policy_that_cannot_be_meant_is_refused() {
         let mut world = World::born();
         let mut policy = attack::policy();
         change(&mut policy);
-        let set = workers::set_policy(&world, policy);
+        let set = kit::workers::set_policy(&world, policy);
         let refused = world.run(operator("root"), set).reply.unwrap_err();
         assert_eq!(refused.code(), "E0807");
         assert!(refused.message().contains(cause), "{refused}");
@@ -224,16 +224,16 @@ fn lifecycle(world: &mut World, name: &str) -> Lifecycle {
 /// A worker with a lease of a run that it has begun.
 fn leased() -> (World, Actor, runs::Lease) {
     let mut world = World::born();
-    let node = workers::ready(&mut world, "n1");
+    let node = kit::workers::ready(&mut world, "n1");
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Available);
-    kit::fleet::grant(&mut world, "run", "echo");
+    kit::leasing::grant(&mut world, "run", "echo");
     let start = runs::StartRun {
         run_id: world.id("run"),
         tool: "echo".to_owned(),
         ..runs::StartRun::default()
     };
     let run_id = start.run_id;
-    workers::ask(&mut world, start);
+    kit::workers::ask(&mut world, start);
     let lease_id = runs::run(&world.state, run_id).unwrap().lease_id.unwrap();
     let lease = runs::lease(&world.state, lease_id).unwrap();
     let accept = runs::Accept {
@@ -291,7 +291,7 @@ fn a_violation_quarantines_under_a_live_fence_and_changes_nothing_under_another(
 #[test]
 fn a_worker_that_is_lost_with_a_lease_is_orphaned_until_it_is_reconciled() {
     let (mut world, node, lease) = leased();
-    let epoch = workers::epoch(&mut world, "n1");
+    let epoch = kit::workers::epoch(&mut world, "n1");
     let detach = commands::detach(&mut world, "n1", epoch);
     world.accept(replica(1), detach);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Degraded);
@@ -308,13 +308,13 @@ fn a_worker_that_is_lost_with_a_lease_is_orphaned_until_it_is_reconciled() {
         Lifecycle::Orphaned,
         "a session alone is no account"
     );
-    let clean = runs::Held {
+    let clean = runs::HeldLease {
         lease_id: lease.id,
         fence: lease.fence,
         state: runs::HeldState::Cleaned as i32,
         message: String::new(),
     };
-    let report = workers::reconcile(&mut world, "n1", vec![clean]);
+    let report = kit::workers::reconcile(&mut world, "n1", vec![clean]);
     world.accept(node, report);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Available);
     assert_eq!(workers::snapshot(&world.state).slots_used, 0);
@@ -327,18 +327,18 @@ fn a_failed_cleanup_holds_a_worker_until_somebody_asks_and_it_is_clean() {
         lease_id: lease.id,
         reason: "stop".to_owned(),
     };
-    workers::ask(&mut world, revoke);
+    kit::workers::ask(&mut world, revoke);
     world.accept(node.clone(), cleaned(&lease, false));
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Failed);
     // A new statement proves what runs, not that nothing is left.
-    assert_eq!(workers::attests(&mut world, "n1", &[]).refusal, None);
+    assert_eq!(kit::workers::attests(&mut world, "n1", &[]).refusal, None);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Failed);
     let cleanup = workers::Cleanup {
         worker_id: world.id("n1"),
         reason: "disk is back".to_owned(),
         force: false,
     };
-    workers::ask(&mut world, cleanup.clone());
+    kit::workers::ask(&mut world, cleanup.clone());
     assert_eq!(
         lifecycle(&mut world, "n1"),
         Lifecycle::Failed,
@@ -357,7 +357,7 @@ fn an_operator_may_vouch_that_a_worker_is_clean() {
         lease_id: lease.id,
         reason: "stop".to_owned(),
     };
-    workers::ask(&mut world, revoke);
+    kit::workers::ask(&mut world, revoke);
     world.accept(node, cleaned(&lease, false));
     let worker_id = world.id("n1");
     let vouch = workers::Cleanup {
@@ -365,7 +365,7 @@ fn an_operator_may_vouch_that_a_worker_is_clean() {
         reason: "wiped by hand".to_owned(),
         force: true,
     };
-    let applied = workers::ask(&mut world, vouch);
+    let applied = kit::workers::ask(&mut world, vouch);
     assert!(
         applied
             .rows
@@ -391,7 +391,7 @@ fn a_drain_ends_what_runs_at_its_deadline_and_force_at_once() {
             deadline_ms: 5_000,
             force,
         };
-        workers::ask(&mut world, drain);
+        kit::workers::ask(&mut world, drain);
         assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Draining);
         let reason = |world: &World| runs::lease(&world.state, lease.id).unwrap().end_reason();
         if !force {
@@ -408,8 +408,8 @@ fn a_drain_ends_what_runs_at_its_deadline_and_force_at_once() {
 #[test]
 fn who_is_paired_under_the_id_of_a_worker_proves_itself_anew() {
     let mut world = World::born();
-    kit::fleet::policy(&mut world, 1);
-    kit::fleet::ready(&mut world, "w1", &[]);
+    kit::leasing::policy(&mut world, 1);
+    kit::leasing::ready(&mut world, "w1", &[]);
     let id = world.id("w1");
     let attested = |world: &World| workers::worker(&world.state, id).unwrap().attested.is_some();
     assert!(attested(&world));

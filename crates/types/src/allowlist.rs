@@ -182,7 +182,7 @@ impl Allowlist {
         if answers.is_empty() {
             return Err(Denial::unresolved(format!("{host} has no address")));
         }
-        let mut verdict = Ok(());
+        let mut decision = Ok(());
         for address in answers.iter().map(IpAddr::to_canonical) {
             let subject = || match host.address() {
                 Some(_) => host.to_string(),
@@ -194,14 +194,14 @@ impl Allowlist {
                     let message = format!("{} is never allowed ({purpose})", subject());
                     return Err(self.deny(host, "E1305", "address", message));
                 }
-                Scope::Private if verdict.is_ok() && !self.opens(address) => {
+                Scope::Private if decision.is_ok() && !self.opens(address) => {
                     let message = format!("{} is private and not in `allow_private`", subject());
-                    verdict = Err(self.deny(host, "E1304", "allow_private", message));
+                    decision = Err(self.deny(host, "E1304", "allow_private", message));
                 }
                 Scope::Private | Scope::Public => {}
             }
         }
-        verdict
+        decision
     }
 
     /// A denial that counts unless the host is tolerated.

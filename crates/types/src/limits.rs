@@ -81,15 +81,15 @@ pub const SCHEDULE_SPEC: usize = 16 * 1024;
 /// Schedules that one entry fires.
 pub const FIRE_BATCH: usize = 64;
 /// Slots that a schedule shows.
-pub const SLOTS_KEPT: usize = 16;
+pub const OCCURRENCES_KEPT: usize = 16;
 /// Slots that wait in one schedule.
-pub const SLOTS_WAITING: usize = 100;
+pub const OCCURRENCES_WAITING: usize = 100;
 /// Spans of skipped slots that a schedule keeps for a backfill.
-pub const SLOT_GAPS: usize = 128;
+pub const OCCURRENCE_GAPS: usize = 128;
 /// A slot that is so late is overdue.
-pub const SLOT_OVERDUE: u64 = MINUTE;
+pub const OCCURRENCE_OVERDUE: u64 = MINUTE;
 /// The least lateness that a schedule may allow: an election must cost no slot.
-pub const SLOT_WITHIN_MIN: u64 = 10_000;
+pub const OCCURRENCE_WITHIN_MIN: u64 = 10_000;
 /// Providers of models. Each call reads all of them, and all projects and budgets.
 pub const PROVIDERS: usize = 64;
 /// Models of one provider.

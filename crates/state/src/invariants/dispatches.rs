@@ -1,16 +1,13 @@
 //! Rules about dispatches, their queues, and their indexes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::{Findings, all, keys};
+use super::{Findings, Keys, all, indexed, keys};
 use crate::dispatch::{self, Dispatch, Effect, Load, QueueLength, State, Totals, waiting_key};
 use crate::ids::Id;
 use crate::read::Read;
-use crate::tables::{self, Present, Table};
+use crate::tables;
 use crate::{limits, nodes};
-
-/// Keys that an index should have.
-type Keys = BTreeSet<Vec<u8>>;
 
 #[derive(Default)]
 struct Expected {
@@ -197,16 +194,4 @@ impl Expected {
         self.deadlines
             .insert(tables::DEADLINES.key((found.deadline_at, found.id))[1..].to_vec());
     }
-}
-
-fn indexed(r: &dyn Read, table: &Table<Present>, expected: &Keys, findings: &mut Findings) {
-    let is: Keys = keys(r, table).into_iter().collect();
-    findings.expect("indexes follow their records", is == *expected, || {
-        format!(
-            "{}: {} rows instead of {}",
-            table.name(),
-            is.len(),
-            expected.len()
-        )
-    });
 }

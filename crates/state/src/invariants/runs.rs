@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Findings, all, keys};
+use super::{Findings, Keys, all, indexed, keys};
 use crate::apply::Applied;
 use crate::command::{Command, Envelope};
 use crate::dispatch::Effect;
@@ -10,12 +10,9 @@ use crate::ids::{Digest, Id};
 use crate::read::Read;
 use crate::reply::Reply;
 use crate::runs::{self, Action, EndReason, Lease, LeaseState, Run, RunState, Totals};
-use crate::tables::{self, Present, Table};
+use crate::tables;
 use crate::workers;
 use crate::{limits, meta};
-
-/// Keys that an index should have.
-type Keys = BTreeSet<Vec<u8>>;
 
 pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     let runs = all(r, &tables::RUNS);
@@ -168,18 +165,6 @@ fn leases_are_indexed(r: &dyn Read, leases: &[Lease], findings: &mut Findings) {
         tables::LEASES_ENDED.key((lease.worker_id, lease.ended_at, lease.id))
     });
     indexed(r, &tables::LEASES_ENDED, &ended, findings);
-}
-
-fn indexed(r: &dyn Read, table: &Table<Present>, expected: &Keys, findings: &mut Findings) {
-    let is: Keys = keys(r, table).into_iter().collect();
-    findings.expect("indexes follow their records", is == *expected, || {
-        format!(
-            "{}: {} rows instead of {}",
-            table.name(),
-            is.len(),
-            expected.len()
-        )
-    });
 }
 
 /// One live lease of each slot, fences that differ, and as many slots taken as the worker counts.

@@ -5,6 +5,7 @@ use crate::actor::Actor;
 use crate::apply::Applied;
 use crate::cluster::ReplicaStatus;
 use crate::command::{Command, Envelope};
+use crate::extras::EXTRAS;
 use crate::identity::{self, CertificateStatus, DeviceStatus};
 use crate::ids::Id;
 use crate::nodes::NodeStatus;
@@ -23,7 +24,7 @@ pub fn check_step(
     applied: &Applied,
 ) -> Vec<Violation> {
     let mut findings = Findings::default();
-    effects_are_said(envelope, applied, &mut findings);
+    effects_are_journaled(envelope, applied, &mut findings);
     actor_was_valid(before, envelope, applied, &mut findings);
     bookkeeping_goes_forward(before, after, applied, &mut findings);
     ends_are_final(before, after, &mut findings);
@@ -40,18 +41,14 @@ pub fn check_step(
     findings.found
 }
 
-/// Commands that change something without a row of the journal: renewals, of which there are thousands a second,
-/// pieces of files, and reservations of model calls, whose settlement has the row.
-const UNSAID: [&str; 4] = [
-    "leases.renew",
-    "leases.put_artifact",
-    "models.reserve",
-    "models.extend",
-];
+/// Core commands that write no journal row: renewals, of which there are thousands a second, and chunks of files.
+const UNJOURNALED: [&str; 2] = ["leases.renew", "leases.put_artifact"];
 
-fn effects_are_said(envelope: &Envelope, applied: &Applied, findings: &mut Findings) {
+fn effects_are_journaled(envelope: &Envelope, applied: &Applied, findings: &mut Findings) {
     let changes = applied.writes.keys().filter(|key| key[0] > BOOKKEEPING).count();
-    let unsaid = UNSAID.contains(&envelope.command.name());
+    let name = envelope.command.name();
+    let unjournaled =
+        UNJOURNALED.contains(&name) || EXTRAS.iter().any(|extra| extra.unjournaled.contains(&name));
     let quiet = applied.reply.is_err() || applied.duplicate;
     findings.expect(
         "a refusal or a repetition changes nothing",
@@ -60,7 +57,7 @@ fn effects_are_said(envelope: &Envelope, applied: &Applied, findings: &mut Findi
     );
     findings.expect(
         "every journal row matches a change",
-        applied.rows.is_empty() == (changes == 0) || (unsaid && applied.rows.is_empty()),
+        applied.rows.is_empty() == (changes == 0) || (unjournaled && applied.rows.is_empty()),
         || format!("{} rows for {changes} changes", applied.rows.len()),
     );
 }

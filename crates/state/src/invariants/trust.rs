@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::people::live_certificates;
+use super::members::live_certificates;
 use super::{Findings, all, keys};
 use crate::identity::{
     CertificateKind, CertificateStatus, Device, DeviceStatus, certificate_by_fingerprint, certificates_of,

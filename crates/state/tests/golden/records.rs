@@ -9,24 +9,10 @@ use palyra_state::{
 };
 use prost::Message;
 
-use super::lives;
+use super::certificates;
 use super::replies::replies;
+pub(crate) use crate::kit::samples::{add, id};
 use crate::kit::{self, fingerprint, id_at, key};
-
-/// A name and the bytes of a sample, which must read back as itself.
-pub(crate) fn add<M: Message + Default + PartialEq + Clone + std::fmt::Debug>(
-    all: &mut BTreeMap<String, Vec<u8>>,
-    name: &str,
-    sample: &M,
-) {
-    let bytes = sample.encode_to_vec();
-    assert_eq!(M::decode(bytes.as_slice()).unwrap(), *sample, "{name}");
-    assert!(all.insert(name.to_owned(), bytes).is_none(), "{name} twice");
-}
-
-pub(crate) fn id(number: u64) -> Id {
-    id_at(kit::T0, number)
-}
 
 pub(crate) fn text(text: &str) -> String {
     text.to_owned()
@@ -199,7 +185,7 @@ fn identity_records(all: &mut BTreeMap<String, Vec<u8>>) {
         expires_at: 4,
     };
     add(all, "record.ban", &ban);
-    lives::records(all, &device, &certificate);
+    certificates::records(all, &device, &certificate);
     add(all, "record.key_owner", &identity::KeyOwner { device_id: id(3) });
 }
 
@@ -385,7 +371,7 @@ fn dispatch_records(all: &mut BTreeMap<String, Vec<u8>>) {
     add(
         all,
         "record.dispatch.with_story",
-        &super::later::with_story(dispatch),
+        &super::dispatches::with_story(dispatch),
     );
     let totals = dispatch::Totals {
         open: 1,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palyra_state::access::Lockout;
-use palyra_state::shares::{Held, Limit, Limits, Pool, Rate, RateUsage, SetLimit};
+use palyra_state::shares::{Holding, Limit, Limits, Pool, Rate, RateUsage, SetLimit};
 use palyra_state::{Actor, Command, Envelope};
 
 use super::records::{add, id};
@@ -30,7 +30,7 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
             limits: vec![limit.clone()],
         },
     );
-    add(all, "share", &Held { amount: 7 });
+    add(all, "share", &Holding { amount: 7 });
     add(all, "rate_usage", &RateUsage { full_at_us: 7 });
     add(
         all,

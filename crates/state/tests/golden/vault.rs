@@ -66,11 +66,11 @@ pub(super) fn samples(all: &mut BTreeMap<String, Vec<u8>>) {
     put(AbortRekey { reason: reason() }.into());
     put(ExportKek { kek: kek() }.into());
     let places = [
-        Place::Root(1),
-        Place::JoinToken(id(3)),
-        Place::Code(id(4)),
-        Place::Secret(name()),
-        Place::Seed(()),
+        SealedRecord::Root(1),
+        SealedRecord::JoinToken(id(3)),
+        SealedRecord::Code(id(4)),
+        SealedRecord::Secret(name()),
+        SealedRecord::Seed(()),
     ];
     let blobs = Vec::from(places.map(|place| Resealed {
         before: Digest::of(b"old"),

@@ -405,7 +405,5 @@ pub fn policy_after(step: &str) -> Option<Policy> {
 /// The severity that the state gives a code.
 pub fn severity_of(code: &str) -> Option<&'static str> {
     let number: i32 = code.strip_prefix('E')?.parse().ok()?;
-    palyra_state::Code::try_from(number)
-        .ok()
-        .map(|code| fleet::severity(code).as_str())
+    palyra_state::Code::from_number(number).map(|code| workers::severity(code).as_str())
 }

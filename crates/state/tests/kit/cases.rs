@@ -5,10 +5,14 @@
 
 use palyra_state::{Applied, Envelope, MemRead, Position, apply, nodes, runs};
 
-use crate::kit::{World, id_at};
-use crate::script::{self, duration, lease_script};
+use crate::kit::{EXTRAS, World, id_at};
+use crate::script::{self, duration, runs_script};
 
-const TEXT: &str = include_str!("../../benches/commands.txt");
+/// The lines of the core domains' cases, then those of the extras.
+fn lines() -> impl Iterator<Item = &'static str> {
+    let extras = EXTRAS.iter().flat_map(|extra| extra.cases.lines());
+    include_str!("../../benches/commands.txt").lines().chain(extras)
+}
 
 /// An entry that was not applied yet, over the state that it meets.
 pub(crate) struct Case {
@@ -28,12 +32,12 @@ impl Case {
 /// The names of all cases.
 #[allow(dead_code)]
 pub(crate) fn names() -> Vec<&'static str> {
-    TEXT.lines().filter_map(|line| line.strip_prefix("== ")).collect()
+    lines().filter_map(|line| line.strip_prefix("== ")).collect()
 }
 
 /// A case, over a world as `kit::large::large` makes it.
 pub(crate) fn case(mut world: World, name: &str) -> Case {
-    let lines = TEXT.lines().skip_while(|line| *line != format!("== {name}"));
+    let lines = lines().skip_while(|line| *line != format!("== {name}"));
     let lines = lines.skip(1).take_while(|line| !line.starts_with("== "));
     let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
     let (last, before) = lines.split_last().unwrap_or_else(|| panic!("no case {name}"));
@@ -43,7 +47,7 @@ pub(crate) fn case(mut world: World, name: &str) -> Case {
         } else if *line == "given a restore" {
             crate::kit::backup::restore(&mut world, true);
         } else if let Some(made) = line.strip_prefix("given ") {
-            lease_script::given(&mut world, made);
+            runs_script::given(&mut world, made);
         } else if let Some(step) = line.strip_prefix('+') {
             world.advance(duration(step));
         } else {
@@ -74,7 +78,7 @@ fn looked_up(world: &mut World, line: &str) -> String {
     if !line.contains("=@") {
         return line.to_owned();
     }
-    lease_script::name_all(world);
+    runs_script::name_all(world);
     let words = line.split(' ').map(|word| match word.split_once("=@") {
         None => word.to_owned(),
         Some((key, name)) => {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use palyra_state::cluster::{self, Addresses};
 use palyra_state::nodes::{Capability, Effect};
-use palyra_state::{Command, Digest, Id, access, ca, dispatch, identity, nodes, pairing};
+use palyra_state::{Command, Digest, Id, access, approvals, ca, dispatch, identity, nodes, pairing, runs};
 
 use super::{World, certificate, key};
 
@@ -380,5 +380,30 @@ pub fn restore_operator(name: &str) -> access::RestoreOperator {
     access::RestoreOperator {
         name: name.to_owned(),
         reason: "back".to_owned(),
+    }
+}
+
+pub fn allow(approval_id: Id) -> approvals::Decide {
+    approvals::Decide {
+        approval_id,
+        allow: true,
+        ..approvals::Decide::default()
+    }
+}
+
+pub fn accept(lease: &runs::Lease) -> runs::Accept {
+    runs::Accept {
+        lease_id: lease.id,
+        fence: lease.fence,
+        epoch: lease.epoch,
+    }
+}
+
+pub fn cleaned(lease: &runs::Lease) -> runs::Cleaned {
+    runs::Cleaned {
+        lease_id: lease.id,
+        fence: lease.fence,
+        ok: true,
+        ..runs::Cleaned::default()
     }
 }

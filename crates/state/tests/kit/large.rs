@@ -12,7 +12,7 @@ use palyra_state::cluster::{ReplicaStatus, SetReplicaStatus};
 use palyra_state::dispatch::Outcome;
 use palyra_state::{Id, MemRead, access, approvals, nodes, runs};
 
-use super::{World, commands, fleet, operator, replica};
+use super::{World, commands, leasing, operator, replica};
 
 /// Nodes that are paired and registered.
 pub const NODES: u64 = 1_000;
@@ -99,25 +99,21 @@ fn dispatches(world: &mut World) {
 
 /// Workers with one slot, each of them with a run; and runs that none of them may be given.
 fn workers(world: &mut World) {
-    fleet::policy(world, 1);
+    leasing::policy(world, 1);
     for number in 0..40 {
         let (worker, run) = (format!("worker-{number:02}"), format!("run-{number:02}"));
-        let actor = fleet::ready(world, &worker, &[]);
-        fleet::grant(world, &run, "lint");
+        let actor = leasing::ready(world, &worker, &[]);
+        leasing::grant(world, &run, "lint");
         let start = start(world, &run);
         world.accept(operator("root"), start);
         let run_id = world.id(&run);
         let lease = runs::leases_of_run(&world.state, run_id).remove(0);
-        let accept = runs::Accept {
-            lease_id: lease.id,
-            fence: lease.fence,
-            epoch: lease.epoch,
-        };
+        let accept = commands::accept(&lease);
         world.accept(actor, accept);
     }
     for number in 0..40 {
         let run = format!("waiting-{number:02}");
-        fleet::grant(world, &run, "lint");
+        leasing::grant(world, &run, "lint");
         let mut start = start(world, &run);
         start.labels.insert("site".to_owned(), "elsewhere".to_owned());
         world.accept(operator("root"), start);

@@ -16,15 +16,20 @@ pub mod attack;
 pub mod backup;
 pub mod commands;
 pub mod egress;
-pub mod fleet;
+mod extras;
 pub mod journal;
 pub mod large;
-pub mod models;
+pub mod leasing;
 pub mod policy;
-pub mod schedules;
+pub mod samples;
 pub mod shares;
-pub mod tasks;
 pub mod workers;
+
+#[allow(
+    unused_imports,
+    reason = "the benchmarks of other crates use only part of the kit"
+)]
+pub use extras::*;
 
 /// When every test begins.
 pub const T0: u64 = 1_000_000_000_000;

@@ -120,7 +120,7 @@ pub fn is_admitted(world: &mut World, name: &str) -> bool {
 }
 
 /// What a worker holds, in its present session: nothing but what is named.
-pub fn reconcile(world: &mut World, name: &str, held: Vec<runs::Held>) -> runs::Reconcile {
+pub fn reconcile(world: &mut World, name: &str, held: Vec<runs::HeldLease>) -> runs::Reconcile {
     runs::Reconcile {
         worker_id: world.id(name),
         epoch: epoch(world, name),

@@ -84,6 +84,37 @@ impl Allowlist {
         }
         warnings
     }
+
+    /// The entries that `other` lacks, as `key=value`.
+    #[must_use]
+    pub fn beyond(&self, other: &Allowlist) -> Vec<String> {
+        self.entries().difference(&other.entries()).cloned().collect()
+    }
+
+    fn entries(&self) -> BTreeSet<String> {
+        let ports = self.ports.iter().map(u32::to_string).collect();
+        let lists = [
+            ("schemes", &self.schemes),
+            ("hosts", &self.hosts),
+            ("dns_suffixes", &self.dns_suffixes),
+            ("ports", &ports),
+            ("allow_private", &self.allow_private),
+            ("tolerated", &self.tolerated),
+        ];
+        let limits = [
+            ("max_connections", self.max_connections.into()),
+            ("max_sent_bytes", self.max_sent_bytes),
+            ("max_received_bytes", self.max_received_bytes),
+            ("idle_timeout_ms", self.idle_timeout_ms),
+        ];
+        let listed = lists
+            .into_iter()
+            .flat_map(|(key, list)| list.iter().map(move |value| format!("{key}={value}")));
+        let set = limits.into_iter().filter(|(_, value)| *value != 0);
+        listed
+            .chain(set.map(|(key, value)| format!("{key}={value}")))
+            .collect()
+    }
 }
 
 fn bounded(key: &str, entries: usize) -> Result<(), String> {

@@ -1,0 +1,20 @@
+//! The core domains, one module each. The crate root re-exports them.
+
+pub mod access;
+pub mod approvals;
+pub mod backup;
+pub mod ca;
+pub mod cluster;
+pub mod dispatch;
+pub mod egress;
+pub mod identity;
+pub mod journal;
+pub mod labels;
+pub mod nodes;
+pub mod pairing;
+pub mod policy;
+pub mod rights;
+pub mod runs;
+pub mod shares;
+pub mod vault;
+pub mod workers;

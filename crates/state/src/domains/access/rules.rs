@@ -1,0 +1,199 @@
+//! How operators change.
+
+use super::capacity::{self, Admission};
+use super::{
+    Action, AddOperator, Operator, OperatorStatus, RecoverAdmin, RemoveOperator, Role, SetRole, company,
+    operator, operators, tokens,
+};
+use crate::identity::{self, Certificate, CertificateKind};
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::reply::Reply;
+use crate::rights::{self, Loss};
+use crate::txn::Txn;
+use crate::{approvals, ca, check, limits, tables};
+
+pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
+    match action {
+        Action::AddOperator(command) => add(txn, command),
+        Action::RemoveOperator(command) => remove(txn, command),
+        Action::SetRole(command) => set_role(txn, command),
+        Action::RecoverAdmin(command) => recover(txn, command),
+        Action::CreateToken(command) => tokens::create(txn, command),
+        Action::RevokeToken(command) => tokens::revoke(txn, command),
+        Action::OpenSession(command) => tokens::open_session(txn, command),
+        Action::CompanySignIn(command) => company::sign_in(txn, command),
+        Action::RestoreOperator(command) => company::restore(txn, command),
+        Action::ForgetOperator(command) => capacity::forget(txn, command),
+        Action::SetLimit(command) => crate::shares::set_limit(txn, command),
+    }
+}
+
+/// The operator with this name, if it is let in.
+pub(crate) fn active(r: &dyn Read, name: &str) -> Result<Operator, Reject> {
+    operator(r, name)
+        .filter(|operator| operator.status() == OperatorStatus::Active)
+        .ok_or_else(|| Reject::new(Code::NoSuchOperator, [&name]))
+}
+
+/// Whether this operator is an admin, and no other admin has a certificate that works at `now`: without this
+/// one nobody could change operators any more.
+pub(crate) fn is_last_admin(r: &dyn Read, name: &str, now: u64) -> bool {
+    let (own, others): (Vec<Operator>, Vec<Operator>) =
+        admins(r).into_iter().partition(|operator| operator.name == name);
+    let can_act = |other: &Operator| identity::longest_in_use(r, &other.name, now).is_some();
+    !own.is_empty() && !others.iter().any(can_act)
+}
+
+/// The certificate after whose end no admin can get in, if none is renewed; nothing when none can at `now`.
+#[must_use]
+pub fn last_admin_certificate(r: &dyn Read, now: u64) -> Option<Certificate> {
+    let longest = |admin: Operator| identity::longest_in_use(r, &admin.name, now);
+    admins(r)
+        .into_iter()
+        .filter_map(longest)
+        .max_by_key(|certificate| certificate.not_after)
+}
+
+/// Admins that are let in by certificates, whether or not they have one that works.
+fn admins(r: &dyn Read) -> Vec<Operator> {
+    let mut all = operators(r);
+    all.retain(|operator| operator.uses_certificates() && operator.role() == Role::Admin);
+    all
+}
+
+fn add(txn: &mut Txn<'_>, command: &AddOperator) -> Result<Reply, Reject> {
+    let name = command.name.as_str();
+    check_new(txn, name, Admission::Certificate)?;
+    admit(txn, name, command.role(), &command.certificate)?;
+    Ok(Reply::done())
+}
+
+fn recover(txn: &mut Txn<'_>, command: &RecoverAdmin) -> Result<Reply, Reject> {
+    let name = command.name.as_str();
+    check::filled("who asks", &command.asked_by, limits::REASON_MAX)?;
+    check_new(txn, name, Admission::Recovery)?;
+    admit(txn, name, Role::Admin, &command.certificate)?;
+    txn.emit(
+        "access.admin_recovered",
+        name,
+        [("asked_by", command.asked_by.clone())],
+    );
+    Ok(Reply::done())
+}
+
+/// Whether an operator may be let in under this name.
+pub(super) fn check_new(txn: &Txn<'_>, name: &str, admission: Admission) -> Result<(), Reject> {
+    if !check::is_short_name(name) {
+        return Err(Reject::new(Code::BadOperatorName, [&check::quoted(name)]));
+    }
+    match capacity::name_holder(txn, name) {
+        // A record that is overwritten would forget that its person is locked out.
+        Some(known) if known.company.is_some() => {
+            return Err(check::invalid(
+                "the name",
+                &"a person of the company sign-in has it",
+            ));
+        }
+        Some(known) if known.status() == OperatorStatus::Active => {
+            return Err(Reject::new(Code::OperatorExists, [&name]));
+        }
+        Some(_) => {}
+        None => capacity::check_room(txn, admission)?,
+    }
+    Ok(())
+}
+
+/// Writes an operator and its first certificate; genesis uses it too.
+pub(crate) fn admit(
+    txn: &mut Txn<'_>,
+    name: &str,
+    role: Role,
+    certificate: &identity::NewCertificate,
+) -> Result<(), Reject> {
+    let operator = Operator {
+        name: name.to_owned(),
+        role: role as i32,
+        status: OperatorStatus::Active as i32,
+        created_at: txn.now,
+        created_by: txn.actor.to_string(),
+        removed_at: 0,
+        company: None,
+    };
+    txn.put(&tables::OPERATORS, name, &operator);
+    ca::operator_added(txn, name);
+    let fingerprint = identity::record(txn, CertificateKind::Operator, name, certificate, None)?;
+    txn.emit(
+        "access.operator_added",
+        name,
+        [
+            ("role", role.as_str().to_owned()),
+            ("fingerprint", fingerprint.to_string()),
+        ],
+    );
+    Ok(())
+}
+
+fn remove(txn: &mut Txn<'_>, command: &RemoveOperator) -> Result<Reply, Reject> {
+    check::text("the reason", &command.reason, limits::REASON_MAX)?;
+    let name = command.name.as_str();
+    let mut operator = active(txn, name)?;
+    if is_last_admin(txn, name, txn.now) {
+        return Err(Reject::new(Code::LastAdmin, [&name]));
+    }
+    operator.set_status(OperatorStatus::Removed);
+    operator.removed_at = txn.now;
+    txn.put(&tables::OPERATORS, name, &operator);
+    ca::operator_gone(txn, name);
+    tokens::operator_gone(txn, name);
+    let certificates = identity::revoke_all(txn, CertificateKind::Operator, name);
+    txn.emit(
+        "access.operator_removed",
+        name,
+        [
+            ("reason", command.reason.clone()),
+            ("certificates", certificates.to_string()),
+        ],
+    );
+    if crate::cluster::has_level_5(txn) {
+        crate::shares::drop_limits(txn, name);
+        let reason = format!("operator {name} was removed");
+        return Ok(rights::end(txn, name, Loss::Removal, &reason));
+    }
+    approvals::operator_gone(txn, name, "its operator was removed");
+    Ok(Reply::done())
+}
+
+fn set_role(txn: &mut Txn<'_>, command: &SetRole) -> Result<Reply, Reject> {
+    let operator = active(txn, &command.name)?;
+    change_role(txn, operator, command.role())
+}
+
+pub(super) fn change_role(txn: &mut Txn<'_>, mut operator: Operator, after: Role) -> Result<Reply, Reject> {
+    let before = operator.role();
+    operator.set_role(after);
+    let name = operator.name.as_str();
+    if before == after {
+        return Ok(Reply::done());
+    }
+    if is_last_admin(txn, name, txn.now) {
+        return Err(Reject::new(Code::LastAdmin, [&name]));
+    }
+    txn.put(&tables::OPERATORS, name, &operator);
+    txn.emit(
+        "access.role_changed",
+        name,
+        [
+            ("from", before.as_str().to_owned()),
+            ("to", after.as_str().to_owned()),
+        ],
+    );
+    if after < before && crate::cluster::has_level_5(txn) {
+        let reason = format!("operator {name} was demoted to {}", after.as_str());
+        return Ok(rights::end(txn, name, Loss::Demotion(after), &reason));
+    }
+    if after < Role::Operator {
+        approvals::operator_gone(txn, name, "its operator lost the role");
+    }
+    Ok(Reply::done())
+}

@@ -1,0 +1,267 @@
+//! The kinds of record that a principal leaves behind: the role that each needs, how to find it, and how it stops.
+//!
+//! Every `match` here is exhaustive. `tests/rights.txt` says why the other tables and commands need no kind.
+
+use super::APPROVED_RUN;
+use crate::access::Role;
+use crate::approvals::{self, ApprovalState, GrantState, RevokeGrant, Subject};
+use crate::ids::{Fingerprint, Id};
+use crate::pairing::{self, CodeStatus, RevokeCode};
+use crate::policy::{self, Principal};
+use crate::read::Read;
+use crate::runs::{self, RunState};
+use crate::txn::Txn;
+use crate::{Command, cluster, dispatch, schedules, tables, tasks};
+
+/// A kind of record that acts after the request that made it.
+///
+/// Kinds stop in this order. Jobs, runs and grants come before the records whose end would close them, so that they are
+/// listed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+#[derive(strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum Kind {
+    /// A join token.
+    JoinToken = 0,
+    /// An open pairing code.
+    PairingCode = 1,
+    /// A pairing request that waits for its approval. It has the origin of its code.
+    PairingRequest = 2,
+    /// A schedule, with the approval that it asked for.
+    Schedule = 3,
+    /// An unused grant, with its pending approval.
+    Grant = 4,
+    /// An open job. One that a schedule or task started has the origin of that.
+    Job = 5,
+    /// An open run, with the same rule.
+    Run = 6,
+    /// An occurrence that `schedule run` or `backfill` asked for. Its id is `SCHEDULE@TIME`.
+    Occurrence = 7,
+    /// An open task.
+    Task = 8,
+    /// An approval that was allowed and can still start a run, or whose run is open. Its origin is the approver.
+    #[strum(serialize = "approval")]
+    Decision = 9,
+}
+
+named!(Kind);
+
+impl Kind {
+    fn facts(self) -> (&'static str, Role) {
+        match self {
+            Kind::JoinToken => ("revoked", Role::Admin),
+            Kind::PairingCode => ("revoked", Role::Operator),
+            Kind::PairingRequest => ("rejected", Role::Operator),
+            Kind::Schedule => ("paused", Role::Operator),
+            Kind::Grant => ("revoked", Role::Operator),
+            Kind::Job => ("cancelled", Role::Operator),
+            Kind::Run => ("cancelled", Role::Operator),
+            Kind::Occurrence => ("cancelled", Role::Operator),
+            Kind::Task => ("failed", Role::Operator),
+            Kind::Decision => ("withdrawn", Role::Operator),
+        }
+    }
+
+    /// Stable word for what becomes of a record when its right ends.
+    #[must_use]
+    pub fn outcome(self) -> &'static str {
+        self.facts().0
+    }
+
+    /// The lowest role that can make such a record.
+    #[must_use]
+    pub fn role(self) -> Role {
+        self.facts().1
+    }
+}
+
+/// The role that a new record rests on.
+pub(super) fn role_needed(txn: &Txn<'_>, kind: Kind, id: &str, operator: &str) -> Role {
+    let is_foreign = |(name, _)| schedules::schedule(txn, name).is_some_and(|it| it.owner != operator);
+    if kind == Kind::Occurrence && id.split_once('@').is_some_and(is_foreign) {
+        return Role::Admin;
+    }
+    // The access policy may have allowed the work only because of the caller's role.
+    let is_judged = matches!(kind, Kind::Job | Kind::Run) && policy::head(txn).in_force;
+    let caller = is_judged.then(|| Principal::of(txn, txn.actor)).flatten();
+    caller.map_or(kind.role(), |caller| caller.role())
+}
+
+/// A record that may have an origin, as its own table describes it.
+pub(crate) struct Open {
+    pub(crate) id: String,
+    pub(crate) operator: String,
+    pub(crate) made_at: u64,
+    pub(crate) token: Option<Fingerprint>,
+    /// Whether it can still start something.
+    pub(crate) is_active: bool,
+}
+
+impl Open {
+    fn new(id: impl ToString, actor: &str, made_at: u64, is_active: bool) -> Open {
+        Open {
+            id: id.to_string(),
+            operator: actor.strip_prefix("operator/").unwrap_or(actor).to_owned(),
+            made_at,
+            token: None,
+            is_active,
+        }
+    }
+
+    fn with(self, token: Option<Fingerprint>) -> Open {
+        Open { token, ..self }
+    }
+}
+
+/// All records of a kind that may have an origin.
+pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
+    const ALL: usize = usize::MAX;
+    let token_of = |name: &str| schedules::schedule(r, name)?.token;
+    match kind {
+        Kind::JoinToken => (cluster::join_tokens(r).iter())
+            .filter(|it| it.revoked_at == 0)
+            .map(|it| Open::new(it.id, &it.issued_by, it.created_at, true))
+            .collect(),
+        Kind::PairingCode => (pairing::codes(r).iter())
+            .filter(|it| it.status() == CodeStatus::Open)
+            .map(|it| {
+                let is_active = pairing::code_status(it, now) == CodeStatus::Open;
+                Open::new(it.id, &it.issued_by, it.created_at, is_active)
+            })
+            .collect(),
+        Kind::PairingRequest => (tables::PAIRINGS_PENDING.list(r, (), ALL).iter())
+            .filter_map(|it| approvals::approval(r, it.pairing_id))
+            .map(|it| Open::new(it.id, &it.requested_by, it.requested_at, true))
+            .collect(),
+        Kind::Schedule => (schedules::schedules(r, "", ALL).iter())
+            .map(|it| Open::new(&it.name, &it.owner, it.set_at, it.paused.is_empty()).with(it.token))
+            .collect(),
+        Kind::Grant => ([GrantState::Pending, GrantState::Active].into_iter())
+            .flat_map(|state| approvals::grants_by_state(r, state, None, ALL))
+            .map(|it| Open::new(it.id, &it.requested_by, it.created_at, true))
+            .collect(),
+        Kind::Job => (tables::DEADLINES.due(r, u64::MAX, ALL).into_iter())
+            .filter_map(|id| dispatch::dispatch(r, id))
+            .map(|it| {
+                let is_active = it.state() != dispatch::State::Cancelling;
+                Open::new(it.id, &it.submitted_by, it.submitted_at, is_active).with(token_of(&it.schedule))
+            })
+            .collect(),
+        Kind::Run => (tables::RUNS_DUE.due(r, u64::MAX, ALL).into_iter())
+            .filter_map(|id| runs::run(r, id))
+            .map(|it| {
+                let is_active = it.state() != RunState::Cancelling;
+                Open::new(it.id, &it.requested_by, it.submitted_at, is_active).with(token_of(&it.schedule))
+            })
+            .collect(),
+        Kind::Occurrence => (schedules::schedules(r, "", ALL).iter())
+            .flat_map(|it| {
+                schedules::requested(it).map(move |at| {
+                    let waits = it
+                        .waiting
+                        .iter()
+                        .any(|waiting| waiting.by_hand && waiting.at == at);
+                    Open::new(schedules::occurrence_id(it, at), &it.owner, it.set_at, waits)
+                })
+            })
+            .collect(),
+        Kind::Task => (tasks::open_tasks(r).iter())
+            .map(|it| Open::new(it.id, &it.owner, it.created_at, true).with(it.token))
+            .collect(),
+        Kind::Decision => (approvals::approvals_by_state(r, ApprovalState::Allowed, None, ALL).iter())
+            .filter(|it| it.subject() != Subject::Pairing)
+            .map(|it| Open::new(it.id, &it.decided_by, it.decided_at, now < it.over_at))
+            .chain(
+                tables::RUNS_DUE
+                    .due(r, u64::MAX, ALL)
+                    .into_iter()
+                    .filter_map(|id| approved_run(r, id)),
+            )
+            .collect(),
+    }
+}
+
+/// The decision that an open run rests on. A run from below feature level 5 has none on record.
+fn approved_run(r: &dyn Read, run_id: Id) -> Option<Open> {
+    let id = format!("{APPROVED_RUN}{run_id}");
+    let approver = super::origin(r, Kind::Decision, &id)?.operator;
+    Some(Open::new(id, &approver, runs::run(r, run_id)?.submitted_at, true))
+}
+
+/// Stops one record, and returns a few words about it. Returns nothing if it could not have started anything.
+pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> Option<String> {
+    let (id, why) = (Id::parse(name), reason.to_owned());
+    match kind {
+        Kind::JoinToken => {
+            let token = cluster::join_token(txn, id?)?;
+            let detail = token.can_admit(txn, txn.now).then(|| token.name.clone());
+            cluster::revoke_token(txn, token, reason);
+            detail
+        }
+        Kind::PairingCode => {
+            let code = pairing::code(txn, id?)?;
+            let revoke = RevokeCode {
+                code_id: code.id,
+                reason: why,
+            };
+            Command::from(revoke).apply(txn).ok()?;
+            Some(format!("C{}", code.number))
+        }
+        Kind::PairingRequest => {
+            let request = pairing::request(txn, id?)?;
+            pairing::end_pending(txn, request.device_id, reason);
+            Some(request.device_name)
+        }
+        Kind::Schedule => schedules::suspend(txn, name, reason).then(String::new),
+        Kind::Grant => {
+            let grant = approvals::grant(txn, id?)?;
+            let revoke = RevokeGrant {
+                grant_id: grant.id,
+                reason: why,
+                cancel_run: false,
+            };
+            approvals::revoke_grant(txn, &revoke).ok()?;
+            Some(grant.tool)
+        }
+        Kind::Job => cancel_job(txn, id?, reason),
+        Kind::Run => cancel_run(txn, id?, reason),
+        Kind::Occurrence => {
+            let (was_waiting, work) = schedules::drop_occurrence(txn, name, reason)?;
+            let cancelled = work.filter(|id| {
+                let job = cancel_job(txn, *id, reason);
+                job.or_else(|| cancel_run(txn, *id, reason)).is_some()
+            });
+            cancelled
+                .map(|id| id.to_string())
+                .or(was_waiting.then(String::new))
+        }
+        Kind::Task => tasks::fail(txn, id?, reason),
+        Kind::Decision => match name.strip_prefix(APPROVED_RUN) {
+            None => approvals::void(txn, id?, reason),
+            Some(run) => {
+                let waits =
+                    |run: &runs::Run| matches!(run.state(), RunState::AwaitingInput | RunState::Queued);
+                let run = runs::run(txn, Id::parse(run)?).filter(waits)?;
+                cancel_run(txn, run.id, reason)
+            }
+        },
+    }
+}
+
+/// A job that has begun is cancelled too: otherwise a retry or a local confirmation would start it later.
+fn cancel_job(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
+    let job = dispatch::dispatch(txn, id).filter(|job| job.state() != dispatch::State::Cancelling)?;
+    let cancel = dispatch::Cancel {
+        dispatch_id: id,
+        reason: reason.to_owned(),
+    };
+    Command::from(cancel).apply(txn).ok()?;
+    Some(job.capability)
+}
+
+fn cancel_run(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
+    let run = runs::run(txn, id).filter(|run| run.state() != RunState::Cancelling)?;
+    runs::cancel_by_grant(txn, id, reason);
+    Some(run.tool)
+}

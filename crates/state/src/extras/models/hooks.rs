@@ -1,0 +1,46 @@
+//! The refusals, journal actions and hooks that models register with the core.
+
+use crate::extras::Extra;
+use crate::journal::Class;
+use crate::journal::audience::operators;
+use crate::reject::refusals;
+
+pub(crate) const EXTRA: Extra = Extra {
+    refusals: REFUSALS,
+    audiences: &[
+        operators("budget.removed", &[]),
+        operators("budget.set", &[]),
+        operators("model.called", &[]),
+        operators("project.removed", &[]),
+        operators("project.set", &[]),
+        operators("provider.removed", &[]),
+        operators("provider.set", &[]),
+    ],
+    class: |noun, _| match noun {
+        "model" => Some(Class::Routine),
+        "budget" | "project" | "provider" => Some(Class::Audit),
+        _ => None,
+    },
+    // The settlement of a call writes its row.
+    unjournaled: &["models.reserve", "models.extend"],
+    invariants: super::invariants::check,
+    on_restore: |_, _| {},
+};
+
+refusals! {
+    1800 NotConfigured NotFound:
+        "there is no {0} {1}",
+        "run `palyra {0} ls`";
+    1801 BudgetSpent Exhausted:
+        "budget {0} allows {1}: {2} are used, calls under way hold {3}, and this one needs {4}",
+        "it begins anew at {5@}, or an admin ({6}) can raise it: `palyra budget set --help`";
+    1802 RateLimited Exhausted:
+        "budget {0} allows {1}: {2} are used, calls under way hold {3}, and this one needs {4}",
+        "try again soon: it begins anew at {5@}, and an admin ({6}) can raise it";
+    1803 NotInProject Denied:
+        "{0} {1}",
+        "name one of yours with `--project` or the header OpenAI-Project: `palyra project ls`";
+    1804 ProjectHasBudget Precondition:
+        "project {0} has the budget {1}",
+        "remove that first: `palyra budget rm {1}`";
+}

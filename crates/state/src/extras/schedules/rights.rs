@@ -1,0 +1,106 @@
+//! How a schedule, and the occurrences that operators asked for, stop when a right ends. See [`crate::rights`].
+
+use super::store::put;
+use super::{Schedule, Target, fire, schedule};
+use crate::access::owner::caller;
+use crate::ids::Id;
+use crate::policy::{self, PolicyDecision, Resource};
+use crate::read::Read;
+use crate::reject::Reject;
+use crate::rights::{self, Kind};
+use crate::txn::Txn;
+use crate::{approvals, cluster};
+
+/// The time of the work under way, if an operator asked for it.
+fn current_requested(it: &Schedule) -> Option<u64> {
+    let work = it.current.filter(|_| it.current_by_hand)?;
+    let occurrence = it
+        .history
+        .iter()
+        .find(|occurrence| occurrence.work == Some(work))?;
+    Some(occurrence.at)
+}
+
+/// The times of the occurrences that operators asked for and that have not ended.
+pub(crate) fn requested(it: &Schedule) -> impl Iterator<Item = u64> {
+    let waiting = it.waiting.iter().filter(|occurrence| occurrence.by_hand);
+    waiting
+        .map(|occurrence| occurrence.at)
+        .chain(current_requested(it))
+}
+
+/// The id of a record of [`Kind::Occurrence`].
+pub(crate) fn occurrence_id(it: &Schedule, at: u64) -> String {
+    format!("{}@{at}", it.name)
+}
+
+/// Releases the origins of whatever a write of the schedule closes.
+pub(super) fn release(txn: &mut Txn<'_>, before: &Schedule, after: Option<&Schedule>) {
+    for at in requested(before) {
+        if !after.is_some_and(|after| requested(after).any(|kept| kept == at)) {
+            rights::release(txn, Kind::Occurrence, occurrence_id(before, at));
+        }
+    }
+    if after.is_none() {
+        rights::release(txn, Kind::Schedule, &before.name);
+    }
+}
+
+/// Pauses a schedule and withdraws its approval. The reason replaces that of an earlier pause.
+pub(crate) fn suspend(txn: &mut Txn<'_>, name: &str, reason: &str) -> bool {
+    let Some(mut it) = schedule(txn, name) else {
+        return false;
+    };
+    it.paused.clear();
+    fire::pause(txn, &mut it, reason);
+    approvals::end_of_schedule(txn, it.approval_id, reason);
+    put(txn, name, Some(&it));
+    true
+}
+
+/// Skips a requested occurrence. Returns whether it was waiting, and its job or run if it has started.
+pub(crate) fn drop_occurrence(txn: &mut Txn<'_>, id: &str, reason: &str) -> Option<(bool, Option<Id>)> {
+    let (name, at) = id.split_once('@')?;
+    let (mut it, at) = (schedule(txn, name)?, at.parse().ok()?);
+    let dropped: Vec<_> = (it.waiting)
+        .extract_if(.., |occurrence| occurrence.by_hand && occurrence.at == at)
+        .collect();
+    for occurrence in &dropped {
+        fire::skip(txn, &mut it, *occurrence, reason);
+    }
+    put(txn, name, Some(&it));
+    let work = it.current.filter(|_| current_requested(&it) == Some(at));
+    Some((!dropped.is_empty(), work))
+}
+
+/// Whether the right that the schedule was made with has ended.
+pub(super) fn is_suspended(r: &dyn Read, it: &Schedule) -> bool {
+    cluster::has_level_5(r) && rights::origin(r, Kind::Schedule, &it.name).is_none()
+}
+
+/// Binds a suspended schedule to the caller's credential, if the caller is its owner and has all of its rights.
+pub(super) fn reclaim(txn: &mut Txn<'_>, it: &Schedule) -> Result<(), Reject> {
+    let (who, token) = caller(txn)?;
+    if is_suspended(txn, it) && who.operator == it.owner && (token.is_none() || token == it.token) {
+        rights::record(txn, Kind::Schedule, &it.name);
+    }
+    Ok(())
+}
+
+/// Refuses a caller whom the access policy would not let start the schedule's work directly.
+pub(super) fn check_caller(
+    txn: &Txn<'_>,
+    it: &Schedule,
+    policy_decision: Option<&PolicyDecision>,
+) -> Result<(), Reject> {
+    let Some(mut target) = it.spec.target.clone().filter(|_| cluster::has_level_5(txn)) else {
+        return Ok(());
+    };
+    *target.policy_decision() = policy_decision.cloned().map(Box::new);
+    match target {
+        // There is no verdict about a node that is not registered, and no job starts on it.
+        Target::Job(job) if Resource::of(txn, job.device_id).is_none() => Ok(()),
+        Target::Job(job) => policy::check_invoke(txn, &job),
+        Target::Run(run) => policy::check_run(txn, &run),
+    }
+}

@@ -1,0 +1,104 @@
+//! Where schedules lie, and the index of those that are due.
+
+use std::ops::ControlFlow;
+
+use super::Schedule;
+use crate::ids::Id;
+use crate::limits;
+use crate::read::Read;
+use crate::tables::{SCHEDULES, SCHEDULES_DUE, SCHEDULES_SETTLED};
+use crate::txn::Txn;
+
+/// The schedule of this name.
+#[must_use]
+pub fn schedule(r: &dyn Read, name: &str) -> Option<Schedule> {
+    SCHEDULES.get(r, name)
+}
+
+/// Schedules by name, at most `limit`, from the one after `after` on.
+#[must_use]
+pub fn schedules(r: &dyn Read, after: &str, limit: usize) -> Vec<Schedule> {
+    SCHEDULES.page(r, (), Some(after), limit)
+}
+
+/// The names between two keys of an index by time.
+fn names(r: &dyn Read, from: &[u8], to: &[u8], limit: usize) -> Vec<String> {
+    let mut names = Vec::new();
+    r.scan(from, to, &mut |key, _| {
+        names.push(String::from_utf8_lossy(&key[from.len()..]).into_owned());
+        if names.len() < limit {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
+    names
+}
+
+fn due_names(r: &dyn Read, from: u64, until: u64, limit: usize) -> Vec<String> {
+    names(
+        r,
+        &SCHEDULES_DUE.key(from),
+        &SCHEDULES_DUE.key(until.saturating_add(1)),
+        limit,
+    )
+}
+
+/// Names of the schedules that are not paused and are ahead of this civil time; see [`Schedule::is_ahead`].
+#[must_use]
+pub fn ahead(r: &dyn Read, wall_ms: u64) -> Vec<String> {
+    let from = SCHEDULES_SETTLED.key(wall_ms.saturating_add(limits::OCCURRENCE_OVERDUE));
+    names(r, &from, &SCHEDULES_SETTLED.key(u64::MAX), usize::MAX)
+}
+
+/// A batch of the schedules that have something to start at this civil time.
+#[must_use]
+pub fn due(r: &dyn Read, wall_ms: u64) -> Vec<Schedule> {
+    due_names(r, 0, wall_ms, limits::FIRE_BATCH)
+        .iter()
+        .filter_map(|name| schedule(r, name))
+        .collect()
+}
+
+/// Names of the schedules whose next slot is overdue at this civil time.
+#[must_use]
+pub fn overdue(r: &dyn Read, wall_ms: u64) -> Vec<String> {
+    due_names(
+        r,
+        1,
+        wall_ms.saturating_sub(limits::OCCURRENCE_OVERDUE),
+        usize::MAX,
+    )
+}
+
+/// The civil time at which the leader has to look next.
+#[must_use]
+pub fn next_due(r: &dyn Read) -> Option<u64> {
+    SCHEDULES_DUE.next_due(r)
+}
+
+/// Writes a schedule, or deletes it, with its rows in the indexes.
+pub(super) fn put(txn: &mut Txn<'_>, name: &str, after: Option<&Schedule>) {
+    let key = |it: &Schedule| it.due_at().map(|at| (at, name));
+    let before = schedule(txn, name);
+    crate::shares::track(txn, before.as_ref(), after);
+    txn.reindex(&SCHEDULES_DUE, before.as_ref().and_then(key), after.and_then(key));
+    let key = |it: &Schedule| it.paused.is_empty().then_some((it.settled_at, name));
+    txn.reindex(
+        &SCHEDULES_SETTLED,
+        before.as_ref().and_then(key),
+        after.and_then(key),
+    );
+    if let Some(before) = &before {
+        super::rights::release(txn, before, after);
+    }
+    match after {
+        Some(after) => txn.put(&SCHEDULES, name, after),
+        None => txn.delete(&SCHEDULES, name),
+    }
+}
+
+/// An id for the `what` that this entry makes for a schedule.
+pub(super) fn new_id(txn: &Txn<'_>, it: &Schedule, what: &str) -> Id {
+    txn.new_id(&format!("{what} {} {}", it.name, it.started))
+}

@@ -1,0 +1,31 @@
+//! The refusals, journal actions and hooks that tasks register with the core.
+
+use crate::extras::Extra;
+use crate::journal::Class;
+use crate::journal::audience::operators;
+use crate::reject::refusals;
+
+pub(crate) const EXTRA: Extra = Extra {
+    refusals: REFUSALS,
+    audiences: &[
+        operators("task.accepted", &[]),
+        operators("task.finished", &[]),
+        operators("task.recorded", &[]),
+    ],
+    class: |noun, _| (noun == "task").then_some(Class::Routine),
+    unjournaled: &[],
+    invariants: super::invariants::check,
+    on_restore: super::rules::on_restore,
+};
+
+refusals! {
+    1900 NoSuchTask NotFound:
+        "there is no task {0}",
+        "run `palyra task ls`";
+    1901 TaskEnded Precondition:
+        "task {0} is over: {1}",
+        "see `palyra task tape {0}`";
+    1902 TooManyTasks Exhausted:
+        "{0} tasks are open, which is the limit",
+        "wait, or cancel some: `palyra task ls --state running`";
+}

@@ -1,0 +1,238 @@
+//! The tape of a task: entries in a chain of hashes, whose end the journal records.
+
+use super::{State, Task, Totals, task};
+use crate::ids::{Digest, Id};
+use crate::read::Read;
+use crate::tables::{TAPES, TASK_SPECS, TASK_TOTALS, TASKS, TASKS_ENDED, TASKS_OPEN};
+use crate::txn::Txn;
+use crate::{approvals, check, limits};
+
+/// What an entry records, and what its text is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+#[derive(strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum Kind {
+    /// The system message.
+    Instructions = 0,
+    /// What is asked.
+    Prompt = 1,
+    /// A replica drives the task from here on; its name.
+    Claimed = 2,
+    /// The model is asked; its name.
+    ModelCall = 3,
+    /// The model's message, in JSON.
+    ModelAnswer = 4,
+    /// Why a call failed that is worth another try.
+    ModelError = 5,
+    /// A run waits for a decision; its arguments.
+    Approval = 6,
+    /// A job has begun; its arguments.
+    Job = 7,
+    /// A run has begun; its arguments.
+    Run = 8,
+    /// What the model is told of a tool call.
+    ToolResult = 9,
+    /// The end; the answer.
+    Succeeded = 10,
+    /// The end; its cause.
+    Failed = 11,
+    /// The end; its reason.
+    Cancelled = 12,
+    /// The end; its cause.
+    TimedOut = 13,
+}
+
+named!(Kind);
+
+/// One event of a task.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Entry {
+    /// Its place, from 1.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// When it was recorded.
+    #[prost(uint64, tag = "2")]
+    pub at: u64,
+    /// What it records.
+    #[prost(enumeration = "Kind", tag = "3")]
+    pub kind: i32,
+    /// The tool that it is about.
+    #[prost(string, tag = "4")]
+    pub tool: String,
+    /// Its approval, job or run.
+    #[prost(message, optional, tag = "5")]
+    pub work: Option<Id>,
+    /// See [`Kind`].
+    #[prost(string, tag = "6")]
+    pub text: String,
+    /// See [`link`].
+    #[prost(message, required, tag = "7")]
+    pub hash: Digest,
+}
+
+/// The hash of an entry: of these values, one on each line. The first entry has the task's id as `previous`.
+#[must_use]
+pub fn link(previous: &str, number: u32, at: u64, [kind, tool, work, text]: [&str; 4]) -> Digest {
+    Digest::of(format!("{previous}\n{number}\n{at}\n{kind}\n{tool}\n{work}\n{text}").as_bytes())
+}
+
+/// The entries behind the first `after`, at most `limit`.
+#[must_use]
+pub fn tape(r: &dyn Read, id: Id, after: u32, limit: usize) -> Vec<Entry> {
+    TAPES.page(r, id, Some(after), limit)
+}
+
+pub(super) fn count(txn: &mut Txn<'_>, tasks: i64, bytes: i64) -> Totals {
+    let before = TASK_TOTALS.get(txn, ()).unwrap_or_default();
+    let after = Totals {
+        tasks: before.tasks.saturating_add_signed(tasks),
+        bytes: before.bytes.saturating_add_signed(bytes),
+    };
+    txn.put(&TASK_TOTALS, (), &after);
+    after
+}
+
+impl Kind {
+    fn end(self) -> Option<State> {
+        match self {
+            Kind::Succeeded => Some(State::Succeeded),
+            Kind::Failed => Some(State::Failed),
+            Kind::Cancelled => Some(State::Cancelled),
+            Kind::TimedOut => Some(State::TimedOut),
+            _ => None,
+        }
+    }
+}
+
+/// [`record_step`] for an entry that is about no tool.
+pub(super) fn record(txn: &mut Txn<'_>, it: &mut Task, kind: Kind, text: &str) {
+    record_step(txn, it, kind, ("", None), text);
+}
+
+/// Adds an entry, and writes the task.
+pub(super) fn record_step(
+    txn: &mut Txn<'_>,
+    it: &mut Task,
+    kind: Kind,
+    (tool, work): (&str, Option<Id>),
+    text: &str,
+) {
+    let previous = if it.entries == 0 {
+        it.id.to_string()
+    } else {
+        it.head.to_string()
+    };
+    let (work_id, text) = (
+        work.map(|id| id.to_string()).unwrap_or_default(),
+        check::cut(text.to_owned(), limits::TAPE_TEXT),
+    );
+    it.entries += 1;
+    it.bytes += text.len() as u64;
+    count(txn, 0, text.len() as i64);
+    it.head = link(
+        &previous,
+        it.entries,
+        txn.now,
+        [kind.as_str(), tool, &work_id, &text],
+    );
+    let entry = Entry {
+        number: it.entries,
+        at: txn.now,
+        kind: kind.into(),
+        tool: tool.to_owned(),
+        work,
+        text,
+        hash: it.head,
+    };
+    txn.put(&TAPES, (it.id, it.entries), &entry);
+    let place = ("entry", it.entries.to_string());
+    if let Some(state) = kind.end() {
+        (it.state, it.ended_at) = (state.into(), txn.now);
+        txn.delete(&TASKS_OPEN, it.id);
+        crate::rights::release(txn, crate::rights::Kind::Task, it.id);
+        approvals::end_session(
+            txn,
+            &it.actor().to_string(),
+            &it.id.to_string(),
+            "its task has ended",
+        );
+        txn.mark(&TASKS_ENDED, (it.ended_at, it.id));
+        txn.emit(
+            "task.finished",
+            it.id,
+            [
+                place,
+                ("state", state.as_str().to_owned()),
+                ("hash", it.head.to_string()),
+            ],
+        );
+    } else {
+        txn.emit(
+            "task.recorded",
+            it.id,
+            [place, ("kind", kind.as_str().to_owned()), ("work", work_id)],
+        );
+    }
+    if kind != Kind::Claimed {
+        it.set_step(kind);
+    }
+    txn.put(&TASKS, it.id, it);
+}
+
+/// Forgets the tasks that ended first while there are too many, up to a tape's worth of entries at a time.
+pub(super) fn forget(txn: &mut Txn<'_>, mut totals: Totals) {
+    let mut deleted = 0;
+    while (totals.tasks > limits::TASKS || totals.bytes > limits::TAPES_BYTES)
+        && deleted < limits::TAPE_ENTRIES
+    {
+        let Some(old) = TASKS_ENDED
+            .due(txn, u64::MAX, 1)
+            .pop()
+            .and_then(|id| task(txn, id))
+        else {
+            return;
+        };
+        for number in 1..=old.entries {
+            txn.delete(&TAPES, (old.id, number));
+        }
+        txn.delete(&TASKS_ENDED, (old.ended_at, old.id));
+        txn.delete(&TASK_SPECS, old.id);
+        txn.delete(&TASKS, old.id);
+        totals = count(txn, -1, -(old.bytes as i64));
+        deleted += old.entries;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::actor::Actor;
+    use crate::read::MemRead;
+
+    #[test]
+    fn the_task_that_ended_first_makes_room_and_no_open_one() {
+        let (state, ids) = (MemRead::new(), [1, 2, 3].map(|byte| Id::from_bytes([byte; 16])));
+        let txn = &mut Txn::new(&state, 1, 9, &Actor::System, Id::ZERO);
+        for (id, kind) in ids.into_iter().zip([Kind::Failed, Kind::Succeeded, Kind::Prompt]) {
+            txn.now -= 1;
+            record(
+                txn,
+                &mut Task {
+                    id,
+                    ..Task::default()
+                },
+                kind,
+                "text",
+            );
+        }
+        for (tasks, bytes, kept) in [
+            (limits::TASKS + 1, 0, [1, 0, 1]),
+            (0, limits::TAPES_BYTES, [0, 0, 1]),
+        ] {
+            let totals = count(txn, tasks as i64, bytes as i64);
+            forget(txn, totals);
+            assert_eq!(ids.map(|id| tape(txn, id, 0, 9).len()), kept);
+        }
+    }
+}

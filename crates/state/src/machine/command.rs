@@ -1,0 +1,149 @@
+//! Envelope and command: what travels in the log, encoded once at the edge.
+//!
+//! An entry that this binary does not understand is an error and halts the replica; it is never skipped, for
+//! the others may understand it.
+
+use std::fmt;
+
+use prost::Message as _;
+
+use crate::actor::{Actor, WireActor};
+pub use crate::commands::Command;
+use crate::commands::WireEnvelope;
+use crate::ids::Id;
+use crate::{access, approvals, backup, limits, models, policy};
+
+/// A request: who asks for what, under which request id.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Envelope {
+    /// A ULID by the asking side; the same for every retry.
+    pub request_id: Id,
+    /// Who asks, verified by the edge.
+    pub actor: Actor,
+    /// What is asked.
+    pub command: Command,
+}
+
+impl Envelope {
+    /// A request.
+    #[must_use]
+    pub fn new(request_id: Id, actor: Actor, command: impl Into<Command>) -> Envelope {
+        Envelope {
+            request_id,
+            actor,
+            command: command.into(),
+        }
+    }
+
+    /// The bytes for the log. Encode once and carry these: `apply` hashes nothing else.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let head = WireEnvelope {
+            request_id: self.request_id,
+            actor: WireActor::from(&self.actor),
+            command: None,
+        };
+        // The command's field is the message's last, and is written without a copy of what is in it.
+        let mut bytes = Vec::with_capacity(head.encoded_len() + self.command.encoded_len());
+        bytes.extend(head.encode_to_vec());
+        self.command.encode(&mut bytes);
+        bytes
+    }
+}
+
+/// Why bytes are no envelope that this binary understands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Undecodable {
+    /// No protobuf, or cut short.
+    Malformed(String),
+    /// Over `limits::ENVELOPE_MAX` bytes.
+    TooLarge(usize),
+    /// An actor of a later version.
+    UnknownActor,
+    /// A command of a later version, or one with an enum value of a later version.
+    UnknownCommand,
+}
+
+impl fmt::Display for Undecodable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Undecodable::Malformed(cause) => write!(f, "the entry is damaged: {cause}"),
+            Undecodable::TooLarge(size) => {
+                write!(
+                    f,
+                    "the entry has {size} bytes; the limit is {}",
+                    limits::ENVELOPE_MAX
+                )
+            }
+            Undecodable::UnknownActor => {
+                f.write_str("the entry names an actor that this version does not know")
+            }
+            Undecodable::UnknownCommand => {
+                f.write_str("the entry holds a command that this version does not know")
+            }
+        }
+    }
+}
+
+impl std::error::Error for Undecodable {}
+
+/// Reads an entry.
+///
+/// # Errors
+/// [`Undecodable`], on which a replica must halt: it needs a newer binary, or its log is damaged.
+pub fn decode(bytes: &[u8]) -> Result<Envelope, Undecodable> {
+    if bytes.len() > limits::ENVELOPE_MAX {
+        return Err(Undecodable::TooLarge(bytes.len()));
+    }
+    let wire = WireEnvelope::decode(bytes).map_err(|error| Undecodable::Malformed(error.to_string()))?;
+    let actor = wire.actor.into_actor().ok_or(Undecodable::UnknownActor)?;
+    let command = wire.command.ok_or(Undecodable::UnknownCommand)?;
+    if !command.is_known() {
+        return Err(Undecodable::UnknownCommand);
+    }
+    Ok(Envelope {
+        request_id: wire.request_id,
+        actor,
+        command,
+    })
+}
+
+impl Command {
+    /// Stable dotted name, such as `pairing.approve`; `unknown` for what [`decode`] refuses.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.row().map_or("unknown", |row| row.name)
+    }
+
+    /// The feature level that a cluster must have before this may be proposed: the one of the version that
+    /// brought the command.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        if crate::schedules::has_caller_decision(self)
+            || backup::needs_level_5(self)
+            || models::has_settings(self)
+            || self.binds_or_limits_approvals()
+        {
+            return 5;
+        }
+        if policy::has_policy_decision(self) {
+            return policy::LEVEL;
+        }
+        self.row().map_or(limits::FIRST_FEATURE_LEVEL, |row| row.level)
+    }
+
+    /// Whether the command has a field about approvals that a replica of level 4 would ignore.
+    fn binds_or_limits_approvals(&self) -> bool {
+        match self {
+            Command::Approvals(command) => match &command.action {
+                Some(approvals::Action::CreateGrant(create)) => create.run.is_some(),
+                Some(approvals::Action::SetPolicy(set)) => set.policy.forbid_unbound.is_some(),
+                _ => false,
+            },
+            Command::Access(command) => {
+                matches!(&command.action, Some(access::Action::CreateToken(create)) if create.no_approve)
+            }
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! Every command, one row each: its tag in the log, its name, the feature level that brought it, whether its answer is
+//! remembered, who may ask for it, and the check that this version knows every enum value in it.
+//!
+//! What never lives here: what a command does, which its domain's `rules` say, and its fields, which stand with the
+//! domain. Invariants: tags, names and levels never change, because the log and older replicas hold them.
+
+use crate::access::Role;
+use crate::actor::WireActor;
+use crate::admit::Need;
+use crate::ids::Id;
+use crate::reject::{Code, Reject};
+use crate::reply::Reply;
+use crate::txn::Txn;
+
+/// Whether a request that is sent again gets the answer of the first time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Remembered {
+    /// It does.
+    Always,
+    /// Doing it again does nothing, or there are too many of them.
+    Never,
+    /// An operator's is, and a replica's, which does it again by itself, is not. Below level 4 both are.
+    Asked,
+}
+
+/// What is fixed for a command.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Row {
+    pub(crate) name: &'static str,
+    pub(crate) level: u32,
+    pub(crate) remembered: Remembered,
+}
+
+/// The last column of a command without enum fields to check. Any other command must check each of them there: prost
+/// reads a value from a later release as the default, so this replica would diverge where it must halt.
+const NO_ENUMS: bool = true;
+
+macro_rules! commands {
+    ($($domain_tag:tt $variant:ident $domain:ident {
+        $($tag:tt $action:ident $command:tt $name:literal $level:literal $remembered:ident, $need:expr, $known:expr;)*
+    })*) => {
+        /// What is asked, by domain.
+        #[derive(Clone, PartialEq, prost::Oneof)]
+        #[allow(clippy::large_enum_variant, reason = "one is in memory at a time")]
+        pub enum Command {
+            $(
+                #[doc = concat!("See [`crate::", stringify!($domain), "`].")]
+                #[prost(message, tag = $domain_tag)]
+                $variant($domain::Command),
+            )*
+        }
+
+        #[derive(Clone, PartialEq, prost::Message)]
+        pub(crate) struct WireEnvelope {
+            #[prost(message, required, tag = "1")]
+            pub(crate) request_id: Id,
+            #[prost(message, required, tag = "2")]
+            pub(crate) actor: WireActor,
+            #[prost(oneof = "Command", tags($($domain_tag),*))]
+            pub(crate) command: Option<Command>,
+        }
+
+        $(pub(crate) mod $domain {
+            /// A command of this domain.
+            #[derive(Clone, PartialEq, prost::Message)]
+            pub struct Command {
+                /// The one thing that is asked.
+                #[prost(oneof = "Action", tags($($tag),*))]
+                pub action: Option<Action>,
+            }
+
+            /// One thing to ask of this domain.
+            #[derive(Clone, PartialEq, prost::Oneof)]
+            #[allow(clippy::large_enum_variant, reason = "one is in memory at a time")]
+            pub enum Action {
+                $(
+                    #[doc = concat!("`", $name, "`.")]
+                    #[prost(message, tag = $tag)]
+                    $action(crate::$domain::$action),
+                )*
+            }
+        })*
+
+        $($(
+            impl From<crate::$domain::$action> for Command {
+                fn from(command: crate::$domain::$action) -> Command {
+                    Command::$variant($domain::Command { action: Some($domain::Action::$action(command)) })
+                }
+            }
+        )*)*
+
+        impl Command {
+            /// The names of all commands.
+            pub const ALL: &'static [&'static str] = &[$($($name),*),*];
+
+            /// Nothing for a command without an action, which [`crate::decode`] refuses.
+            pub(crate) fn row(&self) -> Option<Row> {
+                Some(match self {
+                    $($(
+                        Command::$variant($domain::Command { action: Some($domain::Action::$action(_)) }) => Row {
+                            name: $name,
+                            level: $level,
+                            remembered: Remembered::$remembered,
+                        },
+                    )*
+                    Command::$variant($domain::Command { action: None }) => return None,
+                    )*
+                })
+            }
+
+            /// Has the command's domain decide it.
+            pub(crate) fn apply(&self, txn: &mut Txn<'_>) -> Result<Reply, Reject> {
+                let empty = || Reject::new(Code::FieldInvalid, [&"the command", &"it is empty"]);
+                match self {
+                    $(Command::$variant(it) => crate::$domain::apply(txn, it.action.as_ref().ok_or_else(empty)?),)*
+                }
+            }
+
+            /// Whether this binary knows the command and every enum value in it.
+            #[allow(unused_variables, reason = "a row may bind its command for another column")]
+            pub(crate) fn is_known(&self) -> bool {
+                match self {
+                    $($(
+                        Command::$variant($domain::Command { action: Some($domain::Action::$action $command) }) =>
+                            $known,
+                    )*
+                    Command::$variant($domain::Command { action: None }) => false,
+                    )*
+                }
+            }
+
+            /// Who may ask.
+            #[allow(unused_variables, reason = "a row may bind its command for another column")]
+            pub(crate) fn need(&self) -> Need {
+                match self {
+                    $($(
+                        Command::$variant($domain::Command { action: Some($domain::Action::$action $command) }) =>
+                            $need,
+                    )*
+                    Command::$variant($domain::Command { action: None }) => Need::System,
+                    )*
+                }
+            }
+        }
+    };
+}
+
+commands! {
+    10 Cluster cluster {
+        1 Genesis(_) "cluster.genesis" 3 Always, Need::System, NO_ENUMS;
+        2 MintJoinToken(_) "cluster.mint_join_token" 3 Always, Need::Issuer, NO_ENUMS;
+        3 AllocateReplica(_) "cluster.allocate_replica" 3 Always, Need::Replica, NO_ENUMS;
+        4 AdmitReplica(_) "cluster.admit_replica" 3 Always, Need::Replica, NO_ENUMS;
+        5 SetReplicaStatus(command) "cluster.set_replica_status" 3 Always, Need::Replica,
+            crate::cluster::ReplicaStatus::is_valid(command.status);
+        6 UpdateReplicaAddresses(_) "cluster.update_replica_addresses" 3 Always, Need::ReplicaOr(Role::Admin),
+            NO_ENUMS;
+        7 RemoveReplica(_) "cluster.remove_replica" 3 Always, Need::Role(Role::Admin), NO_ENUMS;
+        8 RaiseFeatureLevel(_) "cluster.raise_feature_level" 3 Always, Need::ReplicaOr(Role::Admin), NO_ENUMS;
+        9 RevokeJoinToken(_) "cluster.revoke_join_token" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+        20 AnnounceCertificate(_) "cluster.announce_certificate" 3 Always, Need::Replica, NO_ENUMS;
+    }
+    11 Access access {
+        1 AddOperator(command) "access.add_operator" 3 Always, Need::Issuer, Role::is_valid(command.role);
+        2 RemoveOperator(_) "access.remove_operator" 3 Always, Need::Role(Role::Admin), NO_ENUMS;
+        3 SetRole(command) "access.set_role" 3 Always, Need::Issuer, Role::is_valid(command.role);
+        // The replica vouches for who asked: root, or its own user.
+        4 RecoverAdmin(_) "access.recover_admin" 4 Always, Need::Replica, NO_ENUMS;
+        5 CreateToken(command) "access.create_token" 4 Always, Need::Role(Role::Viewer), Role::is_valid(command.role);
+        6 RevokeToken(_) "access.revoke_token" 4 Always, Need::Role(Role::Viewer), NO_ENUMS;
+        10 OpenSession(_) "access.open_session" 4 Always, Need::Replica, NO_ENUMS;
+        // The replica vouches for the provider's signature.
+        11 CompanySignIn(command) "access.company_sign_in" 4 Always, Need::Replica,
+            command.role.is_none_or(Role::is_valid);
+        12 RestoreOperator(_) "access.restore_operator" 4 Always, Need::Issuer, NO_ENUMS;
+        20 ForgetOperator(_) "access.forget_operator" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+        21 SetLimit(_) "access.set_limit" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+    }
+    12 Identity identity {
+        1 RevokeDevice(_) "identity.revoke_device" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        2 RenewCertificate(command) "identity.renew_certificate" 3 Always, Need::Node(command.device_id), NO_ENUMS;
+        3 RevokeOperatorCertificate(_) "identity.revoke_operator_certificate" 3 Always, Need::Role(Role::Admin),
+            NO_ENUMS;
+        4 RenewOperatorCertificate(command) "identity.renew_operator_certificate" 3 Always,
+            Need::Certificate(command.name.clone()), NO_ENUMS;
+        10 RemoveDevice(_) "identity.remove_device" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        11 PurgeDevice(_) "identity.purge_device" 3 Always, Need::Role(Role::Admin), NO_ENUMS;
+        5 ConfirmCertificate(_) "identity.confirm_certificate" 3 Always, Need::Role(Role::Viewer), NO_ENUMS;
+        6 RotateDevice(_) "identity.rotate_device" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        7 RecoverDevice(_) "identity.recover_device" 3 Always, Need::Replica, NO_ENUMS;
+        8 ClearClone(_) "identity.clear_clone" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        12 RenameDevice(_) "identity.rename_device" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        9 SetPolicy(_) "identity.set_policy" 3 Always, Need::Role(Role::Admin), NO_ENUMS;
+    }
+    13 Pairing pairing {
+        1 MintCode(command) "pairing.mint_code" 3 Always, Need::Role(Role::Operator),
+            crate::pairing::Method::is_valid(command.method);
+        2 RevokeCode(_) "pairing.revoke_code" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        3 BeginAttempt(command) "pairing.begin_attempt" 3 Always, Need::Enrol,
+            crate::pairing::Method::is_valid(command.method);
+        4 FailAttempt(_) "pairing.fail_attempt" 3 Always, Need::Enrol, NO_ENUMS;
+        5 Prove(_) "pairing.prove" 3 Always, Need::Enrol, NO_ENUMS;
+        6 Approve(_) "pairing.approve" 3 Always, Need::Approver(Role::Operator), NO_ENUMS;
+        7 Reject(_) "pairing.reject" 3 Always, Need::Approver(Role::Operator), NO_ENUMS;
+        8 MarkCompleted(_) "pairing.mark_completed" 3 Always, Need::Replica, NO_ENUMS;
+        9 Expire(_) "pairing.expire" 3 Never, Need::Replica, NO_ENUMS;
+    }
+    14 Nodes nodes {
+        1 Register(command) "nodes.register" 3 Always, Need::Node(command.device_id),
+            command.capabilities.iter().all(|it| crate::nodes::Effect::is_valid(it.effect));
+        2 Attach(command) "nodes.attach" 3 Always, Need::Node(command.device_id), NO_ENUMS;
+        3 Detach(command) "nodes.detach" 3 Never, Need::NodeOrReplica(command.device_id), NO_ENUMS;
+        4 DetachReplica(_) "nodes.detach_replica" 3 Never, Need::Replica, NO_ENUMS;
+        5 DetachMany(command) "nodes.detach_many" 3 Asked, Need::Replica,
+            command.ends.iter().all(|end| crate::nodes::How::is_valid(end.how));
+        6 Lapse(_) "nodes.lapse" 3 Asked, Need::Replica, NO_ENUMS;
+        7 Cordon(_) "nodes.cordon" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        8 Uncordon(_) "nodes.uncordon" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+    }
+    15 Dispatch dispatch {
+        1 Submit(command) "dispatch.submit" 3 Always, Need::Role(Role::Operator),
+            crate::dispatch::Priority::is_valid(command.priority);
+        2 Complete(command) "dispatch.complete" 3 Always, Need::AnyNode,
+            crate::dispatch::Outcome::is_valid(command.outcome);
+        3 AwaitMediation(_) "dispatch.await_mediation" 3 Always, Need::AnyNode, NO_ENUMS;
+        4 ResumeFromMediation(_) "dispatch.resume_from_mediation" 3 Always, Need::AnyNode, NO_ENUMS;
+        5 Cancel(_) "dispatch.cancel" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        6 Expire(_) "dispatch.expire" 3 Never, Need::Replica, NO_ENUMS;
+        7 Wake(_) "dispatch.wake" 3 Asked, Need::Replica, NO_ENUMS;
+    }
+    16 Ca ca {
+        1 BeginRoot(_) "ca.begin_root" 3 Always, Need::Issuer, NO_ENUMS;
+        2 AdvanceRoot(command) "ca.advance_root" 3 Always, Need::Role(Role::Admin),
+            crate::ca::Phase::is_valid(command.from);
+        3 RevertRoot(command) "ca.revert_root" 3 Always, Need::Role(Role::Admin),
+            crate::ca::Phase::is_valid(command.from);
+        4 CertifyAuthority(_) "ca.certify_authority" 3 Always, Need::Replica, NO_ENUMS;
+        5 RotateAuthority(_) "ca.rotate_authority" 3 Always, Need::Replica, NO_ENUMS;
+        6 AskRotation(_) "ca.ask_rotation" 3 Always, Need::Role(Role::Admin), NO_ENUMS;
+        7 RetireAuthority(_) "ca.retire_authority" 3 Always, Need::Replica, NO_ENUMS;
+        8 Acknowledge(_) "ca.acknowledge" 3 Always, Need::Replica, NO_ENUMS;
+        9 ReplicaReady(_) "ca.replica_ready" 3 Always, Need::Replica, NO_ENUMS;
+        10 PublishCrl(_) "ca.publish_crl" 3 Always, Need::Replica, NO_ENUMS;
+    }
+    17 Approvals approvals {
+        1 CreateGrant(command) "approvals.create_grant" 3 Always, Need::Role(Role::Operator),
+            crate::approvals::Risk::is_valid(command.risk) && command.run.as_ref().is_none_or(|run| run.is_known());
+        2 RevokeGrant(_) "approvals.revoke_grant" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        3 Decide(command) "approvals.decide" 3 Always, Need::Approver(Role::Operator),
+            crate::approvals::Scope::is_valid(command.scope);
+        4 Expire(_) "approvals.expire" 3 Never, Need::Replica, NO_ENUMS;
+        5 SetPolicy(_) "approvals.set_policy" 3 Always, Need::Approver(Role::Admin), NO_ENUMS;
+        6 Withdraw(_) "approvals.withdraw" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+    }
+    18 Workers workers {
+        1 SetPolicy(command) "fleet.set_policy" 3 Always, Need::Role(Role::Admin),
+            command.policy.capabilities.iter().all(|it| crate::workers::Evidence::is_valid(it.min_evidence));
+        2 OpenChallenge(command) "fleet.open_challenge" 3 Always, Need::Node(command.worker_id), NO_ENUMS;
+        3 Attest(command) "fleet.attest" 3 Always, Need::Node(command.worker_id), NO_ENUMS;
+        4 Quarantine(_) "fleet.quarantine" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        5 Reverify(_) "fleet.reverify" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        6 Release(_) "fleet.release" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        7 Drain(_) "fleet.drain" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        8 Cleanup(_) "fleet.cleanup" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        9 Violate(command) "fleet.violate" 3 Always, Need::Node(command.worker_id), NO_ENUMS;
+        10 Lapse(_) "fleet.lapse" 3 Never, Need::Replica, NO_ENUMS;
+        11 Recheck(_) "fleet.recheck" 3 Never, Need::Replica, NO_ENUMS;
+        12 Reap(_) "fleet.reap" 3 Asked, Need::ReplicaOr(Role::Operator), NO_ENUMS;
+    }
+    19 Runs runs {
+        1 StartRun(command) "leases.start_run" 3 Always, Need::Role(Role::Operator), command.is_known();
+        // An operator's files go in, a worker's come out.
+        2 PutArtifact(command) "leases.put_artifact" 3 Always,
+            if command.lease_id.is_none() { Need::Role(Role::Operator) } else { Need::AnyNode }, NO_ENUMS;
+        3 CancelRun(_) "leases.cancel_run" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        4 Accept(_) "leases.accept" 3 Always, Need::AnyNode, NO_ENUMS;
+        // One that is done again moves a deadline that its worker does not count on.
+        5 Renew(_) "leases.renew" 3 Never, Need::Replica, NO_ENUMS;
+        6 Finish(command) "leases.finish" 3 Always, Need::AnyNode, crate::runs::Outcome::is_valid(command.outcome);
+        7 Cleaned(_) "leases.cleaned" 3 Always, Need::AnyNode, NO_ENUMS;
+        8 RevokeLease(_) "leases.revoke_lease" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
+        9 Expire(_) "leases.expire" 3 Never, Need::Replica, NO_ENUMS;
+        10 Reconcile(command) "leases.reconcile" 3 Always, Need::Node(command.worker_id),
+            command.held.iter().all(|held| crate::runs::HeldState::is_valid(held.state));
+    }
+    20 Policy policy {
+        1 Set(_) "policy.set" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        2 Remove(_) "policy.remove" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        3 Permit(command) "policy.permit" 4 Never, Need::Replica, Role::is_valid(command.principal.role);
+    }
+    21 Vault vault {
+        1 SetSecret(_) "vault.set_secret" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        2 UseVersion(_) "vault.use_version" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        3 DestroyVersion(_) "vault.destroy_version" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        4 RemoveSecret(_) "vault.remove_secret" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        5 BeginRekey(_) "vault.begin_rekey" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        6 Acknowledge(_) "vault.acknowledge" 4 Always, Need::Replica, NO_ENUMS;
+        7 AdvanceRekey(_) "vault.advance_rekey" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        8 AbortRekey(_) "vault.abort_rekey" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        9 Reseal(command) "vault.reseal" 4 Always, Need::Replica,
+            command.blobs.iter().all(|blob| blob.place.is_some());
+        10 ExportKek(_) "vault.export_kek" 4 Always, Need::Issuer, NO_ENUMS;
+    }
+    22 Egress egress {
+        1 SetPolicy(_) "egress.set_policy" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        2 TrustProxy(_) "egress.trust_proxy" 4 Always, Need::Issuer, NO_ENUMS;
+        3 RemoveProxy(_) "egress.remove_proxy" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        4 AttestProxy(command) "egress.attest_proxy" 4 Always, Need::Node(command.proxy_id), NO_ENUMS;
+        5 Refuse(command) "egress.refuse" 4 Always, Need::Node(command.claim.proxy_id), NO_ENUMS;
+        6 UseSecret(command) "egress.use_secret" 4 Never, Need::Node(command.claim.proxy_id), NO_ENUMS;
+    }
+    23 Backup backup {
+        // A schedule outlives a token, and has replicas write where it says.
+        1 SetSchedule(_) "backup.set_schedule" 4 Always, Need::Issuer, NO_ENUMS;
+        2 Export(_) "backup.export" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        3 Record(command) "backup.record" 4 Always, Need::ReplicaOr(Role::Admin),
+            crate::backup::Step::is_valid(command.failed_step);
+        4 Readmit(command) "backup.readmit" 4 Never, Need::Replica,
+            crate::identity::CertificateKind::is_valid(command.kind);
+    }
+    24 Schedules schedules {
+        1 Set(command) "schedules.set" 4 Always, Need::Role(Role::Operator), command.spec.is_known();
+        2 Pause(_) "schedules.pause" 4 Always, Need::ReplicaOr(Role::Operator), NO_ENUMS;
+        3 Resume(_) "schedules.resume" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        4 Trigger(_) "schedules.trigger" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        5 Backfill(_) "schedules.backfill" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        6 Remove(_) "schedules.remove" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        7 Fire(_) "schedules.fire" 4 Never, Need::Replica, NO_ENUMS;
+    }
+    25 Models models {
+        1 SetProvider(_) "models.set_provider" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        2 SetProject(_) "models.set_project" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
+        3 SetBudget(command) "models.set_budget" 4 Always, Need::Role(Role::Admin),
+            crate::models::Window::is_valid(command.budget.window);
+        4 Remove(command) "models.remove" 4 Always, Need::Role(Role::Admin),
+            crate::models::Kind::is_valid(command.kind);
+        // A viewer needs a project, which the domain checks.
+        5 Reserve(command) "models.reserve" 4 Never,
+            if command.task_id.is_none() { Need::Role(Role::Viewer) } else { Need::Replica }, NO_ENUMS;
+        6 Extend(_) "models.extend" 4 Never, Need::Replica, NO_ENUMS;
+        7 Settle(_) "models.settle" 4 Never, Need::Replica, NO_ENUMS;
+        8 Expire(_) "models.expire" 4 Never, Need::Replica, NO_ENUMS;
+    }
+    26 Tasks tasks {
+        1 Start(_) "tasks.start" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        2 Cancel(_) "tasks.cancel" 4 Always, Need::Role(Role::Operator), NO_ENUMS;
+        3 Claim(_) "tasks.claim" 4 Never, Need::Replica, NO_ENUMS;
+        4 Append(command) "tasks.append" 4 Never, Need::Replica, crate::tasks::Kind::is_valid(command.kind);
+    }
+    27 Journal journal {
+        1 SetRetention(_) "journal.set_retention" 5 Always, Need::Role(Role::Admin), NO_ENUMS;
+        2 Trim(_) "journal.trim" 5 Never, Need::Replica, NO_ENUMS;
+        3 RecordDenials(_) "journal.record_denials" 5 Never, Need::Replica, NO_ENUMS;
+    }
+}

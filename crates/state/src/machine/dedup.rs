@@ -1,0 +1,261 @@
+//! Remembered requests: a retry of a request that was decided gets the same answer and has no second effect.
+//!
+//! A request is known by (actor, request id). Requests are forgotten in the order of their age, and what is
+//! not above something forgotten is refused, never applied again: forgetting cannot make a request run twice.
+//! The age is the time of the decision, so that a client whose clock is behind is answered as well, or the
+//! time in the id where that is later, so that one whose clock was ahead is not shut out by its own ids. The
+//! floor is kept per actor, so that nobody's ids can shut others out, and it comes from what was forgotten
+//! rather than from the clock, so that a replica whose clock ran ahead cannot either.
+//!
+//! An idempotency key ([`Id::from_key`]) has no order and so no floor: a key that was forgotten names a new request.
+
+use std::ops::ControlFlow;
+
+use crate::actor::Actor;
+use crate::command::Envelope;
+use crate::commands::Remembered;
+use crate::ids::Id;
+use crate::meta::Meta;
+use crate::read::Read;
+use crate::reject::{Code, Reject};
+use crate::reply::{Accepted, Reply};
+use crate::tables::{REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
+use crate::txn::Txn;
+use crate::{cluster, limits};
+
+/// From this feature level on a replica's sweeps push no operator's answers out.
+const ASKED: u32 = 4;
+/// From this feature level on a request id may be an idempotency key.
+const KEYS: u32 = 4;
+
+/// What was answered to a request.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Seen {
+    /// Name of the command.
+    #[prost(string, tag = "1")]
+    pub command: String,
+    /// Log index of the entry that decided it.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// The answer.
+    #[prost(oneof = "Answer", tags = "3, 4")]
+    pub answer: Option<Answer>,
+    /// Time of the state when it was decided, or the time in its id when that is later.
+    #[prost(uint64, tag = "5")]
+    pub age: u64,
+}
+
+/// Reply or refusal.
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub enum Answer {
+    /// It was refused.
+    #[prost(message, tag = "3")]
+    Reject(Reject),
+    /// It was accepted.
+    #[prost(message, tag = "4")]
+    Reply(Accepted),
+}
+
+/// What is remembered of one actor's requests.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Requester {
+    /// How many are remembered.
+    #[prost(uint64, tag = "1")]
+    pub remembered: u64,
+    /// The largest id that was forgotten; what is not above it is refused.
+    #[prost(message, required, tag = "2")]
+    pub floor: Id,
+}
+
+/// What is known about a request before it is decided.
+pub(crate) enum Lookup {
+    /// Nothing: decide it.
+    New,
+    /// It was decided.
+    Decided(Result<Reply, Reject>),
+    /// Its id cannot be used.
+    Unusable(Reject),
+}
+
+/// Whether the answer to this request is remembered.
+fn remembers(r: &dyn Read, envelope: &Envelope) -> bool {
+    match envelope.command.row().map(|row| row.remembered) {
+        Some(Remembered::Never) => false,
+        Some(Remembered::Asked) => {
+            matches!(envelope.actor, Actor::Operator { .. }) || cluster::level(r) < ASKED
+        }
+        Some(Remembered::Always) | None => true,
+    }
+}
+
+/// Whether a refusal is remembered. A report from an ended session is not: the node attaches again and sends
+/// it anew, under the same id, from its new session.
+/// Nor is a stale verdict: the replica evaluates again. Nor is an exceeded rate: the client retries later.
+fn is_final(answer: &Result<Reply, Reject>) -> bool {
+    !matches!(
+        answer.as_ref().map_err(Reject::kind),
+        Err(Code::EpochStale | Code::SessionStale | Code::VerdictStale | Code::JobRateExceeded)
+    )
+}
+
+/// The account that a request is remembered in. An actor's keys have their own, so they never raise its floor.
+pub(crate) fn requester(envelope: &Envelope) -> Id {
+    let actor = envelope.actor.dedup_key();
+    if envelope.request_id.is_key() {
+        Id::from_key(&actor.to_bytes())
+    } else {
+        actor
+    }
+}
+
+/// Looks a request up in the account of its [`requester`].
+pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Lookup {
+    let (id, command) = (envelope.request_id, envelope.command.name());
+    if !remembers(txn, envelope) {
+        return Lookup::New;
+    }
+    // Planted: a retry is another request.
+    if palyra_fault::planted("retry-applied-again") {
+        return Lookup::New;
+    }
+    if let Some(seen) = REQUESTS_SEEN.get(txn, (requester, id)) {
+        if seen.command != command {
+            return Lookup::Unusable(Reject::new(Code::RequestReused, [&id, &seen.command]));
+        }
+        return Lookup::Decided(seen.into_answer());
+    }
+    if id.is_key() && cluster::level(txn) >= KEYS {
+        return Lookup::New;
+    }
+    let floor = REQUESTERS.get(txn, requester).unwrap_or_default().floor;
+    if id <= floor {
+        return Lookup::Unusable(Reject::new(Code::RequestTooOld, [&id]));
+    }
+    if id.time_ms() > txn.now.saturating_add(limits::REQUEST_AHEAD_MAX) {
+        return Lookup::Unusable(Reject::new(Code::RequestAhead, [&id]));
+    }
+    Lookup::New
+}
+
+impl Seen {
+    fn into_answer(self) -> Result<Reply, Reject> {
+        match self.answer {
+            Some(Answer::Reject(reject)) => Err(reject),
+            Some(Answer::Reply(accepted)) => Ok(accepted.reply.unwrap_or_else(Reply::done)),
+            None => Ok(Reply::done()),
+        }
+    }
+}
+
+/// Remembers an answer, and forgets a few old ones first.
+pub(crate) fn remember(
+    txn: &mut Txn<'_>,
+    meta: &mut Meta,
+    envelope: &Envelope,
+    requester: Id,
+    answer: &Result<Reply, Reject>,
+) {
+    let (id, command) = (envelope.request_id, envelope.command.name());
+    if !remembers(txn, envelope) || !is_final(answer) {
+        return;
+    }
+    let mut record = forget_old(txn, meta, requester);
+    let age = if id.is_key() {
+        txn.mark(&REQUEST_KEYS, (requester, txn.index, id));
+        txn.now
+    } else {
+        txn.now.max(id.time_ms())
+    };
+    let answer = match answer {
+        Ok(reply) => Answer::Reply(Accepted {
+            reply: Some(reply.clone()),
+        }),
+        Err(reject) => Answer::Reject(reject.clone()),
+    };
+    let seen = Seen {
+        command: command.to_owned(),
+        index: txn.index,
+        answer: Some(answer),
+        age,
+    };
+    txn.put(&REQUESTS_SEEN, (requester, id), &seen);
+    txn.mark(&REQUESTS_BY_AGE, (age, id, requester));
+    record.remembered += 1;
+    txn.put(&REQUESTERS, requester, &record);
+    meta.requests_seen += 1;
+    // Lower than what was forgotten when ids from far ahead had filled the table.
+    meta.requests_oldest = meta.requests_oldest.min(age);
+}
+
+/// Forgets a few requests when there are too many or too old ones; answers what is remembered of `requester` then.
+fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id) -> Requester {
+    let before = txn.now.saturating_sub(limits::DEDUP_WINDOW);
+    if meta.requests_seen >= limits::DEDUP_MAX || meta.requests_oldest < before {
+        forget_oldest(txn, meta, before);
+    }
+    let record = REQUESTERS.get(txn, requester).unwrap_or_default();
+    if record.remembered < limits::DEDUP_PER_ACTOR {
+        return record;
+    }
+    let oldest = if requester.is_key() {
+        let first = REQUEST_KEYS.suffixes(txn, requester, 1).pop();
+        first.and_then(|key| key.last_chunk().copied().map(Id::from_bytes))
+    } else {
+        REQUESTS_SEEN.ids(txn, requester, None, 1).pop()
+    };
+    if let Some(id) = oldest {
+        forget(txn, meta, requester, id);
+    }
+    REQUESTERS.get(txn, requester).unwrap_or_default()
+}
+
+/// Forgets up to [`limits::DEDUP_EVICT`] requests, the oldest first: all of these when the table is full, so that it
+/// need not be looked through at each entry; otherwise those from before `before`.
+fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, before: u64) {
+    let full = meta.requests_seen >= limits::DEDUP_MAX;
+    let mut oldest = Vec::new();
+    let from = meta.requests_oldest.to_be_bytes();
+    REQUESTS_BY_AGE.visit(txn, (), Some(&from), &mut |key, _| {
+        oldest.extend(split(key));
+        if oldest.len() < limits::DEDUP_EVICT {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
+    for (age, id, owner) in oldest {
+        meta.requests_oldest = age;
+        if !full && age >= before {
+            return;
+        }
+        forget(txn, meta, owner, id);
+    }
+}
+
+/// Age, request id and requester of a key of [`REQUESTS_BY_AGE`].
+pub(crate) fn split(key: &[u8]) -> Option<(u64, Id, Id)> {
+    let (age, rest) = key.split_first_chunk::<8>()?;
+    let (id, requester) = rest.split_first_chunk::<16>()?;
+    Some((
+        u64::from_be_bytes(*age),
+        Id::from_bytes(*id),
+        Id::from_slice(requester)?,
+    ))
+}
+
+fn forget(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id, id: Id) {
+    let Some(seen) = REQUESTS_SEEN.get(txn, (requester, id)) else {
+        return;
+    };
+    txn.delete(&REQUESTS_SEEN, (requester, id));
+    txn.delete(&REQUESTS_BY_AGE, (seen.age, id, requester));
+    let mut record = REQUESTERS.get(txn, requester).unwrap_or_default();
+    record.remembered = record.remembered.saturating_sub(1);
+    if id.is_key() {
+        txn.delete(&REQUEST_KEYS, (requester, seen.index, id));
+    } else {
+        record.floor = record.floor.max(id);
+    }
+    txn.put(&REQUESTERS, requester, &record);
+    meta.requests_seen = meta.requests_seen.saturating_sub(1);
+}

@@ -1,0 +1,294 @@
+//! Refusals: a closed list of stable codes, each with a class, a message and the next step.
+//!
+//! A refusal is kept with its request id as code and arguments, never as text: two versions that word a
+//! message differently must still write the same bytes. `docs/errors/` has a page for each code, and a test
+//! compares both.
+
+mod access;
+mod ca;
+mod cluster;
+mod code;
+mod dispatch;
+mod identity;
+mod pairing;
+mod requests;
+mod runs;
+mod secrets;
+mod workers;
+
+pub use code::Code;
+pub(crate) use code::{Refusal, refusals};
+
+use std::fmt;
+
+use time::OffsetDateTime;
+use time::macros::format_description;
+
+use crate::check::cut;
+use crate::ids::Fingerprint;
+use crate::limits;
+use crate::read::Read;
+
+/// The refusals of the core domains. Each extra domain declares its own.
+const CORE: &[&[Refusal]] = &[
+    cluster::REFUSALS,
+    access::REFUSALS,
+    identity::REFUSALS,
+    pairing::REFUSALS,
+    dispatch::REFUSALS,
+    ca::REFUSALS,
+    workers::REFUSALS,
+    runs::REFUSALS,
+    requests::REFUSALS,
+    secrets::REFUSALS,
+];
+
+/// A deterministic refusal.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[prost(skip_debug)]
+pub struct Reject {
+    /// The number of the code. The default, [`Code::NoCluster`], is not encoded.
+    #[prost(int32, tag = "1", default = "101")]
+    number: i32,
+    /// What the message names, in order.
+    #[prost(string, repeated, tag = "2")]
+    pub args: Vec<String>,
+}
+
+/// What kind of refusal it is: the edges map this to gRPC statuses and exit codes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum Class {
+    /// There is no such thing.
+    NotFound,
+    /// Somebody else was first, or it exists already.
+    Conflict,
+    /// Something else must be done or true first.
+    Precondition,
+    /// This actor may not.
+    Denied,
+    /// The request itself is wrong.
+    Invalid,
+    /// A limit is reached.
+    Exhausted,
+    /// Its time has passed.
+    Expired,
+}
+
+named!(Class);
+
+impl Reject {
+    /// A refusal that names `args`, each in at most `limits::REJECT_ARG` bytes and without control characters:
+    /// what is refused for its length or its contents is remembered and printed nevertheless.
+    #[must_use]
+    pub fn new<const N: usize>(code: Code, args: [&dyn fmt::Display; N]) -> Reject {
+        debug_assert_eq!(N, code.arguments(), "{code:?}");
+        Reject {
+            number: code.0,
+            args: args.iter().map(|arg| shown(&arg.to_string())).collect(),
+        }
+    }
+
+    /// What was refused; [`Code::NoCluster`] when it is a code of a later version, which a leader that was updated
+    /// first may answer.
+    #[must_use]
+    pub fn kind(&self) -> Code {
+        Code::from_number(self.number).unwrap_or(Code::NoCluster)
+    }
+
+    /// Stable code, `E0403`, also of a later version.
+    #[must_use]
+    pub fn code(&self) -> String {
+        format!("E{:04}", self.number)
+    }
+
+    /// What kind of refusal it is.
+    #[must_use]
+    pub fn class(&self) -> Class {
+        self.text().0
+    }
+
+    /// The thing and the cause.
+    #[must_use]
+    pub fn message(&self) -> String {
+        self.fill(self.displayed().map_or(self.text().1, |[message, _]| message))
+    }
+
+    /// The message as it was released. Apply stores this one, so that replicas of all releases write the same bytes.
+    pub(crate) fn stored_message(&self) -> String {
+        self.fill(self.text().1)
+    }
+
+    fn displayed(&self) -> Option<[&'static str; 2]> {
+        code::find(self.number)?.displayed
+    }
+
+    /// What to do now, often a command.
+    #[must_use]
+    pub fn next(&self) -> String {
+        self.fill(self.displayed().map_or(self.text().2, |[_, next]| next))
+    }
+
+    /// All of it, as the state keeps what it holds against a worker: word for word as the first release writes it,
+    /// for replicas of that may serve beside this one, and have the same state.
+    pub(crate) fn noted(&self) -> String {
+        let (message, next) = (self.stored_message(), self.fill(self.text().2));
+        format!("{}: {message}; {next}", self.code()).replace("policy set -f FILE", "policy set")
+    }
+
+    /// Makes [`Code::RoleTooLow`] name the token or session that lowers the caller's role, if the operator's own role
+    /// would have been enough. Apply never calls this, so stored refusals keep their arguments.
+    #[must_use]
+    pub fn naming_credential(mut self, r: &dyn Read, shown: Fingerprint) -> Reject {
+        let (Code::RoleTooLow, [_, _, needed]) = (self.kind(), self.args.as_slice()) else {
+            return self;
+        };
+        let needed = crate::access::Role::parse(needed);
+        let is_the_limit = |token: &crate::access::Token| {
+            crate::access::operator(r, &token.operator).is_some_and(|owner| Some(owner.role()) >= needed)
+        };
+        if let Some(token) = crate::access::token(r, shown).filter(is_the_limit) {
+            let noun = if token.is_browser() { "session" } else { "token" };
+            self.args[0] = token.operator;
+            self.args.extend([noun.to_owned(), token.name]);
+        }
+        self
+    }
+
+    fn text(&self) -> (Class, &'static str, &'static str) {
+        const LIMITED: &str = "the {3} {4} of {0} has the role {1}, and this needs {2}";
+        let is_role = self.number == Code::RoleTooLow.0;
+        match code::find(self.number) {
+            Some(_) if is_role && self.args.get(3).is_some_and(|noun| noun == "session") => (
+                Class::Denied,
+                LIMITED,
+                "sign in again with that role: `palyra console --role {2}`",
+            ),
+            Some(_) if is_role && self.args.len() > 3 => (
+                Class::Denied,
+                LIMITED,
+                "if the token is in PALYRA_TOKEN, run `unset PALYRA_TOKEN` to act with your own role; \
+                 otherwise use a token made with `--role {2}`",
+            ),
+            Some(row) => (row.class, row.stored[0], row.stored[1]),
+            None => (
+                Class::Precondition,
+                "a replica of a later version refused it, for a reason that is not known here",
+                "look the code up in that version's manual, or ask the replica that leads",
+            ),
+        }
+    }
+
+    fn fill(&self, template: &str) -> String {
+        let mut text = String::with_capacity(template.len());
+        // Braces stand around numbers only, followed by `@` for a time or `~` for a duration. One pass, because an
+        // argument may hold braces too.
+        for (at, piece) in template.split(['{', '}']).enumerate() {
+            let number = piece.trim_end_matches(['@', '~']);
+            let arg = number
+                .parse()
+                .ok()
+                .and_then(|number: usize| self.args.get(number));
+            match arg {
+                _ if at % 2 == 0 => text.push_str(piece),
+                Some(ms) if piece.ends_with('~') => text.push_str(&ms.parse().map_or(ms.clone(), duration)),
+                Some(ms) if piece != number => text.push_str(&date(ms)),
+                Some(arg) => text.push_str(arg),
+                None => text.push('…'),
+            }
+        }
+        text
+    }
+}
+
+/// Milliseconds since the Unix epoch, for people.
+fn date(ms: &str) -> String {
+    let form = format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
+    let seconds = ms.parse::<i64>().map(|ms| ms / 1_000);
+    let moment = seconds
+        .ok()
+        .and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
+    let date = moment.and_then(|moment| moment.format(form).ok());
+    date.unwrap_or_else(|| ms.to_owned())
+}
+
+/// Milliseconds in the largest unit that is exact, as people type them: `90s`, `48h`, `30d`.
+#[must_use]
+pub fn duration(ms: u64) -> String {
+    // One or two days are more often typed in hours.
+    let days = (ms > 2 * limits::DAY).then_some((limits::DAY, "d"));
+    let units = days
+        .into_iter()
+        .chain([(limits::HOUR, "h"), (60_000, "m"), (1_000, "s")]);
+    let exact = units
+        .filter(|(unit, _)| ms >= *unit)
+        .find(|(unit, _)| ms.is_multiple_of(*unit));
+    exact.map_or_else(
+        || format!("{ms}ms"),
+        |(unit, name)| format!("{}{name}", ms / unit),
+    )
+}
+
+fn shown(arg: &str) -> String {
+    let plain = |symbol: char| if symbol.is_control() { '\u{fffd}' } else { symbol };
+    cut(
+        arg.chars().take(limits::REJECT_ARG).map(plain).collect(),
+        limits::REJECT_ARG,
+    )
+}
+
+impl fmt::Display for Reject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}; {}", self.code(), self.message(), self.next())
+    }
+}
+
+impl fmt::Debug for Reject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Reject({} {:?})", self.code(), self.args)
+    }
+}
+
+impl std::error::Error for Reject {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_messages_never_change() {
+        for line in include_str!("../../tests/golden/messages.txt").lines() {
+            let code = Code::all()
+                .find(|code| line.starts_with(&code.to_string()))
+                .unwrap();
+            let hint = "apply may store this message: reword it with `displayed` in its row";
+            assert_eq!(format!("{code} {}", code.row().stored[0]), line, "{hint}");
+        }
+    }
+
+    #[test]
+    fn durations_are_shown_as_typed_and_stored_as_released() {
+        let reject = Reject::new(Code::BadDeadline, [&(30 * limits::DAY), &limits::DAY]);
+        assert_eq!(reject.message(), "a deadline of 30d is over the limit of 24h");
+        assert_eq!(
+            reject.stored_message(),
+            "a deadline of 2592000000 ms is over the limit of 86400000"
+        );
+        assert_eq!(
+            [0, 600, 90_000, 120_000].map(duration),
+            ["0ms", "600ms", "90s", "2m"]
+        );
+    }
+
+    #[test]
+    fn what_the_state_keeps_stays_word_for_word() {
+        for line in include_str!("../../tests/golden/noted.txt").lines() {
+            let code = Code::all().find(|code| line.starts_with(&code.to_string()));
+            let kept = Reject {
+                number: code.unwrap().0,
+                args: ["A", "B", "C", "D"].map(str::to_owned).to_vec(),
+            };
+            assert_eq!(kept.noted(), line);
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The test kits of the extra domains. A new domain adds its module here and its [`Extra`] to [`EXTRAS`].
+
+pub mod models;
+pub mod schedules;
+pub mod tasks;
+
+use palyra_state::Command;
+
+use super::World;
+use super::samples::Samples;
+
+/// Every extra domain, in the order in which random histories step them.
+pub const EXTRAS: &[Extra] = &[schedules::EXTRA, models::EXTRA, tasks::EXTRA];
+
+/// The `key=value` arguments of a script line.
+type Arguments<'a> = &'a [(&'a str, &'a str)];
+
+/// Everything that the shared tests and the benchmarks need from one domain.
+pub struct Extra {
+    /// The first part of its command names.
+    pub name: &'static str,
+    /// The prefix of its error codes, and their heading in `docs/errors/README.md`.
+    pub errors: (&'static str, &'static str),
+    /// Builds the command of a script line from the command's name and arguments.
+    pub command: fn(&mut World, &str, Arguments<'_>) -> Command,
+    /// The domain takes part in random histories whose length modulo 8 is this: 0 or 4.
+    pub histories: usize,
+    /// Applies one step of a random history, chosen by a random number.
+    pub step: fn(&mut World, u8),
+    /// Adds the golden samples of its records and commands.
+    pub samples: fn(&mut Samples),
+    /// One benchmark case for each command, in the format of `benches/commands.txt`.
+    pub cases: &'static str,
+    /// Its tables and commands, as lines in the format of `tests/rights.txt`.
+    pub rights: &'static [&'static str],
+}

@@ -1,0 +1,31 @@
+//! Helpers for golden samples: the named byte strings that `tests/golden.txt` pins.
+
+use std::collections::BTreeMap;
+
+use palyra_state::{Actor, Command, Envelope, Id};
+use prost::Message;
+
+use super::{T0, id_at};
+
+pub type Samples = BTreeMap<String, Vec<u8>>;
+
+/// A name and the bytes of a sample, which must read back as itself.
+pub fn add<M: Message + Default + PartialEq + Clone + std::fmt::Debug>(
+    all: &mut Samples,
+    name: &str,
+    sample: &M,
+) {
+    let bytes = sample.encode_to_vec();
+    assert_eq!(M::decode(bytes.as_slice()).unwrap(), *sample, "{name}");
+    assert!(all.insert(name.to_owned(), bytes).is_none(), "{name} twice");
+}
+
+pub fn id(number: u64) -> Id {
+    id_at(T0, number)
+}
+
+/// Adds a command under its own name.
+pub fn add_command(all: &mut Samples, command: Command) {
+    let name = format!("command.{}", command.name());
+    all.insert(name, Envelope::new(id(9), Actor::System, command).encode());
+}
