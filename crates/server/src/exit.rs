@@ -241,7 +241,7 @@ mod tests {
             .unwrap();
         let prevented: BTreeSet<u8> = prevented.split(' ').map(|code| code.parse().unwrap()).collect();
         assert_eq!(prevented, BTreeSet::from([0, 2, 3, 5, 7]));
-        let manual = text("docs/operations.md");
+        let manual = text("docs/reference/exit-codes.md");
         assert!(manual.contains("after any exit code but 0, 2, 3, 5 and 7."));
         for code in ALL {
             let row = format!("| {} |", code.exit());

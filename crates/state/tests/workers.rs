@@ -17,7 +17,7 @@ fn document(path: &str) -> String {
 
 #[test]
 fn the_document_has_the_table_of_transitions() {
-    let text = document("workers.md");
+    let text = document("reference/runs.md");
     let table = text.split("| from | to |\n|---|---|\n").nth(1).unwrap();
     let rows: Vec<&str> = table.lines().take_while(|line| line.starts_with('|')).collect();
     assert_eq!(rows.len(), TRANSITIONS.len());

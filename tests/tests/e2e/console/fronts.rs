@@ -30,7 +30,7 @@ impl Desk {
 
     /// Starts nginx with the configuration in the manual, at this cluster's addresses.
     fn nginx(&self, port: u16, upstream_path: &str) -> Tool {
-        let manual = std::fs::read_to_string("../docs/console.md").unwrap();
+        let manual = std::fs::read_to_string("../docs/guides/console.md").unwrap();
         let mut site = manual
             .split("```")
             .find_map(|block| block.strip_prefix("nginx"))

@@ -91,7 +91,7 @@ fn by_statement(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &
     }
 }
 
-/// The changes that there may be, from each to which. `docs/workers.md` has the same table, and a test
+/// The changes that there may be, from each to which. `docs/reference/runs.md` has the same table, and a test
 /// compares both.
 ///
 /// What is missing cannot come about: a quarantine ends by an accepted statement, in a session, so neither
