@@ -5,7 +5,7 @@ use std::time::Duration;
 use openraft::SnapshotPolicy;
 use palyra_state::Id;
 
-use crate::meta::{Identity, OpenError};
+use crate::store::meta::{Identity, OpenError};
 
 /// The heartbeat interval, election timeouts and request deadline.
 #[derive(Clone, Debug, PartialEq, Eq)]

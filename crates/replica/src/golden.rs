@@ -9,11 +9,11 @@ use palyra_proto::peer::v1 as wire;
 use palyra_state::Id;
 use palyra_storage::{Batch, Disk, Engine, Family, MemEngine};
 
-use crate::codec;
-use crate::log::LogStore;
-use crate::machine::Machine;
-use crate::meta::{self, Identity};
-use crate::snapshot::{FORMAT, Receiver, frames};
+use crate::store::codec;
+use crate::store::log::LogStore;
+use crate::store::machine::Machine;
+use crate::store::meta::{self, Identity};
+use crate::store::snapshot::{FORMAT, Receiver, frames};
 
 /// Returns the golden records whose names start with `kind`, keyed by the rest of the name.
 pub(crate) fn golden(kind: &str) -> BTreeMap<&'static str, Bytes> {

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use palyra_proto::peer::v1 as wire;
 use palyra_storage::{Family, Op};
 
-use crate::{codec, meta};
+use crate::store::{codec, meta};
 
 /// A log entry's index, and the leader that created the entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct LogPosition {
     /// The leader's term.
     pub term: u64,
     /// The leader's replica id.
@@ -25,7 +25,7 @@ pub enum Record {
     /// An entry of the log.
     Entry {
         /// The entry's position in the log.
-        place: Place,
+        place: LogPosition,
         /// The voter sets, if this is a membership entry. A joint configuration has two.
         voters: Option<Vec<BTreeSet<u64>>>,
         /// A fingerprint of the entry: equal entries have equal values.
@@ -46,13 +46,13 @@ pub enum Record {
         replica: u64,
     },
     /// The log is purged up to and including this position.
-    Purged(Place),
+    Purged(LogPosition),
     /// The state machine has applied all entries up to and including this position.
-    Applied(Place),
+    Applied(LogPosition),
 }
 
-pub(crate) fn place(id: &wire::LogId) -> Place {
-    Place {
+pub(crate) fn place(id: &wire::LogId) -> LogPosition {
+    LogPosition {
         term: id.term,
         replica: id.replica,
         index: id.index,
@@ -115,7 +115,7 @@ mod tests {
     use palyra_storage::Batch;
 
     use super::*;
-    use crate::types::{Entry, LeaderId, LogId, Membership, Vote};
+    use crate::raft::types::{Entry, LeaderId, LogId, Membership, Vote};
 
     #[test]
     fn storage_operations_decode_to_raft_records() {
@@ -152,7 +152,7 @@ mod tests {
         );
         batch.put(Family::State, &b"k"[..], &b"v"[..]);
         let found: Vec<Option<Record>> = batch.ops().iter().map(record).collect();
-        let place = Place {
+        let place = LogPosition {
             term: 3,
             replica: 2,
             index: 9,

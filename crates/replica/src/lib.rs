@@ -10,50 +10,23 @@
 //! Directories: `raft` (drives openraft), `store` (log, state machine, snapshots), `cache`, `net` and [`transport`]
 //! (peer protocol), `request` (writes, reads, feeds), `safety` (rollback, divergence, staleness, time).
 
-mod changes;
-mod codec;
+mod cache;
 mod config;
-mod core;
-mod courier;
-mod divergence;
-mod feed;
-mod forwarded;
-mod freshness;
-mod hot;
 pub mod inspect;
-mod links;
-mod loans;
-mod log;
-mod log_clock;
-mod machine;
-mod members;
-mod meta;
-mod network;
+mod net;
 pub mod offline;
-mod orphan;
-mod peer;
-mod propose;
-mod read;
-mod recall;
-mod recent;
-mod service;
-mod size;
-mod snapshot;
-mod status;
+mod raft;
+mod request;
+mod safety;
+mod store;
 pub mod testing;
 pub mod transport;
-mod types;
-mod valve;
-mod view;
-mod views;
 
-#[cfg(test)]
-mod conformance;
 #[cfg(test)]
 mod golden;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,17 +38,22 @@ use palyra_state::{Cursor, Envelope, Read};
 use palyra_storage::Engine;
 use tokio::sync::watch;
 
+use net::{links, network};
+use raft::{core, members, types};
+use safety::rollback;
+use store::{log, machine, meta};
+
 pub use config::{Compaction, ReplicaConfig, Timing};
-pub use feed::{Feed, FeedItem};
-pub use members::MemberError;
-pub use meta::{Identity, OpenError, diverged_at, identity};
-pub use peer::{Bodies, Lane, Method, PeerError, PeerHandler, PeerTransport, Refusal};
-pub use propose::{Committed, ProposeError};
-pub use read::ReadError;
-pub use recall::Unfit;
-pub use service::PeerService;
-pub use status::{Members, Peer, Role, Status};
-pub use view::{Version, View};
+pub use net::peer::{Bodies, Lane, Method, PeerError, PeerHandler, PeerTransport, Refusal};
+pub use net::service::PeerService;
+pub use raft::members::MemberError;
+pub use raft::status::{Members, Peer, Role, Status};
+pub use request::feed::{Feed, FeedItem};
+pub use request::propose::{Committed, ProposeError};
+pub use request::read::ReadError;
+pub use safety::rollback::StopReason;
+pub use store::meta::{Identity, OpenError, diverged_at, identity};
+pub use store::view::{Version, View};
 
 /// A running replica. Cheap to clone; all clones are the same replica.
 ///
@@ -101,7 +79,7 @@ impl Replica {
             let raft_config = Arc::new(config.openraft()?);
             meta::claim(&*engine, config.identity())?;
             let log = log::LogStore::open(engine.clone())?;
-            let recall = recall::Recall::open(engine.clone(), config.restored)?;
+            let peer_progress = rollback::PeerProgress::open(engine.clone(), config.restored)?;
             let machine = machine::Machine::open(engine, log.clone())?;
             log.check_reaches(*machine.watch().borrow())?;
             let links = Arc::new(links::Links::new(
@@ -126,7 +104,7 @@ impl Replica {
             let raft = built.map_err(|fatal| OpenError::Damaged(fatal.to_string()))?;
             links.connect(raft.metrics());
             Ok(Replica {
-                core: Arc::new(core::Core::new(config, raft, machine, log, links, recall)),
+                core: Arc::new(core::Core::new(config, raft, machine, log, links, peer_progress)),
             })
         }
         .boxed()
@@ -135,10 +113,10 @@ impl Replica {
     /// Starts following, voting and campaigning. The replica first asks its peers whether its data was rolled back; see
     /// [`Replica::stop_reason`].
     pub fn start(&self) {
-        platform::spawn(recall::attend(Arc::downgrade(&self.core))).detach();
+        platform::spawn(rollback::monitor(Arc::downgrade(&self.core))).detach();
         let metrics = self.core.raft.metrics();
         platform::spawn(core::guard(Arc::downgrade(&self.core), metrics)).detach();
-        platform::spawn(core::keep_house(Arc::downgrade(&self.core))).detach();
+        platform::spawn(core::limit_log_size(Arc::downgrade(&self.core))).detach();
     }
 
     /// This replica's id.
@@ -405,5 +383,16 @@ impl Replica {
             self.core.shutdown().await;
         }
         .boxed()
+    }
+}
+
+/// Locks a mutex even if it is poisoned.
+trait MutexExt<T> {
+    fn locked(&self) -> MutexGuard<'_, T>;
+}
+
+impl<T> MutexExt<T> for Mutex<T> {
+    fn locked(&self) -> MutexGuard<'_, T> {
+        self.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

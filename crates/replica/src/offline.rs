@@ -12,13 +12,13 @@ use palyra_proto::peer::v1 as wire;
 use palyra_state::{Position, Writes};
 use palyra_storage::{Batch, Engine, Family};
 
-use crate::codec;
-use crate::hot::Hot;
-use crate::inspect::Place;
-use crate::machine::apply_entry;
-use crate::meta::{self, Applied, Identity, OpenError};
-use crate::types::{Entry, Membership, StoredMembership};
-use crate::view::{Generation, Overlay, disk_key};
+use crate::cache::apply::ApplyCache;
+use crate::inspect::LogPosition;
+use crate::raft::types::{Entry, Membership, StoredMembership};
+use crate::store::codec;
+use crate::store::machine::apply_entry;
+use crate::store::meta::{self, Applied, Identity, OpenError};
+use crate::store::view::{Generation, Overlay, disk_key};
 
 /// A key that sorts after all log and metadata keys.
 const END: [u8; 9] = [u8::MAX; 9];
@@ -27,7 +27,7 @@ const END: [u8; 9] = [u8::MAX; 9];
 #[derive(Clone, Debug, Default)]
 pub struct Reach {
     /// The position of the last log entry. Raft compares these positions in elections.
-    pub last: Place,
+    pub last: LogPosition,
     /// The timestamp of the last unapplied command, or 0 if all are applied.
     pub last_at_ms: u64,
     /// The term and candidate of the replica's vote.
@@ -122,16 +122,16 @@ fn batch_of(writes: Writes, applied: &Applied) -> Batch {
 /// As [`reach`].
 pub fn replay(engine: &dyn Engine) -> Result<(), OpenError> {
     let mut applied = meta::load_applied(engine)?;
-    let mut hot = Hot::default();
+    let mut cache = ApplyCache::default();
     each_unapplied(engine, &applied.clone(), &mut |entry| {
         let base = Generation {
             source: engine,
             number: applied.generation,
         };
-        let mut overlay = Overlay::new(base, std::mem::take(&mut hot));
+        let mut overlay = Overlay::new(base, std::mem::take(&mut cache));
         apply_entry(&mut overlay, &mut applied, &mut Vec::new(), entry);
         let writes;
-        (writes, hot) = overlay.into_writes();
+        (writes, cache) = overlay.into_writes();
         Ok(engine.write(batch_of(writes, &applied))?)
     })
 }

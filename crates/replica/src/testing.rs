@@ -4,7 +4,7 @@
 //! timeouts. It is never used in production.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,8 +13,9 @@ use futures::stream::{self, BoxStream, StreamExt};
 use palyra_platform as platform;
 use tokio::sync::mpsc;
 
-use crate::peer::{Bodies, Lane, Method, PeerError, PeerTransport, Refusal};
-use crate::service::PeerService;
+use crate::MutexExt;
+use crate::net::peer::{Bodies, Lane, Method, PeerError, PeerTransport, Refusal};
+use crate::net::service::PeerService;
 
 /// An in-process network for replicas, with fault injection.
 #[derive(Default)]
@@ -45,7 +46,7 @@ impl Bus {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked()
     }
 
     /// Returns the transport for replica `from`.

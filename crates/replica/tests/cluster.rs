@@ -11,15 +11,14 @@ use futures::future::BoxFuture;
 use kit::{PATIENCE, World, death, get, run, set, until};
 use palyra_platform as platform;
 use palyra_replica::{
-    Compaction, FeedItem, MemberError, OpenError, PeerError, PeerHandler, ProposeError, ReadError, Refusal,
-    Role,
+    FeedItem, MemberError, OpenError, PeerError, PeerHandler, ProposeError, ReadError, Refusal, Role,
 };
 use palyra_state::{Actor, Code, Cursor, Envelope, cluster};
 
 #[test]
 fn any_replica_accepts_writes_and_serves_reads() {
     run(1, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         for value in 1..=30 {
             let at = value % 3 + 1;
             let index = world.set(at, value).await;
@@ -36,9 +35,9 @@ fn any_replica_accepts_writes_and_serves_reads() {
 #[test]
 fn concurrent_commands_are_forwarded_to_current_and_old_release_leaders() {
     run(31, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         let leader = world.leader().await;
-        let other = world.replicas.keys().copied().find(|id| *id != leader).unwrap();
+        let other = world.other_than(leader);
         for old in [false, true] {
             if old {
                 world.bus.make_old(leader);
@@ -64,7 +63,7 @@ fn concurrent_commands_are_forwarded_to_current_and_old_release_leaders() {
 fn leader_exit_triggers_election_before_timeout() {
     for seed in 0..10 {
         run(seed, || async {
-            let mut world = World::born(3).await;
+            let mut world = World::bootstrapped(3).await;
             let leader = world.leader().await;
             let died = platform::now();
             world.kill(leader);
@@ -79,7 +78,7 @@ fn leader_exit_triggers_election_before_timeout() {
 #[test]
 fn leader_survives_losing_link_to_one_follower() {
     run(3, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         let leader = world.leader().await;
         let lost = leader % 3 + 1;
         world.bus.reject(leader, lost);
@@ -96,7 +95,7 @@ fn leader_survives_losing_link_to_one_follower() {
 #[test]
 fn retried_command_returns_stored_reply_without_reapplying() {
     run(2, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         let envelope = world.envelope(set(5));
         let first = world.replicas[&2].propose(envelope.clone()).await.unwrap();
         let rows = palyra_state::meta(&world.replicas[&2].view()).journal_rows;
@@ -117,10 +116,10 @@ fn writes_resume_within_2500_ms_of_leader_crash() {
     let mut worst = Duration::ZERO;
     for seed in 10..20 {
         run(seed, || async {
-            let mut world = World::born(3).await;
+            let mut world = World::bootstrapped(3).await;
             world.set(1, 1).await;
             let leader = world.leader().await;
-            let survivor = world.replicas.keys().copied().find(|id| *id != leader).unwrap();
+            let survivor = world.other_than(leader);
             world.kill(leader);
             let died = platform::now();
             let index = world.set(survivor, 2).await;
@@ -139,7 +138,7 @@ fn writes_resume_within_2500_ms_of_leader_crash() {
 #[test]
 fn isolated_leader_serves_neither_writes_nor_reads() {
     run(3, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         world.set(1, 1).await;
         let old = world.leader().await;
         world.bus.isolate(old);
@@ -153,7 +152,7 @@ fn isolated_leader_serves_neither_writes_nor_reads() {
         );
         let read = lonely.read_barrier_within(patience).await.unwrap_err();
         assert!(matches!(read, ReadError::Unavailable { .. }));
-        let other = world.replicas.keys().copied().find(|id| *id != old).unwrap();
+        let other = world.other_than(old);
         let index = world.set(other, 2).await;
         assert!(
             lonely.quorum_age().unwrap() > Duration::from_secs(2),
@@ -177,7 +176,7 @@ fn isolated_leader_serves_neither_writes_nor_reads() {
 #[test]
 fn quorum_age_grows_only_on_isolated_replica() {
     run(4, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         world.set(1, 1).await;
         for replica in world.replicas.values() {
             until(replica, |status| {
@@ -188,7 +187,7 @@ fn quorum_age_grows_only_on_isolated_replica() {
             .await;
         }
         let leader = world.leader().await;
-        let follower = world.replicas.keys().copied().find(|id| *id != leader).unwrap();
+        let follower = world.other_than(leader);
         world.bus.isolate(follower);
         let cut = platform::now();
         platform::sleep(Duration::from_secs(4)).await;
@@ -204,7 +203,7 @@ fn quorum_age_grows_only_on_isolated_replica() {
 #[test]
 fn feed_is_complete_and_identical_on_all_replicas() {
     run(5, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         let mut feeds: Vec<_> = world
             .replicas
             .values()
@@ -236,13 +235,9 @@ fn feed_is_complete_and_identical_on_all_replicas() {
 fn lagging_replica_catches_up_from_snapshot() {
     run(6, || async {
         let mut world = World::new();
-        world.compaction = Compaction {
-            snapshot_every: 30,
-            keep: 5,
-            purge_batch: 1,
-            ..Compaction::default()
-        };
-        world.birth(3).await;
+        world.compaction.snapshot_every = 30;
+        world.compaction.keep = 5;
+        world.bootstrap(3).await;
         let follower = 3;
         if world.leader().await == follower {
             world.replicas[&follower].transfer_leader(None).await.unwrap();
@@ -274,13 +269,9 @@ fn lagging_replica_catches_up_from_snapshot() {
 fn slow_follower_needs_only_one_snapshot() {
     run(24, || async {
         let mut world = World::new();
-        world.compaction = Compaction {
-            snapshot_every: 30,
-            keep: 5,
-            purge_batch: 1,
-            ..Compaction::default()
-        };
-        world.birth(3).await;
+        world.compaction.snapshot_every = 30;
+        world.compaction.keep = 5;
+        world.bootstrap(3).await;
         let follower = 3;
         if world.leader().await == follower {
             world.replicas[&follower].transfer_leader(None).await.unwrap();
@@ -321,7 +312,7 @@ fn log_of_large_commands_stays_within_byte_limit() {
     run(23, || async {
         let mut world = World::new();
         world.log_bytes = 12 * 1024 * 1024;
-        world.birth(1).await;
+        world.bootstrap(1).await;
         let large = cluster::MintJoinToken {
             secret_key_sealed: Bytes::from(vec![7; 900_000]),
             ..cluster::MintJoinToken::default()
@@ -343,7 +334,7 @@ fn log_of_large_commands_stays_within_byte_limit() {
 #[test]
 fn replicas_join_as_learners_and_can_be_removed() {
     run(7, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         world.boot(4).await;
         world.enlarge(4).await;
         let leader = world.replicas[&world.leader().await].clone();
@@ -378,10 +369,10 @@ fn replicas_join_as_learners_and_can_be_removed() {
 #[test]
 fn leadership_transfer_needs_no_election_timeout() {
     run(8, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         world.set(1, 1).await;
         let old = world.leader().await;
-        let to = world.replicas.keys().copied().find(|id| *id != old).unwrap();
+        let to = world.other_than(old);
         let start = platform::now();
         world.replicas[&old].transfer_leader(Some(to)).await.unwrap();
         until(&world.replicas[&to], |status| status.role == Role::Leader).await;
@@ -411,7 +402,7 @@ fn leadership_transfer_needs_no_election_timeout() {
 #[test]
 fn data_directory_of_another_replica_is_rejected() {
     run(9, || async {
-        let mut world = World::born(1).await;
+        let mut world = World::bootstrapped(1).await;
         world.kill(1);
         let disk = world.disks[&1].clone();
         world.disks.insert(2, disk);
@@ -441,7 +432,7 @@ impl PeerHandler for Echo {
 #[test]
 fn peer_handler_serves_application_requests() {
     run(21, || async {
-        let world = World::born(2).await;
+        let world = World::bootstrapped(2).await;
         let limit = Duration::from_secs(1);
         let one = &world.replicas[&1];
         let none = one.call_peer(2, "echo", Bytes::new(), limit).await.unwrap_err();

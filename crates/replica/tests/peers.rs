@@ -8,12 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt};
-use kit::{World, get, run, set};
+use kit::{Without, World, get, run, set};
 use palyra_platform as platform;
 use palyra_proto::peer::v1 as wire;
-use palyra_replica::{PeerError, PeerHandler, PeerService, ProposeError, Refusal};
+use palyra_replica::{PeerError, PeerService, ProposeError, Refusal};
 use palyra_state::Envelope;
 use palyra_storage::{Engine, Family};
 use prost::Message;
@@ -38,24 +37,6 @@ fn request_in(cluster: u128, from: u64, to: u64, body: wire::request::Body) -> B
     request.encode_to_vec().into()
 }
 
-/// A peer handler that reports one replica as removed.
-struct Without(u64);
-
-impl PeerHandler for Without {
-    fn admits(&self, from: u64) -> bool {
-        from != self.0
-    }
-
-    fn handle(
-        &self,
-        _from: u64,
-        _topic: String,
-        body: Bytes,
-    ) -> BoxFuture<'static, Result<Bytes, PeerError>> {
-        Box::pin(async move { Ok(body) })
-    }
-}
-
 fn refusal<T>(result: Result<T, PeerError>) -> Option<Refusal> {
     match result {
         Err(PeerError::Refused { refusal, .. }) => Some(refusal),
@@ -66,9 +47,9 @@ fn refusal<T>(result: Result<T, PeerError>) -> Option<Refusal> {
 #[test]
 fn removed_replica_is_rejected_on_existing_connection() {
     run(25, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         let leader = world.leader().await;
-        let removed = world.replicas.keys().copied().find(|id| *id != leader).unwrap();
+        let removed = world.other_than(leader);
         let forwarded = request(removed, leader, propose(&world.envelope(set(5))));
         let service = world.replicas[&leader].peer_service();
         service.handle_call(removed, forwarded.clone()).await.unwrap();
@@ -96,9 +77,9 @@ fn leader_limits_bytes_of_pending_forwarded_commands() {
     run(26, || async {
         let mut world = World::new();
         world.in_flight_bytes = 1;
-        world.birth(3).await;
+        world.bootstrap(3).await;
         let leader = world.leader().await;
-        let other = world.replicas.keys().copied().find(|id| *id != leader).unwrap();
+        let other = world.other_than(leader);
         let service = world.replicas[&leader].peer_service();
         // The isolated leader cannot commit, so accepted commands stay pending.
         world.bus.isolate(leader);
@@ -143,9 +124,9 @@ fn commands(from: u64, to: u64, envelopes: impl IntoIterator<Item = Bytes>) -> R
 #[test]
 fn malformed_command_fails_alone_but_invalid_message_closes_stream() {
     run(32, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         let leader = world.leader().await;
-        let other = world.replicas.keys().copied().find(|id| *id != leader).unwrap();
+        let other = world.other_than(leader);
         let service = world.replicas[&leader].peer_service();
         let good = Bytes::from(world.envelope(set(5)).encode());
         let message = commands(other, leader, [Bytes::from_static(b"\xff"), good.clone()]);
@@ -182,7 +163,7 @@ fn propose(envelope: &Envelope) -> wire::request::Body {
 }
 
 /// Builds the leader's messages to the follower in a cluster of two.
-struct Puppeteer {
+struct FakeLeader {
     leader: u64,
     follower: u64,
     term: u64,
@@ -190,12 +171,12 @@ struct Puppeteer {
     last: u64,
 }
 
-impl Puppeteer {
-    async fn of(world: &World) -> Puppeteer {
+impl FakeLeader {
+    async fn of(world: &World) -> FakeLeader {
         let leader = world.leader().await;
-        let follower = world.replicas.keys().copied().find(|id| *id != leader).unwrap();
+        let follower = world.other_than(leader);
         let status = world.replicas[&follower].status();
-        Puppeteer {
+        FakeLeader {
             leader,
             follower,
             term: status.term,
@@ -274,8 +255,8 @@ impl Puppeteer {
 #[test]
 fn snapshot_response_waits_until_covered_entries_are_durable() {
     run(30, || async {
-        let world = World::born(2).await;
-        let leader = Puppeteer::of(&world).await;
+        let world = World::bootstrapped(2).await;
+        let leader = FakeLeader::of(&world).await;
         let service = world.replicas[&leader.follower].peer_service();
         kit::stall(Some(leader.follower));
         let index = leader.last + 1;
@@ -294,11 +275,11 @@ fn snapshot_response_waits_until_covered_entries_are_durable() {
 #[test]
 fn entries_out_of_sequence_never_reach_the_log() {
     run(27, || async {
-        let world = World::born(2).await;
-        let puppeteer = Puppeteer::of(&world).await;
-        let (leader, follower, last) = (puppeteer.leader, puppeteer.follower, puppeteer.last);
+        let world = World::bootstrapped(2).await;
+        let fake = FakeLeader::of(&world).await;
+        let (leader, follower, last) = (fake.leader, fake.follower, fake.last);
         for indexes in [[last + 2, last + 3], [last + 1, last + 3], [last + 1, last + 1]] {
-            let bodies = stream::iter([Ok(puppeteer.append(&indexes, None))]);
+            let bodies = stream::iter([Ok(fake.append(&indexes, None))]);
             let service = world.replicas[&follower].peer_service();
             let mut answers = service.handle_append(leader, Box::pin(bodies));
             let answer = answers.next().await.unwrap();
@@ -378,7 +359,7 @@ async fn say(service: &PeerService, from: u64, origin: &wire::Origin, by: u64) -
 #[test]
 fn wrong_origin_is_rejected_for_votes_appends_and_snapshots() {
     run(22, || async {
-        let world = World::born(2).await;
+        let world = World::bootstrapped(2).await;
         let service = world.replicas[&2].peer_service();
         let before = world.replicas[&2].status();
         for (origin, from, by, expected) in [
@@ -432,7 +413,7 @@ fn generations(engine: &dyn Engine) -> usize {
 #[test]
 fn incomplete_or_corrupt_snapshot_changes_nothing() {
     run(28, || async {
-        let mut world = World::born(2).await;
+        let mut world = World::bootstrapped(2).await;
         let service = world.replicas[&2].peer_service();
         let header = || snapshot(origin(kit::CLUSTER, 1, 2), vote(1), 99);
         let mut torn = chunk().to_vec();
@@ -468,7 +449,7 @@ fn incomplete_or_corrupt_snapshot_changes_nothing() {
 #[test]
 fn stalled_snapshot_times_out_or_is_cancelled_by_newer_transfer() {
     run(29, || async {
-        let world = World::born(2).await;
+        let world = World::bootstrapped(2).await;
         let service = world.replicas[&2].peer_service();
         let header = || snapshot(origin(kit::CLUSTER, 1, 2), vote(1), 99);
         let begun = move || {

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kit::medium::{self, Medium};
-use kit::{PATIENCE, World, death, forget_deaths, get, light_fuse, run, set, until};
+use kit::{PATIENCE, World, crash_at_io_point, death, forget_deaths, get, run, set, until};
 use palyra_platform as platform;
-use palyra_replica::{Compaction, ProposeError};
+use palyra_replica::ProposeError;
 
 type NewDisk = fn(u64) -> Arc<dyn Medium>;
 
@@ -38,19 +38,15 @@ async fn write_until_death(world: &mut World, at: u64, count: u64) -> u64 {
 }
 
 /// Runs one replica that snapshots and purges constantly, and crashes it at its `fuse`-th I/O point.
-async fn lonely_life(fuse: u64, power: bool, new_disk: NewDisk) -> bool {
+async fn crash_single_replica(fuse: u64, power: bool, new_disk: NewDisk) -> bool {
     let mut world = World::new();
     world.new_disk = new_disk;
-    world.compaction = Compaction {
-        snapshot_every: 7,
-        keep: 2,
-        purge_batch: 1,
-        ..Compaction::default()
-    };
-    world.birth(1).await;
+    world.compaction.snapshot_every = 7;
+    world.compaction.keep = 2;
+    world.bootstrap(1).await;
     let index = world.set(1, 0).await;
     assert!(world.replicas[&1].wait_applied(index, PATIENCE).await);
-    light_fuse(1, fuse);
+    crash_at_io_point(1, fuse);
     let acked = write_until_death(&mut world, 1, 30).await;
     let died = death(1).is_some();
     forget_deaths();
@@ -81,7 +77,9 @@ fn at_every_step(power: bool, new_disk: NewDisk) {
     let mut fuse = 1;
     loop {
         let mut died = true;
-        run(fuse, || async { died = lonely_life(fuse, power, new_disk).await });
+        run(fuse, || async {
+            died = crash_single_replica(fuse, power, new_disk).await
+        });
         if !died {
             break;
         }
@@ -114,7 +112,7 @@ fn rocksdb_replica_recovers_from_power_loss_at_every_io_point() {
 fn acknowledged_writes_survive_power_loss_on_all_replicas() {
     for seed in 0..40 {
         run(seed, || async move {
-            let mut world = World::born(3).await;
+            let mut world = World::bootstrapped(3).await;
             let mut last = 0;
             for value in 1..=seed + 3 {
                 last = world.set(value % 3 + 1, value).await;
@@ -138,7 +136,7 @@ fn acknowledged_writes_survive_power_loss_on_all_replicas() {
 #[test]
 fn power_loss_tests_detect_disk_that_ignores_sync() {
     run(60, || async {
-        let mut world = World::born(3).await;
+        let mut world = World::bootstrapped(3).await;
         let index = world.set(1, 1).await;
         world.converged(index).await;
         for disk in world.disks.values() {
@@ -164,13 +162,9 @@ fn power_loss_tests_detect_disk_that_ignores_sync() {
 /// A follower that dies at its `fuse`-th IO point while a snapshot is sent to it.
 async fn installing(fuse: u64, power: bool) -> bool {
     let mut world = World::new();
-    world.compaction = Compaction {
-        snapshot_every: 20,
-        keep: 2,
-        purge_batch: 1,
-        ..Compaction::default()
-    };
-    world.birth(3).await;
+    world.compaction.snapshot_every = 20;
+    world.compaction.keep = 2;
+    world.bootstrap(3).await;
     let follower = if world.leader().await == 3 { 2 } else { 3 };
     let index = world.set(1, 1).await;
     world.converged(index).await;
@@ -183,7 +177,7 @@ async fn installing(fuse: u64, power: bool) -> bool {
         status.purged > 30
     })
     .await;
-    light_fuse(follower, fuse);
+    crash_at_io_point(follower, fuse);
     world.try_boot(follower).await.unwrap();
     let replica = world.replicas[&follower].clone();
     let caught_up = async {
@@ -236,11 +230,11 @@ fn disk_failure_aborts_replica_and_cluster_continues() {
     ] {
         run(50, || async {
             forget_deaths();
-            let mut world = World::born(3).await;
+            let mut world = World::bootstrapped(3).await;
             world.set(1, 1).await;
             let victim = world.leader().await;
             world.disks[&victim].inject(fault);
-            let other = world.replicas.keys().copied().find(|id| *id != victim).unwrap();
+            let other = world.other_than(victim);
             world.set(other, 2).await;
             let why = death(victim).expect("it must not go on with a disk that failed");
             assert!(why.contains("cannot be"), "{why}");

@@ -7,11 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 
 use super::peers_cache;
+
+use crate::MutexExt;
 
 /// Maximum number of address hints kept per replica. The oldest is dropped first.
 const HEARD: usize = 4;
@@ -23,14 +25,14 @@ const LONGEST: usize = 261;
 /// Addresses of peers, `host:port`, by replica id.
 #[derive(Debug, Default)]
 pub struct AddressBook {
-    pages: Mutex<Pages>,
+    entries: Mutex<Addresses>,
     cache: Option<PathBuf>,
     /// Increases when a new address hint arrives or this replica's own address is set.
     news: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Pages {
+struct Addresses {
     /// The addresses in the replicated state.
     known: BTreeMap<u64, String>,
     /// Address hints that are not in the state, newest last.
@@ -42,7 +44,7 @@ struct Pages {
     own: String,
 }
 
-impl Pages {
+impl Addresses {
     /// Returns a replica's address from the state, followed by its hints.
     fn places(&self, id: u64) -> Vec<String> {
         let mut places: Vec<String> = self.known.get(&id).cloned().into_iter().collect();
@@ -86,83 +88,75 @@ impl AddressBook {
     pub fn cached(file: PathBuf) -> Arc<AddressBook> {
         let known = peers_cache::load(&file).unwrap_or_default();
         Arc::new(AddressBook {
-            pages: Mutex::new(Pages {
+            entries: Mutex::new(Addresses {
                 known,
-                ..Pages::default()
+                ..Addresses::default()
             }),
             cache: Some(file),
             news: watch::Sender::new(0),
         })
     }
 
-    fn pages(&self) -> MutexGuard<'_, Pages> {
-        self.pages.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a replica's address according to the replicated state.
     #[must_use]
     pub fn get(&self, id: u64) -> Option<String> {
-        self.pages().known.get(&id).cloned()
+        self.entries.locked().known.get(&id).cloned()
     }
 
     /// Returns all addresses from the replicated state.
     #[must_use]
     pub fn all(&self) -> BTreeMap<u64, String> {
-        self.pages().known.clone()
+        self.entries.locked().known.clone()
     }
 
     /// Sets one address. Connections to an older one are not used again.
     pub fn set(&self, id: u64, address: impl Into<String>) {
         let address = address.into();
-        let mut pages = self.pages();
-        if pages.known.get(&id) != Some(&address) {
-            pages.known.insert(id, address);
-            self.keep(&pages);
+        let mut entries = self.entries.locked();
+        if entries.known.get(&id) != Some(&address) {
+            entries.known.insert(id, address);
+            self.keep(&entries);
         }
     }
 
     /// Replaces all addresses. Forgets replicas that are not listed, and the hints for replicas whose address changed.
     pub fn replace(&self, all: BTreeMap<u64, String>) {
-        let mut pages = self.pages();
-        if pages.known != all {
-            let Pages { known, heard, .. } = &mut *pages;
+        let mut entries = self.entries.locked();
+        if entries.known != all {
+            let Addresses { known, heard, .. } = &mut *entries;
             heard.retain(|id, _| known.get(id) == all.get(id));
             *known = all;
-            self.keep(&pages);
+            self.keep(&entries);
         }
     }
 
     /// Sets the address that this replica advertises to its peers.
     pub fn set_own(&self, address: impl Into<String>) {
-        self.pages().own = address.into();
+        self.entries.locked().own = address.into();
         self.news.send_modify(|count| *count += 1);
     }
 
     /// This replica's advertised address, or an empty string if it is not set.
     #[must_use]
     pub fn own(&self) -> String {
-        self.pages().own.clone()
+        self.entries.locked().own.clone()
     }
 
     /// Sets fallback addresses to try for any replica that is not at its known addresses.
     pub fn look_also_at(&self, addresses: Vec<String>) {
-        self.pages().named = addresses;
+        self.entries.locked().named = addresses;
     }
 
     /// Returns the fallback addresses set by [`Self::look_also_at`].
     #[must_use]
     pub fn looks_also_at(&self) -> Vec<String> {
-        self.pages().named.clone()
+        self.entries.locked().named.clone()
     }
 
     /// Adds an address hint for a replica. The transport tries it too, and verifies the certificate as usual.
     pub fn hear(&self, id: u64, address: &str) {
-        if self.pages().hear(id, address) {
-            tracing::info!(
-                replica = id,
-                address,
-                "a replica is said to be at another address"
-            );
+        if self.entries.locked().hear(id, address) {
+            tracing::info!(replica = id, address, "received a new address hint for a replica");
             self.news.send_modify(|count| *count += 1);
         }
     }
@@ -170,15 +164,15 @@ impl AddressBook {
     /// Returns each replica's address hints, without the addresses from the state.
     #[must_use]
     pub fn heard(&self) -> BTreeMap<u64, Vec<String>> {
-        self.pages().heard.clone()
+        self.entries.locked().heard.clone()
     }
 
     /// Returns all addresses of each replica, from the state and from hints.
     #[must_use]
     pub fn everywhere(&self) -> BTreeMap<u64, Vec<String>> {
-        let pages = self.pages();
-        let ids = pages.known.keys().chain(pages.heard.keys());
-        ids.map(|id| (*id, pages.places(*id))).collect()
+        let entries = self.entries.locked();
+        let ids = entries.known.keys().chain(entries.heard.keys());
+        ids.map(|id| (*id, entries.places(*id))).collect()
     }
 
     /// Returns a watch that changes when a new address is learned.
@@ -189,27 +183,27 @@ impl AddressBook {
 
     /// Returns the addresses to dial for a replica: first its own, then the fallback addresses.
     pub(super) fn places(&self, id: u64) -> [Vec<String>; 2] {
-        let pages = self.pages();
-        [pages.places(id), pages.named.clone()]
+        let entries = self.entries.locked();
+        [entries.places(id), entries.named.clone()]
     }
 
     /// Records that a replica presented its certificate at a fallback address.
     pub(super) fn saw(&self, id: u64, address: String) {
-        self.pages().seen.insert(id, address);
+        self.entries.locked().seen.insert(id, address);
     }
 
     /// Turns the fallback address at which a replica was seen into a hint, after it has answered a peer request. A
     /// certificate alone is not enough, because the replica's other ports present it too.
     pub fn answered(&self, id: u64) {
-        let seen = self.pages().seen.remove(&id);
+        let seen = self.entries.locked().seen.remove(&id);
         if let Some(address) = seen {
             self.hear(id, &address);
         }
     }
 
-    fn keep(&self, pages: &Pages) {
+    fn keep(&self, entries: &Addresses) {
         if let Some(file) = &self.cache
-            && let Err(error) = peers_cache::store(file, &pages.known)
+            && let Err(error) = peers_cache::store(file, &entries.known)
         {
             tracing::warn!(file = %file.display(), %error, "the cache of peer addresses cannot be written");
         }

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
 use super::{AddressBook, MESSAGE_MAX, REFUSAL};
-use crate::peer::{Bodies, Lane, Method, PeerError, PeerTransport, Refusal};
+use crate::MutexExt;
+use crate::net::peer::{Bodies, Lane, Method, PeerError, PeerTransport, Refusal};
 
 /// How long dialling and the TLS handshake may take.
 const CONNECT: Duration = Duration::from_secs(1);
@@ -47,13 +48,13 @@ type Tls = tokio_rustls::client::TlsStream<Socket>;
 type Socket = tokio::net::TcpStream;
 
 /// A replica's own addresses, followed by the fallback addresses.
-type Places = [Vec<String>; 2];
+type Candidates = [Vec<String>; 2];
 
 /// Carries the peer protocol over gRPC and mutual TLS.
 pub struct GrpcTransport {
     book: Arc<AddressBook>,
     tls: TlsFor,
-    pool: Mutex<BTreeMap<(u64, Lane), (Places, Channel)>>,
+    pool: Mutex<BTreeMap<(u64, Lane), (Candidates, Channel)>>,
 }
 
 impl GrpcTransport {
@@ -74,7 +75,7 @@ impl GrpcTransport {
                 "the address of replica {to} is not known"
             )));
         }
-        let mut pool = self.pool.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.pool.locked();
         let pooled = pool.get(&(to, lane)).filter(|(dialled, _)| *dialled == places);
         let channel = match pooled {
             Some((_, channel)) => channel.clone(),
@@ -90,7 +91,7 @@ impl GrpcTransport {
     }
 
     /// Creates a lazy channel, which connects on first use and reconnects after a failure.
-    fn dial(&self, to: u64, places: &Places) -> Channel {
+    fn dial(&self, to: u64, places: &Candidates) -> Channel {
         let endpoint = Endpoint::from_static(AUTHORITY)
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE)
@@ -164,7 +165,7 @@ fn failure(to: u64, status: &Status) -> PeerError {
         .metadata()
         .get(REFUSAL)
         .and_then(|value| value.to_str().ok())
-        .and_then(parse_refusal);
+        .and_then(|text| text.parse().ok());
     if let Some(refusal) = refusal {
         return PeerError::Refused {
             refusal,
@@ -193,20 +194,6 @@ fn root_cause<'e>(error: &'e (dyn Error + 'static)) -> &'e (dyn Error + 'static)
         last = next;
     }
     last
-}
-
-fn parse_refusal(text: &str) -> Option<Refusal> {
-    [
-        Refusal::WrongCluster,
-        Refusal::WrongReplica,
-        Refusal::Impostor,
-        Refusal::Malformed,
-        Refusal::Stopped,
-        Refusal::Unsupported,
-        Refusal::Removed,
-    ]
-    .into_iter()
-    .find(|refusal| refusal.as_str() == text)
 }
 
 /// Wraps bodies in gRPC messages. A mapped stream would not do: the compiler cannot prove its lifetime for tonic.

@@ -9,8 +9,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{MESSAGE_MAX, REFUSAL};
-use crate::peer::{Bodies, PeerError, Refusal};
-use crate::service::PeerService;
+use crate::net::peer::{Bodies, PeerError, Refusal};
+use crate::net::service::PeerService;
 
 /// Which replica a connection's certificate names. The listener inserts it into the extensions of each
 /// request.
@@ -39,7 +39,7 @@ pub fn removed(id: u64) -> Status {
 fn caller<T>(request: &Request<T>) -> Result<u64, Status> {
     let peer = request.extensions().get::<PeerReplica>();
     peer.map(|peer| peer.0)
-        .ok_or_else(|| Status::unauthenticated("only replicas of the cluster speak on this port"))
+        .ok_or_else(|| Status::unauthenticated("only replicas of the cluster may use this port"))
 }
 
 fn status(error: PeerError) -> Status {
@@ -56,7 +56,7 @@ fn status(error: PeerError) -> Status {
     let mut status = Status::new(code, message);
     status
         .metadata_mut()
-        .insert(REFUSAL, MetadataValue::from_static(refusal.as_str()));
+        .insert(REFUSAL, MetadataValue::from_static(refusal.into()));
     status
 }
 

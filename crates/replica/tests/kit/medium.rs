@@ -71,14 +71,14 @@ impl dyn Medium {
 
 /// Creates storage backed by RocksDB in a temporary directory.
 pub fn on_disk(_id: u64) -> Arc<dyn Medium> {
-    Arc::new(Folder {
+    Arc::new(Directory {
         dir: Arc::new(tempfile::tempdir().unwrap()),
         machine: Mutex::new(0),
         synced: Arc::default(),
     })
 }
 
-struct Folder {
+struct Directory {
     dir: Arc<tempfile::TempDir>,
     /// The current subdirectory. Each power loss copies the surviving data to a new one.
     machine: Mutex<u32>,
@@ -86,7 +86,7 @@ struct Folder {
     synced: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
 }
 
-impl Folder {
+impl Directory {
     fn path(&self) -> PathBuf {
         self.dir.path().join(self.machine.lock().unwrap().to_string())
     }
@@ -105,7 +105,7 @@ fn log_sizes(dir: &Path) -> BTreeMap<PathBuf, u64> {
         .collect()
 }
 
-impl Medium for Folder {
+impl Medium for Directory {
     fn open(&self) -> BoxFuture<'_, Arc<dyn Engine>> {
         Box::pin(async {
             let dir = self.path();

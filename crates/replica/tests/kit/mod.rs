@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use palyra_platform::{self as platform, AbortHandle, Hooks, IoVerdict};
+use palyra_platform::{self as platform, AbortHandle, Hooks, IoOutcome};
 use palyra_replica::testing::Bus;
-use palyra_replica::{Compaction, OpenError, Replica, ReplicaConfig, Status};
+use palyra_replica::{Compaction, OpenError, PeerError, PeerHandler, Replica, ReplicaConfig, Status};
 use palyra_state::cluster::{self, Addresses};
 use palyra_state::identity::NewCertificate;
 use palyra_state::{Actor, Checksum, Command, Digest, Envelope, Id, Read};
@@ -73,7 +73,7 @@ impl Hooks for Simulated {
         });
     }
 
-    fn io_point(&self, tag: Option<u64>, _name: &'static str) -> Option<BoxFuture<'static, IoVerdict>> {
+    fn io_point(&self, tag: Option<u64>, _name: &'static str) -> Option<BoxFuture<'static, IoOutcome>> {
         let burnt = FUSE.with(|fuse| {
             let mut fuse = fuse.borrow_mut();
             match fuse.as_mut() {
@@ -89,9 +89,9 @@ impl Hooks for Simulated {
                 platform::sleep(Duration::from_millis(1)).await;
             }
             if burnt {
-                IoVerdict::Crash
+                IoOutcome::Crash
             } else {
-                IoVerdict::Continue
+                IoOutcome::Continue
             }
         }))
     }
@@ -127,7 +127,7 @@ pub fn run<F: Future<Output = ()>>(seed: u64, body: impl FnOnce() -> F) {
 }
 
 /// Makes a replica crash at its `at`-th I/O point from now.
-pub fn light_fuse(id: u64, at: u64) {
+pub fn crash_at_io_point(id: u64, at: u64) {
     FUSE.with(|fuse| *fuse.borrow_mut() = Some((id, at)));
 }
 
@@ -150,6 +150,19 @@ pub fn death(id: u64) -> Option<String> {
 pub fn forget_deaths() {
     DEATHS.with(|deaths| deaths.borrow_mut().clear());
     FUSE.with(|fuse| *fuse.borrow_mut() = None);
+}
+
+/// A peer handler that reports one replica as removed.
+pub struct Without(pub u64);
+
+impl PeerHandler for Without {
+    fn admits(&self, from: u64) -> bool {
+        from != self.0
+    }
+
+    fn handle(&self, _: u64, _: String, body: Bytes) -> BoxFuture<'static, Result<Bytes, PeerError>> {
+        Box::pin(async move { Ok(body) })
+    }
 }
 
 pub struct World {
@@ -187,13 +200,13 @@ impl World {
     }
 
     /// Creates a bootstrapped cluster of `voters` replicas with its genesis command applied.
-    pub async fn born(voters: u64) -> World {
+    pub async fn bootstrapped(voters: u64) -> World {
         let mut world = World::new();
-        world.birth(voters).await;
+        world.bootstrap(voters).await;
         world
     }
 
-    pub async fn birth(&mut self, voters: u64) {
+    pub async fn bootstrap(&mut self, voters: u64) {
         self.boot(1).await;
         self.replicas[&1].initialize().await.unwrap();
         self.propose_at(1, genesis()).await;
@@ -279,6 +292,11 @@ impl World {
             }
         };
         platform::timeout(PATIENCE, wait).await.expect("nobody leads")
+    }
+
+    /// Returns the lowest id of a running replica other than `id`.
+    pub fn other_than(&self, id: u64) -> u64 {
+        *self.replicas.keys().find(|other| **other != id).unwrap()
     }
 
     pub fn request(&mut self) -> Id {

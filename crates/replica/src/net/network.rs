@@ -1,0 +1,582 @@
+//! Implements openraft's network client over a [`PeerTransport`]: appends, votes, snapshots and leader transfer.
+//!
+//! openraft sets no timeout on append streams or snapshots, so this module adds them. A stream's timer runs only while
+//! a request is outstanding. Every failure is reported as `Unreachable`, because openraft retries other errors without
+//! backoff. Invariants: a failed vote request never counts as granted; responses are matched to requests by order
+//! alone; a replica never connects to itself.
+
+use std::collections::VecDeque;
+use std::future::Future;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, Stream, StreamExt};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{
+    Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+    RaftNetworkFactory,
+};
+use openraft::raft::{
+    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::{EmptyNode, OptionalSend, alias};
+use palyra_platform as platform;
+use palyra_proto::peer::v1 as wire;
+use prost::Message;
+use tokio::sync::Notify;
+use wire::append_reply;
+
+use crate::MutexExt;
+use crate::net::cancellable::{CancelGuard, cancellable};
+use crate::net::links::Links;
+use crate::net::peer::{Bodies, Lane, Method, PeerError};
+use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::safety::freshness::Ack;
+use crate::store::codec;
+use crate::store::log::LogStore;
+use crate::store::machine::SnapshotData;
+use crate::store::snapshot;
+
+/// A replication stream is closed if a request gets no response for this long.
+const REPLICATION_IDLE: Duration = Duration::from_secs(2);
+/// A leader stops sending heartbeats while one disk write takes longer than this. It cannot complete writes, and its
+/// heartbeats would prevent the election of another leader.
+const DISK_STALL: Duration = Duration::from_millis(500);
+/// How long setting up a stream may take.
+const SETUP: Duration = Duration::from_secs(2);
+/// Initial backoff for an unreachable peer. Doubles up to [`BACKOFF_MAX_MS`].
+const BACKOFF_MIN_MS: u64 = 50;
+/// Maximum backoff, and so the longest time to notice that a peer is back.
+const BACKOFF_MAX_MS: u64 = 500;
+
+type RpcError = RPCError<TypeConfig>;
+type AppendResult = StreamAppendResult<TypeConfig>;
+
+/// Makes clients for peers.
+pub(crate) struct Network {
+    pub(crate) links: Arc<Links>,
+    pub(crate) log: LogStore,
+}
+
+/// A client for one peer on one [`Lane`].
+pub(crate) struct Client {
+    links: Arc<Links>,
+    log: LogStore,
+    to: u64,
+    lane: Lane,
+}
+
+impl Network {
+    fn client(&self, to: u64, lane: Lane) -> Client {
+        Client {
+            links: self.links.clone(),
+            log: self.log.clone(),
+            to,
+            lane,
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Client;
+
+    async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Client {
+        self.client(target, Lane::Replication)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, _node: &EmptyNode) -> Client {
+        self.client(target, Lane::Heartbeat)
+    }
+
+    async fn new_snapshot_client(&mut self, target: u64, _node: &EmptyNode) -> Client {
+        self.client(target, Lane::Snapshot)
+    }
+}
+
+fn gone(error: impl std::fmt::Display) -> Unreachable<TypeConfig> {
+    Unreachable::from_string(error)
+}
+
+fn unreachable(error: impl std::fmt::Display) -> RpcError {
+    RPCError::Unreachable(gone(error))
+}
+
+/// A stream is closed after this many consecutive requests that should carry entries but are empty.
+const MAX_EMPTY_REQUESTS: u32 = 3;
+
+/// The outstanding requests of one append stream, oldest first.
+#[derive(Default)]
+struct InFlight {
+    sent: Mutex<VecDeque<Sent>>,
+    arrived: Notify,
+    /// openraft has no more requests for this stream.
+    complete: AtomicBool,
+    /// Counts consecutive empty requests whose commit index is beyond their previous log id.
+    empty_requests: AtomicU32,
+}
+
+struct Sent {
+    at: platform::Instant,
+    boot_ms: u64,
+    number: u64,
+    /// The leader's term.
+    term: u64,
+    /// The request's commit index, if it covers every write acknowledged before the request was sent.
+    commit: Option<u64>,
+}
+
+impl InFlight {
+    /// Detects a stuck stream. If the entries that a follower needs are purged while its stream opens, openraft keeps
+    /// reading them, sends each empty result as a heartbeat, and never switches to a snapshot. A real heartbeat or
+    /// empty probe occurs only once per stream.
+    fn look_at(&self, request: &AppendEntriesRequest<TypeConfig>) {
+        let is_empty = request.entries.is_empty() && request.leader_commit > request.prev_log_id;
+        if is_empty {
+            self.empty_requests.fetch_add(1, Ordering::AcqRel);
+        } else {
+            self.empty_requests.store(0, Ordering::Release);
+        }
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.empty_requests.load(Ordering::Acquire) >= MAX_EMPTY_REQUESTS
+    }
+
+    fn push(&self, sent: Sent) {
+        self.sent.locked().push_back(sent);
+        self.arrived.notify_one();
+    }
+
+    fn pop(&self) -> Option<Sent> {
+        self.sent.locked().pop_front()
+    }
+
+    fn oldest(&self) -> Option<platform::Instant> {
+        self.sent.locked().front().map(|sent| sent.at)
+    }
+}
+
+/// Returns the commit index if this leader created that entry. An entry from an older term may be behind what an
+/// earlier leader committed.
+pub(crate) fn own_commit(vote: &Vote, commit: Option<&LogId>) -> Option<u64> {
+    commit
+        .filter(|id| id.leader_id == vote.leader_id)
+        .map(|id| id.index)
+}
+
+impl Links {
+    fn encode_append(&self, to: u64, request: &AppendEntriesRequest<TypeConfig>, flight: &InFlight) -> Bytes {
+        let now = platform::boot_ms();
+        let term = request.vote.leader_id.term;
+        let own = own_commit(&request.vote, request.leader_commit.as_ref());
+        let (age, echo) = self.freshness.to_send(to, term, now);
+        // openraft may have built this request long ago, during backoff or dialling. If writes were acknowledged since,
+        // its commit index is stale and proves no freshness. Check this after reading the clock, so that every write
+        // acknowledged before `now` is covered.
+        let commit = own.filter(|commit| self.covers_answers(*commit));
+        let quorum_age_ms = age.filter(|_| commit.is_some());
+        let message = wire::AppendRequest {
+            origin: Some(self.origin(to)),
+            vote: Some(codec::vote(&request.vote)),
+            prev: codec::maybe_log_id(request.prev_log_id.as_ref()),
+            entries: request.entries.iter().map(codec::entry).collect(),
+            leader_commit: codec::maybe_log_id(request.leader_commit.as_ref()),
+            quorum_age_ms,
+            echo,
+            log_ms: Some(self.clock.tell(platform::wall_ms(), now)),
+        };
+        let sent = Sent {
+            at: platform::now(),
+            boot_ms: now,
+            number: self.freshness.number(),
+            term,
+            commit,
+        };
+        flight.push(sent);
+        message.encode_to_vec().into()
+    }
+
+    /// Decodes an append response and records the acknowledgement in `Freshness`.
+    fn take_append_reply(&self, to: u64, body: Bytes, flight: &InFlight) -> Result<AppendResult, PeerError> {
+        let lost = |what: &str| PeerError::Lost(format!("replica {to}: {what}"));
+        let reply = wire::AppendReply::decode(body).map_err(|error| lost(&error.to_string()))?;
+        let sent = flight.pop().ok_or_else(|| lost("a response without a request"))?;
+        let result = match reply.result.ok_or_else(|| lost("an empty response"))? {
+            append_reply::Result::Matched(matched) => Ok(codec::to_maybe_log_id(matched.log_id.as_ref())),
+            append_reply::Result::Conflict(id) => Err(StreamAppendError::Conflict(codec::to_log_id(&id))),
+            append_reply::Result::HigherVote(vote) => {
+                Err(StreamAppendError::HigherVote(codec::to_vote(&vote)))
+            }
+        };
+        if !matches!(result, Err(StreamAppendError::HigherVote(_))) {
+            let ack = Ack {
+                term: sent.term,
+                sent: sent.boot_ms,
+                number: sent.number,
+                commit: sent.commit,
+                stamp: reply.stamp,
+            };
+            self.freshness
+                .acknowledged(to, ack, &self.members(), self.me.replica_id, platform::boot_ms());
+        }
+        Ok(result)
+    }
+}
+
+/// The responses of an append stream, until it closes, fails, or a request gets no response for `idle`.
+struct Replies {
+    /// Cancels the request stream when the responses are dropped.
+    _open: CancelGuard<Bytes>,
+    links: Arc<Links>,
+    to: u64,
+    bodies: Bodies,
+    flight: Arc<InFlight>,
+    idle: Duration,
+}
+
+impl Replies {
+    async fn next_body(&mut self) -> Option<Result<Bytes, PeerError>> {
+        loop {
+            let expired = async {
+                match self.flight.oldest() {
+                    Some(at) => platform::sleep_until(at + self.idle).await,
+                    None => self.flight.arrived.notified().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                body = self.bodies.next() => return body,
+                () = expired => {
+                    if self.flight.oldest().is_some_and(|at| at + self.idle <= platform::now()) {
+                        return Some(Err(PeerError::Timeout(self.idle)));
+                    }
+                }
+            }
+        }
+    }
+
+    async fn next(mut self) -> Option<(Result<AppendResult, RpcError>, Option<Replies>)> {
+        let Some(body) = self.next_body().await else {
+            // Only the leader closes a stream normally. If a close by the follower counted as success, openraft would
+            // reconnect in a busy loop.
+            let complete = self.flight.complete.load(Ordering::Acquire);
+            let cut = unreachable("the peer closed the stream");
+            return (!complete).then_some((Err(cut), None));
+        };
+        let taken = body.and_then(|body| self.links.take_append_reply(self.to, body, &self.flight));
+        if self.flight.is_stuck() {
+            let gone = "the entries that the follower needs next were purged from the log";
+            return Some((Err(unreachable(gone)), None));
+        }
+        match taken {
+            Ok(Ok(matched)) => Some((Ok(Ok(matched)), Some(self))),
+            Ok(Err(rejected)) => Some((Ok(Err(rejected)), None)),
+            Err(error) => Some((Err(unreachable(error)), None)),
+        }
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for Client {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult, RpcError>>, RpcError>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let (links, log, to, lane) = (self.links.clone(), self.log.clone(), self.to, self.lane);
+        let flight = Arc::new(InFlight::default());
+        let idle = if lane == Lane::Heartbeat {
+            option.hard_ttl()
+        } else {
+            REPLICATION_IDLE
+        };
+        Box::pin(async move {
+            // openraft implements backoff by delaying a stream's first request. Wait for that request before
+            // connecting, or a dead peer would be redialled in a busy loop.
+            let mut input = input;
+            let Some(first) = input.next().await else {
+                return Ok(stream::empty().boxed() as BoxStream<'s, _>);
+            };
+            let input = stream::iter([first]).chain(input);
+            let requests = {
+                let (links, flight) = (links.clone(), flight.clone());
+                let complete = flight.clone();
+                let end = stream::poll_fn(move |_| {
+                    complete.complete.store(true, Ordering::Release);
+                    Poll::Ready(None)
+                });
+                input
+                    .then(move |request| {
+                        let log = log.clone();
+                        async move {
+                            log.wait_if_disk_stalled(DISK_STALL).await;
+                            request
+                        }
+                    })
+                    .map(move |request| {
+                        flight.look_at(&request);
+                        links.encode_append(to, &request, &flight)
+                    })
+                    .chain(end)
+                    .boxed()
+            };
+            let (open, requests) = cancellable(requests);
+            let opened = links.transport.stream(to, lane, requests.boxed());
+            let bodies = match platform::timeout(SETUP, opened).await {
+                Ok(Ok(bodies)) => bodies,
+                Ok(Err(error)) => return Err(unreachable(error)),
+                Err(_) => return Err(unreachable(PeerError::Timeout(SETUP))),
+            };
+            let replies = Replies {
+                _open: open,
+                links,
+                to,
+                bodies,
+                flight,
+                idle,
+            };
+            let answers = stream::unfold(Some(replies), |replies| async move { replies?.next().await });
+            Ok(answers.boxed() as BoxStream<'s, _>)
+        })
+    }
+}
+
+impl Client {
+    async fn ask(
+        &self,
+        method: Method,
+        body: wire::request::Body,
+        option: &RPCOption,
+    ) -> Result<wire::response::Body, RpcError> {
+        self.links
+            .call(self.to, method, body, option.hard_ttl())
+            .await
+            .map_err(unreachable)
+    }
+
+    async fn ask_vote(
+        &self,
+        method: Method,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        let message = wire::VoteRequest {
+            vote: Some(codec::vote(&request.vote)),
+            last: codec::maybe_log_id(request.last_log_id.as_ref()),
+            leadership_transfer: request.leadership_transfer,
+        };
+        let body = match method {
+            Method::PreVote => wire::request::Body::PreVote(message),
+            _ => wire::request::Body::Vote(message),
+        };
+        let wire::response::Body::Vote(answer) = self.ask(method, body, &option).await? else {
+            return Err(unreachable("the response to a vote request has the wrong type"));
+        };
+        let vote = codec::need_vote(answer.vote.as_ref()).map_err(unreachable)?;
+        // Update the clock before returning the vote: it may make this replica the leader, which stamps entries.
+        if let Some(log_ms) = answer.log_ms {
+            self.links.clock.heard_of_voter(log_ms, platform::boot_ms());
+        }
+        Ok(VoteResponse::new(
+            vote,
+            codec::to_maybe_log_id(answer.last.as_ref()),
+            answer.granted,
+        ))
+    }
+}
+
+impl NetVote<TypeConfig> for Client {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        self.ask_vote(Method::Vote, request, option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        self.ask_vote(Method::PreVote, request, option).await
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for Client {
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
+        let body = wire::request::Body::Transfer(wire::TransferRequest {
+            from_leader: Some(codec::vote(request.from_leader())),
+            to: *request.to_node_id(),
+            last: codec::maybe_log_id(request.last_log_id()),
+        });
+        match self.ask(Method::Transfer, body, &option).await? {
+            wire::response::Body::Transfer(answer) if answer.refused.is_empty() => Ok(Ok(())),
+            // For any rejection, no transfer happened and openraft only logs the error.
+            wire::response::Body::Transfer(answer) => Err(unreachable(answer.refused)),
+            _ => Err(unreachable(
+                "the response to a leader transfer has the wrong type",
+            )),
+        }
+    }
+}
+
+/// The time at which the snapshot's receiver last accepted a frame.
+struct Progress(Mutex<platform::Instant>);
+
+impl Progress {
+    fn touch(&self) {
+        *self.0.locked() = platform::now();
+    }
+
+    async fn stalled(&self, limit: Duration) {
+        loop {
+            let end = *self.0.locked() + limit;
+            if end <= platform::now() {
+                return;
+            }
+            platform::sleep_until(end).await;
+        }
+    }
+}
+
+impl NetSnapshot<TypeConfig> for Client {
+    type SnapshotData = SnapshotData;
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: alias::SnapshotOf<TypeConfig, SnapshotData>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let failed = |error: &dyn std::fmt::Display| StreamingError::Unreachable(gone(error));
+        let SnapshotData::Pinned(view, generation) = snapshot.snapshot else {
+            return Err(failed(&"the snapshot is not a view that can be sent"));
+        };
+        let header = wire::SnapshotHeader {
+            origin: Some(self.links.origin(self.to)),
+            vote: Some(codec::vote(&vote)),
+            meta: Some(codec::snapshot_meta(&snapshot.meta)),
+            format: snapshot::FORMAT,
+        };
+        let progress = Arc::new(Progress(Mutex::new(platform::now())));
+        let taken = progress.clone();
+        let frames = snapshot::frames(header, view, generation, self.links.chunk_bytes)
+            .inspect(move |_| taken.touch())
+            .boxed();
+        let answer = tokio::select! {
+            biased;
+            answer = self.links.transport.snapshot(self.to, frames) => answer,
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+            () = progress.stalled(option.hard_ttl()) => Err(PeerError::Timeout(option.hard_ttl())),
+        };
+        let reply = answer
+            .and_then(|body| {
+                wire::SnapshotReply::decode(body).map_err(|error| PeerError::Lost(error.to_string()))
+            })
+            .map_err(|error| failed(&error))?;
+        let vote = codec::need_vote(reply.vote.as_ref()).map_err(|error| failed(&error))?;
+        Ok(SnapshotResponse::new(vote))
+    }
+}
+
+impl NetBackoff<TypeConfig> for Client {
+    fn backoff(&self) -> Option<Backoff> {
+        let pauses = std::iter::successors(Some(BACKOFF_MIN_MS), |ms| Some((ms * 2).min(BACKOFF_MAX_MS)));
+        // Randomise half of the delay, so that replicas do not all reconnect at the same time.
+        let jittered = pauses.map(|ms| Duration::from_millis(ms / 2 + platform::random_below(ms / 2 + 1)));
+        Some(Backoff::new(jittered))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use palyra_state::Id;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::raft::types::{LeaderId, Membership};
+    use crate::store::meta::Identity;
+
+    #[test]
+    fn stream_is_stuck_after_three_unexpectedly_empty_requests() {
+        let leader_id = LeaderId { term: 1, node_id: 1 };
+        let request = |follows: u64, committed: u64| AppendEntriesRequest {
+            vote: Vote {
+                leader_id,
+                committed: true,
+            },
+            prev_log_id: Some(LogId::new(leader_id, follows)),
+            entries: Vec::new(),
+            leader_commit: Some(LogId::new(leader_id, committed)),
+        };
+        let flight = InFlight::default();
+        let look = |follows, committed| {
+            flight.look_at(&request(follows, committed));
+            flight.is_stuck()
+        };
+        assert!((0..10).all(|_| !look(9, 9)), "nothing is left to send");
+        assert_eq!([look(5, 9), look(5, 9), look(9, 9)], [false; 3]);
+        assert_eq!([look(5, 9), look(5, 9), look(5, 9)], [false, false, true]);
+    }
+
+    #[test]
+    fn delayed_request_does_not_prove_freshness() {
+        let (applied, watched) = watch::channel(5);
+        let me = Identity {
+            cluster_id: Id::from_bytes([7; 16]),
+            replica_id: 1,
+        };
+        let links = Links::new(
+            me,
+            crate::testing::Bus::new().transport(1),
+            watched,
+            Arc::default(),
+            1,
+        );
+        let leader_id = LeaderId { term: 1, node_id: 1 };
+        let three = Membership::new_with_defaults(vec![[1, 2, 3].into()], []);
+        let now = platform::boot_ms();
+        let ack = Ack {
+            term: 1,
+            sent: now,
+            number: 1,
+            commit: Some(5),
+            stamp: 77,
+        };
+        links.freshness.acknowledged(2, ack, &three, 1, now);
+        let request = AppendEntriesRequest {
+            vote: Vote {
+                leader_id,
+                committed: true,
+            },
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: Some(LogId::new(leader_id, 5)),
+        };
+        let flight = InFlight::default();
+        let send = || {
+            let body = links.encode_append(2, &request, &flight);
+            let message = wire::AppendRequest::decode(body).unwrap();
+            assert_eq!(message.echo, Some(77));
+            (message.quorum_age_ms.is_some(), flight.pop().unwrap().commit)
+        };
+        assert_eq!(send(), (true, Some(5)));
+        // Another entry was committed and acknowledged meanwhile, so this request's commit index is stale.
+        applied.send_replace(6);
+        assert_eq!(send(), (false, None));
+    }
+}
