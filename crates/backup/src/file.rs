@@ -1,7 +1,7 @@
-//! Writing and reading a backup, one chunk at a time.
+//! [`Writer`] and [`Reader`] stream an encrypted, signed backup file one chunk at a time.
 //!
-//! Invariants: the key depends on the whole header and a chunk's nonce is its number, so no chunk opens in another file
-//! or place; the signature covers every byte before it; no part is written outside of the given folder.
+//! Invariants: the key depends on the whole header and a chunk's nonce is its number, so a chunk cannot be decrypted in
+//! another file or position; the signature covers every byte before it; unpacking never leaves the target directory.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -16,36 +16,36 @@ use crate::manifest::{Manifest, Part};
 /// The format that this release writes.
 pub const FORMAT: u8 = 1;
 const MAGIC: &[u8; 14] = b"palyra backup\n";
-/// Bytes of a part in one chunk, which stays in the processor's cache between cipher and hash.
+/// Plaintext bytes per chunk. Small enough to stay in the CPU cache between encryption and hashing.
 pub(crate) const CHUNK: u64 = 256 * 1024;
 const TAG: usize = 16;
-/// The signature's length, the signature, and zeros.
+/// Length of the trailer: one length byte, the signature, and zero padding.
 const TRAILER: usize = 73;
-/// Room for 20,000 parts: a terabyte of tables.
+/// Maximum manifest size in bytes. It fits 20,000 parts, or a terabyte of database files.
 const MANIFEST_MAX: usize = 1 << 20;
 
-/// Why a backup cannot be read. Each text follows the file's name.
+/// The error returned when a backup cannot be read. Each message is displayed after the file's name.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// It begins otherwise.
-    #[error("is no Palyra backup")]
+    /// The file does not start with the backup magic bytes.
+    #[error("is not a Palyra backup")]
     Foreign,
-    /// A later release wrote it.
+    /// A newer release wrote the file in this format version.
     #[error("has format {0}, and this release reads {FORMAT}")]
     Future(u8),
-    /// Its bytes are not those that were written.
+    /// The file is corrupt or truncated.
     #[error("is damaged: {0}")]
     Damaged(&'static str),
-    /// None of the given keys has this id.
+    /// The backup was encrypted with this key id, which is not among the given keys.
     #[error("is sealed under the key {0}, which the key file does not hold")]
     WrongKey(String),
-    /// The operating system refuses.
+    /// An I/O error occurred while reading or unpacking.
     #[error("cannot be read or unpacked: {0}")]
     Io(io::Error),
 }
 
 impl Error {
-    /// What to do about it.
+    /// Returns the suggested next step for the operator.
     #[must_use]
     pub fn next(&self) -> &'static str {
         match self {
@@ -54,8 +54,8 @@ impl Error {
             }
             Error::Future(_) => "use the release that wrote it, or a later one",
             Error::Damaged(_) => "copy it again, or take an older backup",
-            Error::WrongKey(_) => "give the key that the cluster had then: --kek FILE",
-            Error::Io(_) => "check the path, its owner, and the room on the disk",
+            Error::WrongKey(_) => "pass the key that the cluster had at the time of the backup: --kek FILE",
+            Error::Io(_) => "check the path, its owner, and the free disk space",
         }
     }
 }
@@ -83,7 +83,7 @@ fn next_nonce(count: &mut u64) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// The plain lengths of a part's chunks.
+/// Returns the plaintext length of each chunk of a part.
 fn chunks(part: &Part) -> impl Iterator<Item = usize> {
     (0..part.size.div_ceil(CHUNK)).map(|number| CHUNK.min(part.size - number * CHUNK) as usize)
 }
@@ -95,7 +95,7 @@ fn size_of(header: &[u8], parts: &[Part]) -> u64 {
     sealed.fold((header.len() + TRAILER) as u64, u64::saturating_add)
 }
 
-/// A backup that is about to be written.
+/// Writes a backup file.
 #[derive(Debug)]
 pub struct Writer {
     header: Vec<u8>,
@@ -124,16 +124,16 @@ impl Writer {
         })
     }
 
-    /// Bytes of the whole file.
+    /// The total size of the backup file in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         size_of(&self.header, &self.parts)
     }
 
-    /// Reads the parts from `dir`, and hands the file to `put` in pieces.
+    /// Reads the parts from `dir`, encrypts them, and passes the backup file to `put` in chunks.
     ///
     /// # Errors
-    /// Those of reading, and of `put`.
+    /// Any error from reading a part or from `put`.
     pub fn write(
         self,
         dir: &Path,
@@ -163,7 +163,7 @@ impl Writer {
     }
 }
 
-/// A backup whose header was read, and nothing of which is verified yet.
+/// Reads a backup file. Creating it parses the header but verifies nothing.
 pub struct Reader<'a> {
     source: Box<dyn Read + 'a>,
     header: Vec<u8>,
@@ -203,13 +203,13 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// What the file says of itself.
+    /// The backup's manifest, which is not verified yet.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Bytes that the whole file has by its manifest.
+    /// The total size of the file in bytes, according to the manifest.
     #[must_use]
     pub fn size(&self) -> u64 {
         size_of(&self.header, &self.manifest.parts)
@@ -220,7 +220,7 @@ impl<'a> Reader<'a> {
         io::Cursor::new(self.header).chain(self.source)
     }
 
-    /// Checks that the manifest's root has signed every byte, and returns that root (DER). `read` hears of each chunk.
+    /// Checks that the manifest's root CA signed the file, and returns its DER certificate. Calls `read` per chunk.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
@@ -228,7 +228,7 @@ impl<'a> Reader<'a> {
         self.read_all(None, read)
     }
 
-    /// Verifies the file while it writes the parts into the empty folder `dir`, and syncs them.
+    /// Verifies the file while unpacking its parts into the empty directory `dir`, and syncs them.
     ///
     /// # Errors
     /// [`Error::WrongKey`], and as [`Reader::verify`]. The caller removes what was written.
@@ -281,7 +281,7 @@ impl<'a> Reader<'a> {
         let mut trailer = [0; TRAILER];
         self.source.read_exact(&mut trailer)?;
         if self.source.read(&mut [0])? != 0 {
-            return Err(Error::Damaged("bytes follow its end"));
+            return Err(Error::Damaged("it has extra bytes at its end"));
         }
         let (signature, padding) = trailer[1..]
             .split_at_checked(trailer[0].into())
@@ -291,7 +291,7 @@ impl<'a> Reader<'a> {
             padding.iter().all(|byte| *byte == 0)
                 && backup::is_signed(root, hash.finish().as_ref(), signature)
         })
-        .ok_or(Error::Damaged("its signature does not hold"))
+        .ok_or(Error::Damaged("its signature is invalid"))
     }
 }
 

@@ -1,6 +1,6 @@
-//! The backup file, and what `palyra` asks of `palyrad` to restore one. docs/backup.md has the format.
+//! The backup file format (see docs/backup.md), and the requests that `palyra` sends to `palyrad` to restore a backup.
 //!
-//! What never lives here: the database whose files a backup holds.
+//! This crate treats the database as opaque files and never opens it.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod file;

@@ -1,56 +1,56 @@
-//! What a backup says of itself in the clear. It names no node, operator or secret.
+//! The [`Manifest`] is a backup's unencrypted metadata. It names no node, operator or secret.
 
 use serde::{Deserialize, Serialize};
 
-/// The head of a backup.
+/// The unencrypted metadata at the start of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// 32 random bytes in hexadecimal, which give each file a key of its own.
     pub salt: String,
-    /// The cluster.
+    /// The id of the backed-up cluster.
     pub cluster_id: String,
-    /// The last log entry that the state reflects.
+    /// The index of the last log entry included in the state.
     pub index: u64,
-    /// When it was taken, in the log's time.
+    /// When the backup was taken, in Unix milliseconds of log time.
     pub taken_at_ms: u64,
     /// The state's hash, as `palyra cluster status -o wide` shows it.
     pub state_hash: String,
     /// The cluster's feature level.
     pub feature_level: u32,
-    /// The release that wrote it.
+    /// The version of the release that wrote the backup.
     pub version: String,
-    /// The KEK that opens it.
+    /// The id of the key encryption key (KEK) needed to decrypt the backup.
     pub kek_id: String,
-    /// The root that signed it, PEM.
+    /// The certificate of the root CA that signed the backup, as PEM.
     pub root: String,
-    /// What the state holds.
+    /// Record counts of the backed-up state.
     pub contents: Contents,
-    /// The files of the database, in the order of their bytes.
+    /// The database files, in the order in which the backup stores them.
     pub parts: Vec<Part>,
 }
 
 /// The numbers of records in a state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
-    /// Trusted devices.
+    /// The number of trusted devices.
     pub devices: u64,
-    /// Revoked and removed devices.
+    /// The number of revoked and removed devices.
     pub revoked_devices: u64,
-    /// Operators.
+    /// The number of operators.
     pub operators: u64,
-    /// Secrets.
+    /// The number of secrets.
     pub secrets: u64,
-    /// Jobs, open and ended.
+    /// The number of jobs, finished or not.
     pub jobs: u64,
-    /// Rows of the journal.
+    /// The number of journal rows.
     pub journal_rows: u64,
 }
 
 /// One file of the database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
-    /// Its name, without a folder.
+    /// The file's name, without a directory.
     pub name: String,
-    /// Its bytes.
+    /// The file's size in bytes.
     pub size: u64,
 }

@@ -1,7 +1,7 @@
-//! What `palyra` asks of `palyrad offline`, which has the database: one line of JSON each way. After
+//! The protocol between `palyra` and `palyrad offline`, which opens the database: one JSON line each way. After
 //! [`Request::Restore`], the bytes of the backup follow on standard input.
 //!
-//! Both programs are of one release, so these types are no format that has to last.
+//! Both programs come from the same release, so this format need not stay compatible.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,138 +10,138 @@ use serde::{Deserialize, Serialize};
 
 use crate::manifest::Contents;
 
-/// The question. It has no `Debug`, because it may hold a KEK.
+/// A request to `palyrad offline`. It does not implement `Debug`, because it may hold a KEK.
 #[derive(Serialize, Deserialize)]
 pub enum Request {
-    /// Makes a cluster from a backup; answered by [`Restored`].
+    /// Creates a cluster from a backup. The response is [`Restored`].
     Restore {
-        /// The name of the backup, for messages and the record.
+        /// The backup's file name, for messages and the restore record.
         file: PathBuf,
         /// The text of the key file.
         kek: String,
-        /// What to make.
+        /// The settings of the new cluster.
         target: Target,
     },
-    /// Looks at data folders; answered by [`Survey`].
+    /// Inspects data directories. The response is [`Survey`].
     Survey(Vec<PathBuf>),
-    /// Makes a cluster from the best folder, if the survey still holds; answered by [`Restored`].
-    /// The text of a key file stands in for keys that the folders lack.
+    /// Creates a cluster from the most up-to-date data directory, if the survey is still accurate. The response is
+    /// [`Restored`]. The optional key file text supplies keys that the directories lack.
     Recover(Survey, Target, Option<String>),
 }
 
-/// The new cluster. A recovery takes what is not given from its best folder, and a restore from `cluster init`.
+/// Settings of the new cluster. Defaults come from the best data directory (recovery) or `cluster init` (restore).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Target {
-    /// The folder of its replica; none for a trial, of which nothing stays.
+    /// The new replica's data directory. `None` for a dry run, which leaves nothing behind.
     pub data_dir: Option<PathBuf>,
     /// The replica's name.
     pub name: Option<String>,
-    /// The address that it listens on.
+    /// The address that the replica listens on.
     pub listen_host: Option<String>,
-    /// The host that others reach it at.
+    /// The host name or address that clients use to reach the replica.
     pub advertise_host: Option<String>,
-    /// The first of its ports.
+    /// The first port of the replica's port range.
     pub base_port: Option<u16>,
-    /// The name of a new admin, which gets a number when it is taken.
+    /// The name of a new admin. A number is appended if the name is taken.
     pub operator: Option<String>,
-    /// Whether certificates that the state does not know stay refused.
+    /// Whether to keep rejecting certificates that the restored state does not know.
     pub no_readmit: bool,
 }
 
-/// A cluster that was made, or would be.
+/// The result of a restore or recovery, or of a dry run.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Restored {
-    /// Its id.
+    /// The new cluster's id.
     pub cluster_id: String,
     /// The id of the cluster that was lost.
     pub former_cluster_id: String,
-    /// The last entry of that one which it holds.
+    /// The index of the lost cluster's last log entry that was restored.
     pub last_index: u64,
-    /// The moment after which changes are lost.
+    /// Changes made after this time (Unix milliseconds) are lost.
     pub last_at_ms: u64,
-    /// The hash of the state there.
+    /// The hash of the state at `last_index`.
     pub state_hash: String,
-    /// What came back.
+    /// Counts of the restored records.
     pub contents: Contents,
-    /// How many of each kind were ended, because the lost cluster may have used or run them.
+    /// Counts, by kind, of the records that were terminated because the lost cluster may have used or run them.
     pub ended: BTreeMap<String, usize>,
-    /// The name of its replica.
+    /// The name of the new replica.
     pub replica: String,
-    /// Where nodes and operators reach that.
+    /// The address at which nodes and operators reach the new replica.
     pub endpoint: String,
-    /// Where they reached the lost replicas.
+    /// The addresses of the lost replicas.
     pub former_endpoints: Vec<String>,
-    /// The new admin.
+    /// The name of the new admin.
     pub operator: String,
-    /// That admin's credential; empty after a trial.
+    /// The new admin's credential. Empty after a dry run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub credential: String,
-    /// What the operator has to see to before the start.
+    /// Things that the operator must do before starting the replica.
     pub notes: Vec<String>,
 }
 
-/// The surviving folders of one cluster.
+/// A report on the surviving data directories of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
-    /// The cluster.
+    /// The cluster's id.
     pub cluster_id: String,
-    /// The folders, the best first.
+    /// The data directories, best first.
     pub folders: Vec<Folder>,
-    /// Names of the voters without a usable folder.
+    /// Names of the voters that have no usable data directory.
     pub missing: Vec<String>,
-    /// Whether a majority of the voters has a usable folder, so that starting them is enough.
+    /// Whether a majority of voters have a usable data directory, so that restarting them is enough.
     pub has_majority: bool,
     /// Whether the missing voters are a majority, which could acknowledge writes alone.
     pub may_lose_writes: bool,
-    /// Entries beyond the best log that other replicas have reported as committed.
+    /// The number of entries that were reported as committed but are missing from the best log.
     pub known_lost_entries: u64,
 }
 
-/// One data folder.
+/// A report on one data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Folder {
-    /// Where it lies.
+    /// The directory's path.
     pub path: PathBuf,
-    /// Its replica's name.
+    /// The name of the replica that owns the directory.
     pub replica: String,
-    /// Term of the last entry of its log.
+    /// The term of the last log entry.
     pub term: u64,
-    /// Index of that entry.
+    /// The index of the last log entry.
     pub last_index: u64,
-    /// Time of its last command.
+    /// The time of the last command, in Unix milliseconds.
     pub last_at_ms: u64,
-    /// The last entry that its state reflects.
+    /// The index of the last applied entry.
     pub applied_index: u64,
-    /// The hash of that state.
+    /// The hash of the applied state.
     pub state_hash: String,
-    /// The feature level of that state.
+    /// The feature level of the applied state.
     pub feature_level: u32,
-    /// Whom it voted for last.
+    /// The candidate that the replica last voted for.
     pub vote: String,
-    /// The term of that vote.
+    /// The term of the replica's last vote.
     pub vote_term: u64,
-    /// Why it cannot be used; empty when it can.
+    /// Why the directory is unusable, or empty if it is usable.
     pub problem: String,
 }
 
-/// Why a request was refused.
+/// The error response to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Refusal {
     /// The stable code.
     pub code: String,
-    /// Cause and next step.
+    /// A message that names the cause and the next step.
     pub message: String,
     /// The exit code.
     pub exit: u8,
 }
 
-/// The warning for a state of feature level `found` that a release of level `own` is about to make a cluster of.
+/// Returns a warning if restoring will raise the state's feature level from `found` to this release's level `own`.
 #[must_use]
 pub fn level_note(found: u32, own: u32) -> Option<String> {
     (found < own).then(|| {
         format!(
             "the new cluster has feature level {own}, not {found}, so the release that wrote this state cannot run it; \
-             to go back to that release, see docs/upgrade.md#going-back"
+             to go back to that release, see docs/guides/upgrade.md#going-back"
         )
     })
 }

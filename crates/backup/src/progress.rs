@@ -1,9 +1,9 @@
-//! Progress and rate of a backup on standard error.
+//! Shows a backup's [`Progress`] and transfer rate on standard error.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::time::{Duration, Instant};
 
-/// Rewrites one line on a terminal, and adds a line every five seconds to a log.
+/// A progress display. It rewrites one line on a terminal, and otherwise prints a line every five seconds.
 #[derive(Debug)]
 pub struct Progress {
     size: u64,
@@ -14,7 +14,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Begins to count towards `size` bytes.
+    /// Starts a progress display for `size` bytes.
     #[must_use]
     pub fn new(size: u64) -> Progress {
         let begun = Instant::now();
@@ -27,7 +27,7 @@ impl Progress {
         }
     }
 
-    /// Counts more bytes.
+    /// Adds `bytes` to the progress, and updates the display if it is due.
     pub fn add(&mut self, bytes: usize) {
         self.done += bytes as u64;
         let (pause, end) = if self.is_terminal {
@@ -65,7 +65,7 @@ impl Drop for Progress {
     }
 }
 
-/// Bytes for people, such as `1.5 GiB`.
+/// Formats a byte count for display, such as `1.5 GiB`.
 #[must_use]
 pub fn size_text(bytes: u64) -> String {
     let (shift, unit) = [(30, "GiB"), (20, "MiB")]

@@ -1,4 +1,4 @@
-//! A backup comes back byte for byte, and nothing else is taken for it.
+//! Tests that backups round-trip exactly, and that modified files are rejected.
 
 use std::fs;
 
@@ -60,7 +60,7 @@ fn unpack(file: &[u8], key: u8) -> Result<tempfile::TempDir, Error> {
 }
 
 #[test]
-fn parts_of_any_length_come_back_under_their_key_alone() {
+fn parts_of_any_length_round_trip_only_with_right_key() {
     let long = b"plain text".repeat(60_000);
     let parts = [
         ("empty", &long[..0]),
@@ -77,7 +77,7 @@ fn parts_of_any_length_come_back_under_their_key_alone() {
 }
 
 #[test]
-fn each_changed_missing_or_added_byte_is_noticed() {
+fn changed_missing_or_added_byte_fails_verification() {
     let file = backup(&[("a", b"first"), ("b", b"second")]);
     verify(&file).unwrap();
     for at in 0..file.len() {
@@ -90,7 +90,7 @@ fn each_changed_missing_or_added_byte_is_noticed() {
 }
 
 #[test]
-fn chunks_do_not_open_in_each_others_place() {
+fn swapped_chunks_fail_to_decrypt() {
     let mut file = backup(&[("a", b"1111"), ("b", b"2222")]);
     let end = file.len() - 73;
     file[end - 40..end].rotate_left(20);
@@ -101,7 +101,7 @@ fn chunks_do_not_open_in_each_others_place() {
 }
 
 #[test]
-fn a_part_cannot_leave_the_folder() {
+fn part_name_cannot_escape_target_directory() {
     assert!(matches!(
         verify(&backup(&[("../outside", b"x")])),
         Err(Error::Damaged(_))

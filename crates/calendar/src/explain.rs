@@ -10,9 +10,9 @@ struct Field {
     name: &'static str,
     min: u32,
     max: u32,
-    /// The names of its values, from `min` on.
+    /// The names of the field's values, starting at `min`.
     words: &'static [&'static str],
-    /// The period after which its steps start again.
+    /// The period after which the field's steps restart.
     cycle: &'static str,
     /// The unit of `--every` that equals one step; empty for months.
     unit: &'static str,
@@ -115,11 +115,11 @@ impl Field {
     }
 }
 
-/// Why the library refuses these five fields. It parses each entry alone to find the one at fault.
+/// Explains why the cron library rejects these five fields, by parsing each entry alone to find the invalid one.
 pub(crate) fn refused_fields(typed: &[&str]) -> String {
     for (at, (field, text)) in FIELDS.iter().zip(typed).enumerate() {
         for (place, entry) in text.split(',').enumerate() {
-            // An entry keeps a predecessor, because `+` is valid only at the start of a field.
+            // Prefix later entries with `1,`, because `+` is valid only at the start of a field.
             let list = if place == 0 {
                 entry.to_owned()
             } else {
@@ -136,7 +136,7 @@ pub(crate) fn refused_fields(typed: &[&str]) -> String {
     format!("`{}` is not a valid cron expression", typed.join(" "))
 }
 
-/// Why an expression that does not have five fields is refused.
+/// Returns the error message for an expression that does not have five fields.
 pub(crate) fn refused_shape(typed: &[&str]) -> String {
     let is_valid = |fields: &[&str]| crate::cron(&fields.join(" ")).is_some();
     let is_command = |word: &str| word.contains(char::is_alphabetic) && !is_valid(&["* * * *", word]);
@@ -174,7 +174,7 @@ pub(crate) fn refused_shape(typed: &[&str]) -> String {
     )
 }
 
-/// Why a time zone is refused.
+/// Returns the error message for an unknown time zone.
 pub(crate) fn refused_zone(typed: &str) -> String {
     let shown: String = typed.chars().take(64).collect();
     let city = format!("/{}", shown.to_lowercase().replace(' ', "_"));
@@ -193,8 +193,8 @@ pub(crate) fn refused_zone(typed: &str) -> String {
     format!("the time zone `{shown}` is unknown: {hint}")
 }
 
-/// Notes on a valid expression that may not mean what its author expects. `text` and `zone` are as
-/// [`Expression::text`](crate::Rhythm::text) and [`Expression::zone_name`](crate::Rhythm::zone_name) return them.
+/// Notes on a valid expression that may not mean what its author expects. `text` and `zone` come from
+/// [`crate::Expression::text`] and [`crate::Expression::zone_name`].
 #[must_use]
 pub fn notes(text: &str, zone: &str) -> Vec<String> {
     match text.split_whitespace().collect::<Vec<_>>()[..] {

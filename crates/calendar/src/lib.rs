@@ -1,6 +1,6 @@
-//! The slots of a rhythm in a time zone, as milliseconds since the Unix epoch.
+//! Parses a schedule [`Expression`] and computes its occurrences in a time zone, as Unix milliseconds.
 //!
-//! What never lives here: a clock. The state machine never calls this, because zone data differs between releases.
+//! This crate never reads a clock. The state machine must not call it, because zone data differs between releases.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod explain;
@@ -14,17 +14,17 @@ use jiff::{Timestamp, ZonedDateTime};
 
 pub use explain::notes;
 
-/// Milliseconds that `@every` may name: ten seconds to a year.
+/// The valid intervals for `@every`, in milliseconds: ten seconds to a year.
 const EVERY: std::ops::RangeInclusive<u128> = 10_000..=366 * 86_400_000;
-/// Bytes of an expression: enough to list every minute and hour.
+/// Maximum length of an expression in bytes: enough to list every minute and hour.
 const TEXT_MAX: usize = 512;
-/// Missed slots of a cron expression that are counted: a week of minutes.
+/// At most this many missed occurrences of a cron expression are counted: one per minute for a week.
 const COUNTED: u64 = 10_080;
 
-/// The zone of this name in any letter case, from the data of this release. An empty name is UTC.
+/// Looks up a time zone in the bundled database, ignoring letter case. An empty name means UTC.
 ///
 /// # Errors
-/// A sentence.
+/// A message for the user if the zone is unknown.
 pub fn zone(name: &str) -> Result<TimeZone, String> {
     match name.trim() {
         "" => Ok(TimeZone::UTC),
@@ -36,7 +36,7 @@ pub fn zone(name: &str) -> Result<TimeZone, String> {
     }
 }
 
-/// When a schedule is due.
+/// A schedule expression (cron or interval) with its time zone.
 #[derive(Clone, Debug)]
 pub struct Expression {
     text: String,
@@ -47,18 +47,18 @@ pub struct Expression {
 #[derive(Clone, Debug)]
 enum Kind {
     Cron(Box<Cron>),
-    /// The multiples of so many milliseconds.
+    /// Due at every multiple of this many milliseconds since the Unix epoch.
     Every(u64),
 }
 
 impl Expression {
-    /// Reads five fields of cron, a word such as `@daily`, or `@every 10m`. `CRON_TZ=ZONE` may stand in front.
+    /// Parses five cron fields, a nickname such as `@daily`, or `@every 10m`, with an optional `CRON_TZ=ZONE` prefix.
     ///
     /// # Errors
     /// A sentence that names the cause.
     pub fn parse(text: &str, zone_name: &str) -> Result<Expression, String> {
         if text.len() > TEXT_MAX {
-            return Err(format!("the rhythm has more than {TEXT_MAX} bytes"));
+            return Err(format!("the schedule expression has more than {TEXT_MAX} bytes"));
         }
         let typed = text.trim_start_matches('\u{feff}');
         let (mut typed, mut own): (Vec<_>, _) = (typed.split_whitespace().collect(), zone(zone_name)?);
@@ -92,12 +92,12 @@ impl Expression {
             }
             _ => return Err(explain::refused_shape(&typed)),
         };
-        let rhythm = Expression {
+        let expression = Expression {
             text,
             zone: own,
             kind,
         };
-        rhythm.next_after(0).map(|_| rhythm).ok_or_else(|| {
+        expression.next_after(0).map(|_| expression).ok_or_else(|| {
             let dates = typed.get(2..).unwrap_or_default().join(" ");
             format!("no day ever matches the day, month and weekday `{dates}`: for the last day of a month write L")
         })
@@ -121,7 +121,7 @@ impl Expression {
         self.zone.iana_name().unwrap_or("UTC")
     }
 
-    /// A moment in the rhythm's zone.
+    /// Converts Unix milliseconds to a time in the expression's zone.
     #[must_use]
     pub fn local(&self, ms: u64) -> Option<ZonedDateTime> {
         Some(
@@ -131,7 +131,7 @@ impl Expression {
         )
     }
 
-    /// The first slot after a moment.
+    /// Returns the first occurrence after `ms`.
     #[must_use]
     pub fn next_after(&self, ms: u64) -> Option<u64> {
         match &self.kind {
@@ -144,12 +144,12 @@ impl Expression {
         }
     }
 
-    /// All slots after a moment.
+    /// Iterates over all occurrences after `ms`.
     pub fn after(&self, ms: u64) -> impl Iterator<Item = u64> {
-        std::iter::successors(self.next_after(ms), |slot| self.next_after(*slot))
+        std::iter::successors(self.next_after(ms), |occurrence| self.next_after(*occurrence))
     }
 
-    /// The newest slot that is due at `now`, and how many lie before it from the due slot `first` on.
+    /// Returns the last occurrence due at `now`, and the number of earlier occurrences from `first` onwards.
     #[must_use]
     pub fn newest(&self, first: u64, now: u64) -> (u64, u64) {
         let cron = match &self.kind {
@@ -158,7 +158,7 @@ impl Expression {
         };
         let walked = self
             .after(first)
-            .take_while(|slot| *slot <= now)
+            .take_while(|occurrence| *occurrence <= now)
             .zip(1..=COUNTED)
             .last();
         let last = || {
@@ -169,15 +169,15 @@ impl Expression {
             )
         };
         match walked.unwrap_or((first, 0)) {
-            (slot, COUNTED) => (last().unwrap_or(slot), COUNTED),
+            (occurrence, COUNTED) => (last().unwrap_or(occurrence), COUNTED),
             walked => walked,
         }
     }
 
-    /// What a change of the clocks does to a slot, if anything.
+    /// Describes how a daylight saving change affects an occurrence, if it does.
     #[must_use]
-    pub fn oddity(&self, slot: u64) -> Option<&'static str> {
-        let (Kind::Cron(cron), Some(at)) = (&self.kind, self.local(slot)) else {
+    pub fn oddity(&self, occurrence: u64) -> Option<&'static str> {
+        let (Kind::Cron(cron), Some(at)) = (&self.kind, self.local(occurrence)) else {
             return None;
         };
         let reading = at.datetime().to_zoned_datetime(TimeZone::UTC).ok()?;

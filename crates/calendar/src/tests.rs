@@ -1,4 +1,4 @@
-//! Slots around changes of the clocks, and rhythms as people write them.
+//! Tests occurrences around daylight saving changes, and the parsing of expressions as people write them.
 
 use jiff::Timestamp;
 
@@ -9,34 +9,38 @@ fn ms(text: &str) -> u64 {
 }
 
 #[test]
-fn slots_are_those_of_the_golden_table() {
+fn occurrences_match_golden_table() {
     let rows: Vec<_> = include_str!("../tests/slots.txt")
         .lines()
         .filter(|line| !line.starts_with('#'))
         .collect();
     assert!(rows.len() > 100);
     for row in rows {
-        let [zone, text, after, slots] = row.split(" | ").collect::<Vec<_>>()[..] else {
+        let [zone, text, after, occurrences] = row.split(" | ").collect::<Vec<_>>()[..] else {
             panic!("{row}")
         };
-        let (rhythm, wanted) = (
+        let (expression, wanted) = (
             Expression::parse(text, zone).unwrap(),
-            slots.split(' ').map(ms).collect::<Vec<_>>(),
+            occurrences.split(' ').map(ms).collect::<Vec<_>>(),
         );
         assert_eq!(
-            rhythm.after(ms(after) + 1).take(3).collect::<Vec<_>>(),
+            expression.after(ms(after) + 1).take(3).collect::<Vec<_>>(),
             wanted,
             "{row}"
         );
-        assert_eq!(rhythm.newest(wanted[0], wanted[2] - 1), (wanted[1], 1), "{row}");
+        assert_eq!(
+            expression.newest(wanted[0], wanted[2] - 1),
+            (wanted[1], 1),
+            "{row}"
+        );
     }
 }
 
 #[test]
-fn odd_slots_are_marked() {
-    let rhythm = Expression::parse("30 2 * * *", "Europe/Prague").unwrap();
+fn occurrences_affected_by_daylight_saving_are_marked() {
+    let expression = Expression::parse("30 2 * * *", "Europe/Prague").unwrap();
     let marks = ["03-28T03:00+02", "03-29T02:30+02", "10-31T02:30+02"]
-        .map(|at| rhythm.oddity(ms(&format!("2027-{at}"))));
+        .map(|at| expression.oddity(ms(&format!("2027-{at}"))));
     assert_eq!(
         marks,
         [
@@ -48,7 +52,7 @@ fn odd_slots_are_marked() {
 }
 
 #[test]
-fn an_outage_of_years_ends_at_its_newest_slot() {
+fn long_outage_yields_newest_occurrence_and_missed_count() {
     let (first, newest) = (ms("2027-01-01T00:00Z"), ms("2031-01-01T00:00Z"));
     for (text, missed) in [("* * * * *", 10_080), ("@every 1m", 1_461 * 1_440)] {
         assert_eq!(
@@ -61,7 +65,7 @@ fn an_outage_of_years_ends_at_its_newest_slot() {
 }
 
 #[test]
-fn other_spellings_mean_the_same_and_mistakes_are_named() {
+fn alternative_spellings_are_equivalent_and_errors_name_cause() {
     let york = "America/New_York";
     for (text, zone) in [
         ("@Weekly", york),
@@ -69,9 +73,12 @@ fn other_spellings_mean_the_same_and_mistakes_are_named() {
         ("0 0 ? * 7", york),
         ("CRON_TZ=America/New_York 0 0 * * 0", ""),
     ] {
-        let rhythm = Expression::parse(text, zone).unwrap();
+        let expression = Expression::parse(text, zone).unwrap();
         assert_eq!(
-            (rhythm.next_after(ms("2027-01-01T00:00Z")), rhythm.zone_name()),
+            (
+                expression.next_after(ms("2027-01-01T00:00Z")),
+                expression.zone_name()
+            ),
             (Some(ms("2027-01-03T05:00Z")), york)
         );
     }
@@ -91,7 +98,7 @@ fn other_spellings_mean_the_same_and_mistakes_are_named() {
 }
 
 #[test]
-fn refusal_names_the_field_the_value_and_a_remedy() {
+fn parse_error_names_field_value_and_remedy() {
     #[rustfmt::skip]
     let rows = [
         ("0 24 * * *", "the hour field `24`: it is out of range: use 0 to 23 (midnight is 0)"),
@@ -150,8 +157,8 @@ fn misleading_expression_gets_a_note() {
         ("CRON_TZ=Asia/Tokyo every 1d", "", "--cron @daily"),
     ];
     let notes = |text, zone| {
-        let rhythm = Expression::parse(text, zone).unwrap();
-        crate::notes(rhythm.text(), rhythm.zone_name())
+        let expression = Expression::parse(text, zone).unwrap();
+        crate::notes(expression.text(), expression.zone_name())
     };
     for (text, zone, wanted) in rows {
         let found = notes(text, zone);
@@ -168,7 +175,7 @@ fn misleading_expression_gets_a_note() {
 }
 
 #[test]
-fn noted_expression_keeps_its_occurrences_and_the_remedy_changes_them() {
+fn notes_do_not_change_occurrences_but_suggested_fix_does() {
     let next = |text| {
         Expression::parse(text, "")
             .unwrap()
@@ -180,7 +187,7 @@ fn noted_expression_keeps_its_occurrences_and_the_remedy_changes_them() {
 }
 
 #[test]
-fn random_field_is_accepted_or_named_in_the_refusal() {
+fn random_field_is_accepted_or_named_in_error() {
     #[rustfmt::skip]
     let pieces = ["*", "/", "-", ",", "0", "1", "7", "24", "99999", "mon", "dec", "L", "W", "#", "?", "+", "H"];
     let mut seed = 1_u64;

@@ -1,14 +1,13 @@
-//! The harness's build: which bug is planted, which failpoints are armed.
+//! Selects the active mutant and arms failpoints. Compiled only for the fault harness.
 //!
-//! A bug is chosen once, before anything runs: by [`plant`], or by the environment variable `PALYRA_PLANTED`.
-//! Failpoints are armed while the process runs, over a Unix socket whose path `PALYRA_FAILPOINTS` names: one line
-//! in, one line out.
+//! The mutant is chosen once at startup, by [`plant`] or by the environment variable `PALYRA_PLANTED`. Failpoints are
+//! armed at run time over the Unix socket named by `PALYRA_FAILPOINTS`, with one response line per command line.
 //!
 //! ```text
-//! arm NAME crash [AFTER]         the AFTER-th pass from now ends the process (1 when absent)
-//! arm NAME sleep MS [TIMES]      the next passes wait so long (1 when absent)
+//! arm NAME crash [AFTER]         crash at the AFTER-th hit from now (default: 1)
+//! arm NAME sleep MS [TIMES]      sleep MS milliseconds at the next TIMES hits (default: 1)
 //! disarm NAME
-//! hits NAME                      how often it was passed since the process began
+//! hits NAME                      print the number of hits since the process started
 //! ```
 
 use std::collections::BTreeMap;
@@ -29,10 +28,10 @@ struct Point {
     armed: Option<(Action, u64)>,
 }
 
-/// Chooses the bug of this process.
+/// Activates a mutant for this process.
 ///
 /// # Panics
-/// When one was chosen, or asked for, before.
+/// If a mutant was already activated, or [`planted`] was already called.
 pub fn plant(bug: &str) {
     assert!(
         BUG.set(bug.to_owned()).is_ok(),
@@ -40,12 +39,12 @@ pub fn plant(bug: &str) {
     );
 }
 
-/// Whether this bug is planted in this process.
+/// Whether the named mutant is active in this process.
 pub fn planted(bug: &str) -> bool {
     BUG.get_or_init(|| std::env::var("PALYRA_PLANTED").unwrap_or_default()) == bug
 }
 
-/// Counts a pass, and says what happens to whoever passes.
+/// Counts a hit of a failpoint and returns the action that the caller must take.
 pub fn hit(point: &str) -> Action {
     let mut points = points();
     let entry = match points.get_mut(point) {
@@ -83,12 +82,12 @@ pub fn serve() -> std::io::Result<()> {
         return Ok(());
     };
     let path = Path::new(&path);
-    // A process before this one has left it.
+    // Remove any socket that an earlier process left behind.
     drop(std::fs::remove_file(path));
     let listener = UnixListener::bind(path)?;
     let listen = move || {
         for stream in listener.incoming().flatten() {
-            // Who hangs up in the middle has heard enough.
+            // An error only means that the client disconnected.
             drop(converse(&stream));
         }
     };
@@ -130,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_does_what_it_was_armed_for_and_counts() {
+    fn armed_failpoint_returns_its_action_and_counts_hits() {
         assert_eq!(hit("a"), Action::Pass);
         assert_eq!(obey("arm a crash 2").as_deref(), Some("ok"));
         assert_eq!(hit("a"), Action::Pass);

@@ -1,12 +1,11 @@
-//! Planted bugs and failpoints, for the fault harness to find and to use.
+//! Mutants and failpoints for the fault harness.
 //!
-//! A check that no bug can trip checks nothing. So the product's own code has places where it can be made wrong on
-//! purpose, one named bug at a time ([`planted`]), and the harness must catch each. And it has named places at which a
-//! process can be made to die or to wait ([`hit`]). Without the feature `planted` both are constants, the wrong
-//! branch is not compiled, and no name is left in the binary; with it a release build does not compile at all.
+//! A mutant is a deliberate, named bug in the product ([`planted`]). The harness enables one at a time and must detect
+//! it, which proves that its checkers work. A failpoint is a named location at which a process can be made to crash or
+//! sleep ([`hit`]). Without the feature `planted`, both are constants and leave no code or names in the binary. With
+//! the feature, a release build fails to compile.
 //!
-//! Never here: what a bug does, which stands at its place in the product, and the list of bugs, which the harness keeps
-//! and compares with the places.
+//! Each mutant's code is at its call site. The harness keeps the list of mutants and checks it against the call sites.
 
 #[cfg(all(feature = "planted", not(debug_assertions)))]
 compile_error!(
@@ -19,18 +18,18 @@ mod armed;
 #[cfg(feature = "planted")]
 pub use armed::{hit, plant, planted, serve};
 
-/// What a failpoint does to whoever passes it.
+/// The action to take when a failpoint is hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing: it is not armed.
+    /// Continue: the failpoint is not armed.
     Pass,
-    /// The process ends at once, as by SIGKILL.
+    /// Exit immediately, as if by SIGKILL.
     Crash,
-    /// It waits so long.
+    /// Sleep for this duration.
     Sleep(std::time::Duration),
 }
 
-/// Whether this bug is planted in this process: never.
+/// Always returns false, because mutants are not compiled into this build.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
 #[must_use]
@@ -38,7 +37,7 @@ pub const fn planted(_bug: &str) -> bool {
     false
 }
 
-/// What happens at this place: nothing.
+/// Always returns [`Action::Pass`], because failpoints are not compiled into this build.
 #[cfg(not(feature = "planted"))]
 #[inline(always)]
 #[must_use]
@@ -46,7 +45,7 @@ pub const fn hit(_point: &str) -> Action {
     Action::Pass
 }
 
-/// Listens for commands of the harness: never.
+/// Does nothing, because failpoints are not compiled into this build.
 ///
 /// # Errors
 /// None.

@@ -21,7 +21,7 @@ const UNITS: [(u64, &[&str]); 6] = [
 pub fn parse(text: &str) -> Result<Duration, String> {
     millis(text.trim())
         .map(Duration::from_millis)
-        .ok_or_else(|| format!("{text:?} is no duration: write 500ms, 30s, 10m, 1h30m or 2d"))
+        .ok_or_else(|| format!("{text:?} is not a duration: write 500ms, 30s, 10m, 1h30m or 2d"))
 }
 
 fn millis(mut text: &str) -> Option<u64> {
@@ -39,7 +39,7 @@ fn millis(mut text: &str) -> Option<u64> {
     }
 }
 
-/// Splits off the leading characters that match, and skips the spaces behind them.
+/// Splits off the leading characters that match, and skips any spaces after them.
 fn take<'a>(text: &mut &'a str, matches: fn(char) -> bool) -> &'a str {
     let (head, rest) = text.split_at(text.find(|symbol| !matches(symbol)).unwrap_or(text.len()));
     *text = rest.trim_start();
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_spelling_has_the_same_value() {
+    fn equivalent_duration_spellings_parse_to_same_value() {
         for text in [
             "90m",
             "1h30m",

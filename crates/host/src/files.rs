@@ -1,8 +1,8 @@
-//! Replacing files and making folders.
+//! Atomic file replacement and directory creation that are safe under `sudo`.
 //!
-//! Invariants: after a crash a file is the old one or the new one; a replaced file keeps its owner, its mode and the
-//! symbolic links to it; root gives away only what it has just made; no link leads root from one user's folder into
-//! another's.
+//! Invariants: after a crash a file has its old or its new contents; a replaced file keeps its owner, its mode and the
+//! symbolic links to it; root changes the owner only of files that it has just created; root never follows one user's
+//! link to another user's files.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::hash::{BuildHasher, RandomState};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use nix::libc::{O_DIRECTORY, O_NOFOLLOW};
 
 const ROOT: u32 = 0;
-/// Linux follows this many links.
+/// The maximum number of symbolic links to follow, as on Linux.
 const LINKS: usize = 40;
 
 /// The permissions of a file.
@@ -38,15 +38,15 @@ impl Mode {
     }
 }
 
-/// The kind of folder that is written in.
+/// The kind of directory being written to, which decides who owns new files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Folder {
-    /// Any folder that the user names. New entries belong to the caller.
+    /// Any directory that the user names. New entries belong to the caller.
     Any,
-    /// A user's configuration. What root makes there belongs to the folder's owner, so `sudo` locks nobody out.
+    /// A user's configuration directory. Files that root creates go to its owner, so `sudo` does not lock the user out.
     Config,
-    /// A data folder, with ownership as in [`Folder::Config`]. Each file has one writer, so its temporary file has the
-    /// fixed name `NAME.tmp`, and crashes leave no growing pile of them.
+    /// A data directory, with ownership as in [`Folder::Config`]. Each file has one writer, so its temporary file has
+    /// the fixed name `NAME.tmp`, and crashes cannot accumulate temporary files.
     Data,
 }
 
@@ -64,7 +64,7 @@ pub fn replace(path: &Path, bytes: &[u8], mode: Mode, folder: Folder) -> io::Res
     replacement.commit()
 }
 
-/// A temporary file that takes its target's place on [`Replacement::commit`], and is removed when dropped before.
+/// A temporary file that replaces its target on [`Replacement::commit`], or is removed if dropped uncommitted.
 #[derive(Debug)]
 pub struct Replacement {
     file: File,
@@ -74,10 +74,10 @@ pub struct Replacement {
 }
 
 impl Replacement {
-    /// Creates the temporary file beside the file that `path` leads to.
+    /// Creates the temporary file next to the target, after resolving symbolic links in `path`.
     ///
     /// # Errors
-    /// Those of [`behind_links`]; when the folder can't be written; when the target's owner can't be kept.
+    /// Those of [`behind_links`]; the directory is not writable; the target's owner cannot be preserved.
     pub fn begin(path: &Path, mode: Mode, folder: Folder) -> io::Result<Replacement> {
         let target = behind_links(path)?;
         let before = unless_absent(fs::metadata(&target))?;
@@ -108,7 +108,7 @@ impl Replacement {
         &self.file
     }
 
-    /// Syncs the file, renames it to its target, and syncs the folder.
+    /// Syncs the file, renames it to its target, and syncs the directory.
     ///
     /// # Errors
     /// When one of these steps fails.
@@ -140,7 +140,7 @@ fn inherit(file: &File, before: &Metadata, mode: Mode, folder: Folder) -> io::Re
     let made = file.metadata()?;
     if (made.uid(), made.gid()) != (before.uid(), before.gid()) {
         let kept = fchown(file, Some(before.uid()), Some(before.gid())).is_ok();
-        // A daemon takes back a file that root left in its folder, and a user overwrites outputs in a shared one.
+        // The owner may change when a daemon replaces root's file in its data directory, or a user overwrites output.
         let may_take = folder == Folder::Data || matches!(mode, Mode::Umask(_));
         if !kept && made.uid() != before.uid() && !may_take {
             let whose = format!("it is user {}'s", before.uid());
@@ -167,7 +167,7 @@ fn set_mode(file: &File, bits: u32) -> io::Result<()> {
     }
 }
 
-/// Gives what root has just made at `path` to the owner of the folder above it.
+/// When running as root, gives the new entry at `path` to the owner of its parent directory.
 fn adopt(file: &File, path: &Path, folder: Folder) -> io::Result<()> {
     if folder == Folder::Any || !nix::unistd::geteuid().is_root() {
         return Ok(());
@@ -223,14 +223,14 @@ pub fn open_append(path: &Path, folder: Folder) -> io::Result<File> {
     }
 }
 
-/// The file that a path leads to, or the place for it: what is written there leaves links as they are.
+/// Resolves symbolic links and returns the final target, which need not exist. Writing there preserves the links.
 ///
 /// # Errors
-/// For links that lead in a circle, and for one that would lead root from a user's folder into somebody else's.
+/// The links form a cycle, or root would follow one user's link to another user's files.
 pub fn behind_links(path: &Path) -> io::Result<PathBuf> {
     let mut at = path.to_path_buf();
     for _ in 0..LINKS {
-        // What is no link, or cannot be looked at, is found out about by whoever uses it.
+        // The path is not a link or is inaccessible. The caller gets any error when it opens the path.
         let Ok(next) = fs::read_link(&at) else {
             return Ok(at);
         };
@@ -250,7 +250,7 @@ pub fn behind_links(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other("too many links"))
 }
 
-/// The folder that a file is in.
+/// Returns the directory that contains `path`.
 #[must_use]
 pub fn folder_of(path: &Path) -> &Path {
     path.parent()
@@ -258,11 +258,11 @@ pub fn folder_of(path: &Path) -> &Path {
         .unwrap_or(Path::new("."))
 }
 
-/// Makes a folder and its missing parents with the mode `bits`, whatever the umask, and durably. Folders that exist
-/// stay as they are.
+/// Durably creates a directory and its missing parents with mode `bits`, ignoring the umask. Existing directories are
+/// unchanged.
 ///
 /// # Errors
-/// When one of them can't be made or synced.
+/// A directory cannot be created or synced.
 pub fn make_dir(path: &Path, bits: u32, folder: Folder) -> io::Result<()> {
     let missing = |path: &&Path| !path.as_os_str().is_empty() && !path.is_dir();
     let missing: Vec<&Path> = path.ancestors().take_while(missing).collect();
@@ -284,10 +284,10 @@ pub fn make_dir(path: &Path, bits: u32, folder: Folder) -> io::Result<()> {
     Ok(())
 }
 
-/// Syncs the folder that holds `path`, so that its creation, renaming or removal outlasts a power loss.
+/// Syncs the directory that contains `path`, so that its creation, renaming or removal survives a power loss.
 ///
 /// # Errors
-/// When the sync fails. A folder that the caller may not list can't be synced, and is skipped.
+/// The sync fails. A directory that the caller may not read is skipped without an error.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     match File::open(folder_of(path)) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn mode_and_links_stay() {
+    fn replacing_file_preserves_mode_and_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let (real, link) = (dir.path().join("dotfiles/real"), dir.path().join("link"));
         make_dir(&dir.path().join("dotfiles"), 0o700, Folder::Config).unwrap();
@@ -343,11 +343,11 @@ mod tests {
     }
 
     #[test]
-    fn what_root_writes_stays_the_users() {
+    fn files_created_by_root_belong_to_directory_owner() {
         if !nix::unistd::geteuid().is_root() {
             writeln!(
                 io::stdout(),
-                "skipped: what_root_writes_stays_the_users: it needs root"
+                "skipped: files_created_by_root_belong_to_directory_owner: it needs root"
             )
             .unwrap();
             return;
@@ -388,7 +388,7 @@ mod tests {
 
     #[test]
     fn modes_are_set_whatever_the_umask() {
-        // Every usual umask takes a bit from these modes.
+        // Every usual umask would clear a bit of these modes.
         let dir = tempfile::tempdir().unwrap();
         make_dir(&dir.path().join("a/b/"), 0o777, Folder::Any).unwrap();
         replace(&dir.path().join("a/b/c"), b"", Mode::Initial(0o666), Folder::Data).unwrap();
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_replacement_changes_nothing() {
+    fn uncommitted_replacement_leaves_target_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n".repeat(255));
         write(&path, 0o640);
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_is_written_to_and_stays_a_pipe() {
+    fn replace_writes_into_named_pipe_without_replacing_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pipe");
         nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();

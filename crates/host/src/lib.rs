@@ -1,7 +1,5 @@
-//! Files, text encodings and durations, shared by `palyra`, the agent and `palyrad` so that the same input has the
-//! same result in each of them.
-//!
-//! What never lives here: the layout of a data folder, or anything about a cluster.
+//! File, text encoding and duration helpers shared by `palyra`, the agent and `palyrad`, so that all three treat the
+//! same input alike. This crate knows nothing about clusters or the layout of a data directory.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -11,11 +11,11 @@ use zeroize::Zeroizing;
 /// The usual size limit in bytes, which is larger than any file that people edit by hand.
 pub const MAX: u64 = 1024 * 1024;
 
-/// Shortens an error message that may quote its input, such as a parser's. The middle of long lines and of many lines
-/// is left out, because the place stands at the beginning and the cause at the end.
+/// Shortens an error message that may quote its input. Omits the middle of long lines and of long messages, because the
+/// location is at the start and the cause at the end.
 #[must_use]
 pub fn shorten(message: &str) -> String {
-    /// The longest error that a replica sends is kept whole.
+    /// Lines up to this length are not shortened, so that the longest error from a replica stays intact.
     const LINE_MAX: usize = 2048;
     /// Bytes kept at each end of a longer line: enough to recognise it.
     const LINE_END: usize = 200;
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn marked_encodings_give_the_same_text() {
+    fn utf8_and_utf16_with_bom_decode_to_same_text() {
         let marked = "\u{feff}Žofie 𝄞\r\n";
         let little = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let big = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_name_their_cause() {
+    fn decoding_errors_name_their_cause() {
         for (bytes, cause) in [
             (&b"{\0}\0"[..], "UTF-16 without"),
             (b"\xff\xfe{\0}", "damaged UTF-16"),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pasted_character_is_named_on_its_own_line_only() {
+    fn invisible_character_is_reported_only_for_failing_line() {
         let at = |start| explain("bad", "a = 1\nb =\u{a0}2\n", Some(start..start));
         assert_eq!(at(6), "bad (the line holds a no-break space)");
         assert_eq!([at(4), at(99)], ["bad", "bad"]);

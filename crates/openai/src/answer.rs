@@ -1,4 +1,4 @@
-//! What a client gets of a provider's objects.
+//! [`Answer`] converts a provider's response objects into the stream or body that the client receives.
 
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ const ROUTINE: [&str; 7] = [
     "obfuscation",
 ];
 
-/// One provider's answer to a request.
+/// Accumulates one provider's response to a request and translates it for the client.
 #[derive(Debug)]
 pub struct Answer<'a> {
     request: &'a Request,
@@ -26,16 +26,16 @@ pub struct Answer<'a> {
     completion: Completion,
     response: Response,
     embeddings: Value,
-    /// The provider's newest report.
+    /// The provider's latest usage report.
     usage: Value,
-    /// The chunk that had the report and no choices. Only a client that asked for the usage expects one.
+    /// The chunk that had the usage report and no choices. Forwarded only if the client asked for usage.
     trailer: Value,
-    /// The estimate of the chunks so far.
+    /// The estimated tokens in the chunks so far.
     counted: u32,
-    /// The chunks so far that had any text.
+    /// The number of chunks so far that contained text.
     written: u32,
     is_cut: bool,
-    /// Events before the first text. They wait, so that another provider may still take over.
+    /// Events buffered until the first text arrives, so that failover to another provider is still possible.
     held: String,
 }
 
@@ -59,7 +59,7 @@ impl<'a> Answer<'a> {
         }
     }
 
-    /// Takes an object of the provider, and returns the events for a client that streams.
+    /// Processes one object from the provider and returns the events to send to a streaming client.
     pub fn push(&mut self, mut chunk: Value) -> String {
         let usage = take(&mut chunk, "usage");
         let has_usage = usage.is_object();
@@ -107,7 +107,7 @@ impl<'a> Answer<'a> {
         String::new()
     }
 
-    /// Whether the provider has written anything.
+    /// Whether the provider has produced any output.
     #[must_use]
     pub fn has_begun(&self) -> bool {
         self.counted > 0
@@ -145,7 +145,7 @@ impl<'a> Answer<'a> {
         format!("data: {chunk}\n\n")
     }
 
-    /// Whether the provider has ended every choice. After `[DONE]` any text will do.
+    /// Whether the provider has finished every choice. After `[DONE]`, any answer with text counts as complete.
     #[must_use]
     pub fn is_whole(&self, is_done: bool) -> bool {
         let has_all = is_done
@@ -178,13 +178,13 @@ impl<'a> Answer<'a> {
         total.try_into().unwrap_or(u32::MAX)
     }
 
-    /// Tokens as the provider reports them. A report of zero, or one from before the answer's end, is none.
+    /// The token count that the provider reported. `None` if it is zero or the answer is incomplete.
     #[must_use]
     pub fn reported_tokens(&self) -> Option<u32> {
         Some(self.last_report()).filter(|total| *total > 0 && !self.is_cut && self.is_whole(false))
     }
 
-    /// The last events, or the whole body. An answer with a cause for its `cut` ends as one that is too long.
+    /// Returns the final events, or the whole body. If `cut` gives a cause, the finish reason is `length`.
     pub fn end(&mut self, cut: Option<&str>) -> String {
         self.is_cut = cut.is_some() && !self.has_reached_limit();
         if self.request.route == Route::Embeddings {

@@ -1,4 +1,4 @@
-//! A chat completion that grows from its chunks, and the repair of the chunks' tool calls.
+//! [`Completion`] assembles a chat completion from its chunks, and normalises malformed tool calls.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ struct Choice {
 }
 
 impl Completion {
-    /// Takes a chunk in, and leaves it as clients expect it.
+    /// Adds a chunk to the completion, and rewrites the chunk into the form that clients expect.
     pub(crate) fn add(&mut self, chunk: &mut Value) {
         let id = text(&chunk["id"]).trim_start_matches("chatcmpl-").to_owned();
         for choice in objects(chunk.get_mut("choices")) {
@@ -82,7 +82,7 @@ impl Choice {
             take(&mut delta, "role");
         }
         flatten_content(&mut delta);
-        // A good ending must not replace a bad one: some gateways append `stop` to every stream.
+        // Keep an earlier abnormal finish reason, because some gateways append `stop` to every stream.
         let earlier = self.fields.get("finish_reason");
         if earlier.is_some_and(|reason| Ending::of(text(reason)) != Ending::Complete) {
             choice["finish_reason"] = Value::Null;
@@ -126,7 +126,7 @@ impl Choice {
         }
     }
 
-    /// Clients join every text of a call, so only its first delta may have the id, the type and the name.
+    /// Adds a tool call delta. Clients concatenate all strings, so only the first delta may have the id, type and name.
     fn add_call(&mut self, mut call: Value, prefix: &str) -> Value {
         let (index, id, kind) = (
             take(&mut call, "index"),
@@ -134,7 +134,7 @@ impl Choice {
             take(&mut call, "type"),
         );
         let is_named = !text(&call["function"]["name"]).is_empty();
-        // Some providers give all calls one index or none, and tell them apart by id or by their naming a function.
+        // Some providers use one index, or none, for all calls. A new id or a function name then starts a new call.
         let begins_another = |known: &Joined| {
             is_named
                 && if text(&id).is_empty() {

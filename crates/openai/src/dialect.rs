@@ -1,4 +1,4 @@
-//! The body that a provider gets for a request, and how it changes for a provider that refuses a field.
+//! A [`Dialect`] builds the request body for one provider, and adapts when the provider rejects a field.
 
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ const FLOAT_INPUTS_MAX: usize = 256;
 /// How requests to one provider differ from the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dialect {
-    /// Whether chats are asked for whole. By default they stream, so that they can be counted and stopped on the way.
+    /// Whether to request chats without streaming. By default they stream, so that they can be metered and stopped.
     pub no_stream: bool,
     /// Fields that are never sent: `NAME` of the request, or `messages.NAME` of each message and its tool calls.
     pub omit: Vec<String>,
@@ -25,7 +25,7 @@ pub struct Dialect {
 }
 
 impl Dialect {
-    /// Whether `field` may stand in [`Dialect::omit`].
+    /// Whether `field` is allowed in [`Dialect::omit`].
     #[must_use]
     pub fn can_omit(field: &str) -> bool {
         let (name, needed) = match field.strip_prefix("messages.") {
@@ -144,8 +144,8 @@ impl Dialect {
     }
 }
 
-/// The fields of the history that may stem from Palyra: those that it splits off an answer's `content`, and for a
-/// response all that it restores from reasoning items.
+/// Returns the message fields that Palyra may have added: those split off an answer's `content` and, for the Responses
+/// API, those restored from reasoning items.
 fn added_to_messages(route: Route, chat: &Value) -> impl Iterator<Item = &str> {
     let turns = items(&chat["messages"])
         .iter()

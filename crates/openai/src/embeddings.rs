@@ -1,11 +1,11 @@
-//! Embeddings in the encoding that the client asked for, each with its index.
+//! Converts embeddings to the encoding that the client asked for, and fills in missing indexes.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 
 use crate::objects;
 
-/// Base64 holds little-endian floats of 32 bits.
+/// Converts embeddings to numbers or to base64 of little-endian 32-bit floats.
 pub(crate) fn encode(answer: &mut Value, as_base64: bool) {
     for (index, item) in objects(answer.get_mut("data")).enumerate() {
         // Gemini leaves out the index 0.

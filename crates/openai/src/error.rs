@@ -5,14 +5,14 @@ use serde_json::{Value, json};
 
 use crate::{Route, responses};
 
-/// A refusal or failure.
+/// An error response in the OpenAI API's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
     /// The HTTP status.
     pub status: u16,
-    /// A word of the OpenAI API where clients know one, or else Palyra's code.
+    /// The OpenAI API's error code if there is a matching one, otherwise Palyra's.
     pub code: String,
-    /// Cause and next step.
+    /// A message that names the cause and the next step.
     pub message: String,
     /// Seconds after which a retry may succeed; none when it would not.
     pub retry_after: Option<u64>,
@@ -21,7 +21,7 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// An error that only a failing server makes worth a retry.
+    /// Creates an error. It is retryable only if the status is 500 or higher.
     pub fn new(status: u16, code: &str, message: impl Into<String>) -> ApiError {
         ApiError {
             status,
@@ -32,12 +32,12 @@ impl ApiError {
         }
     }
 
-    /// A request that is wrong.
+    /// Creates a 400 error for an invalid request.
     pub fn invalid(message: impl Into<String>) -> ApiError {
         ApiError::new(400, "invalid_request", message)
     }
 
-    /// An error of Palyra, by its class. None becomes 409, which clients would retry.
+    /// Converts a Palyra error by its class. Never uses status 409, which clients would retry.
     #[must_use]
     pub fn of_class(class: &str, code: &str, message: &str, next: &str) -> ApiError {
         let status = match class {
@@ -67,18 +67,18 @@ impl ApiError {
     }
 }
 
-/// Follows a stream on its way to the client, so that it can end the stream with an error at any point.
+/// Observes a response stream, so that it can terminate the stream with an error event at any point.
 #[derive(Debug)]
 pub struct StreamEnd {
     is_response: bool,
-    /// The response as its first event had it.
+    /// The response object from the stream's first event.
     response: Value,
     /// The number of the next event.
     sequence: u64,
 }
 
 impl StreamEnd {
-    /// For a stream of this route.
+    /// Creates an observer for a stream on `route`.
     #[must_use]
     pub fn new(route: Option<Route>) -> StreamEnd {
         StreamEnd {
@@ -88,7 +88,7 @@ impl StreamEnd {
         }
     }
 
-    /// Takes note of a piece that the client gets.
+    /// Records a chunk that is sent to the client.
     pub fn observe(&mut self, piece: &[u8]) {
         if !self.is_response {
             return;
@@ -114,7 +114,7 @@ impl StreamEnd {
         }
     }
 
-    /// The last events. They have the error's status, since the stream's own was 200.
+    /// Returns the final error events. They carry the error's status, because the stream already sent status 200.
     #[must_use]
     pub fn fail(&self, error: &ApiError) -> String {
         let details = &error.to_json()["error"];

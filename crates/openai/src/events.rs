@@ -1,13 +1,13 @@
-//! A provider's body as JSON objects: one for each server-sent event, or one for a body that is no stream.
+//! [`Decoder`] parses a provider's body into JSON objects: one per server-sent event, or one for a plain body.
 
 use serde_json::{Value, json};
 
-/// Bytes of one event or whole body: 2,048 embeddings of 3,072 dimensions fit, in base64.
+/// Maximum bytes of one event or plain body. It fits 2,048 base64 embeddings of 3,072 dimensions.
 const OBJECT_MAX: usize = 64 << 20;
-/// Bytes of a body that is no JSON which an error quotes.
+/// Maximum bytes of a non-JSON body that an error message quotes.
 const QUOTED_MAX: usize = 200;
 
-/// Takes a body in pieces of any size.
+/// Incrementally decodes a body that arrives in chunks of any size.
 #[derive(Debug, Default)]
 pub struct Decoder {
     streams: bool,
@@ -41,10 +41,10 @@ impl Decoder {
         self.is_done
     }
 
-    /// The objects that this piece completes; `None` stands for the end of the body.
+    /// Adds a chunk and returns the objects that it completes. Pass `None` at the end of the body.
     ///
     /// # Errors
-    /// When one is too large, or no JSON object. The error may quote the body.
+    /// An event is too large or is not a JSON object. The error may quote the body.
     pub fn push(&mut self, piece: Option<&[u8]>) -> Result<Vec<Value>, String> {
         let mut found = Vec::new();
         // Some servers send events under another content type.
@@ -104,7 +104,7 @@ impl Decoder {
                 Ok(list) if list[0]["error"].is_object() => Ok(Some(list[0].clone())),
                 _ if is_error => Ok(Some(json!({"error": String::from_utf8_lossy(data)}))),
                 _ => Err(format!(
-                    "its answer is no JSON object: {}",
+                    "its answer is not a JSON object: {}",
                     String::from_utf8_lossy(&data[..data.len().min(QUOTED_MAX)])
                 )),
             },

@@ -1,4 +1,4 @@
-//! Between HTTP and `CallModel`, for a replica's listener and for the proxy on loopback.
+//! Converts between HTTP and the `CallModel` RPC, for a replica's listener and for the loopback proxy.
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::{ApiError, EVENT_STREAM, JSON, Route, StreamEnd};
 
-/// The paths that are read.
+/// The paths that accept GET requests.
 pub const GET: [&str; 2] = ["/v1/models", "/v1/models/{*name}"];
 /// The paths that call a model.
 pub const POST: [&str; 3] = ["/v1/chat/completions", "/v1/responses", "/v1/embeddings"];
@@ -29,8 +29,8 @@ const HOP_HEADERS: [&str; 9] = [
     "accept-encoding",
 ];
 
-/// Whether a header of this lower-case name may be set for a provider or forwarded to one. Headers with credentials may
-/// not: a provider's come from the vault, and a client's are for Palyra.
+/// Whether a header with this lower-case name may be sent to a provider. Credential headers may not: a provider's
+/// credentials come from the vault, and a client's are meant for Palyra.
 #[must_use]
 pub fn is_forwardable(name: &str) -> bool {
     let is_credential = name.split(['-', '_']).any(|word| {
@@ -51,10 +51,10 @@ pub fn is_forwardable(name: &str) -> bool {
     name.parse::<HeaderName>().is_ok() && !is_credential && !is_reserved
 }
 
-/// The pieces of a response.
+/// The stream of chunks that make up a response.
 pub type Pieces = BoxStream<'static, Result<CallModelResponse, ApiError>>;
 
-/// The call for a request to one of the paths.
+/// Converts an HTTP request to a `CallModel` request.
 #[must_use]
 pub fn call_of(parts: &Parts, body: Bytes) -> CallModelRequest {
     let header = |name| {
@@ -93,7 +93,7 @@ pub fn call_of(parts: &Parts, body: Bytes) -> CallModelRequest {
     }
 }
 
-/// A whole response.
+/// Builds a complete JSON response.
 #[must_use]
 pub fn json(status: u16, body: &Value) -> CallModelResponse {
     CallModelResponse {
@@ -103,7 +103,7 @@ pub fn json(status: u16, body: &Value) -> CallModelResponse {
     }
 }
 
-/// The HTTP response for `path`. A later failure becomes the last event of a stream, and breaks any other body off.
+/// Builds the HTTP response for `path`. A later error becomes a stream's last event, or aborts a plain body.
 pub async fn respond(
     path: &str,
     called: Result<Pieces, ApiError>,

@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use crate::{is_blank, text};
 
-/// Fields that describe a delta and are not part of the answer. The first value counts.
+/// Fields that label a delta instead of holding content. Only their first value is kept.
 pub(crate) const LABELS: [&str; 5] = ["role", "id", "type", "format", "channel"];
-/// A field whose name ends with one of these is text, in which two equal pieces may follow each other.
+/// Name suffixes of text fields. Their fragments are always concatenated, even if they are identical.
 const TEXTS: [&str; 11] = [
     "content",
     "text",
@@ -33,14 +33,14 @@ const PAYLOADS: [&str; 4] = ["data", "image_url", "url", "url_citation"];
 /// How many of a list's last entries a delta may continue. The bound keeps joining linear.
 const OPEN_ENTRIES: usize = 64;
 
-/// A value that grows from deltas.
+/// A JSON value assembled from deltas.
 #[derive(Debug, Default)]
 pub(crate) enum Joined {
     #[default]
     Empty,
     Text {
         all: String,
-        /// The length of the first piece, while every piece has repeated it. Such a field is a label.
+        /// The first fragment's length, as long as all fragments are identical. Such a field is treated as a label.
         repeated: Option<usize>,
     },
     List(Vec<Joined>),
@@ -153,7 +153,7 @@ fn add_entry(all: &mut Vec<Joined>, list: &str, entry: &Value) {
             let (old, new) = (known.field(name).text(), text(&entry[name]));
             old.is_empty() || new.is_empty() || old == new
         };
-        // A signature closes its block, and OpenRouter gives the next block the same index.
+        // A signature ends its block, even though OpenRouter gives the next block the same index.
         let has_words = !is_blank(&entry["text"]) || !is_blank(&entry["thinking"]);
         let is_closed = has_words && !known.field("signature").text().is_empty();
         is_piece(list, entry)

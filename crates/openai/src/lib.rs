@@ -1,6 +1,6 @@
-//! The OpenAI API as data: requests, streams of chunks, answers and errors.
+//! Parses and translates OpenAI API requests, streams, answers and errors.
 //!
-//! What never lives here: sockets, clocks and budgets. Invariant: a field that is not known here passes unchanged.
+//! This crate does no I/O and knows nothing about clocks or budgets. Invariant: unknown fields pass through unchanged.
 
 mod answer;
 mod completion;
@@ -30,15 +30,15 @@ pub use tokens::tokens_of_chunk;
 
 use serde_json::Value;
 
-/// The content type of a whole answer.
+/// The content type of a non-streamed answer.
 pub const JSON: &str = "application/json";
 /// The content type of a streamed answer.
 pub const EVENT_STREAM: &str = "text/event-stream";
 
-/// The field of an answer, or of its last chunk, that says why it was cut here.
+/// The field, in an answer or its last chunk, that says why Palyra truncated the answer.
 pub const CUT: &str = "palyra_cut";
-/// The field of an answer, or of its last chunk, whose provider sent neither a finish reason nor a usage report. Chat
-/// clients need a finish reason and get `stop`, but nothing shows that the answer is whole.
+/// The field that marks an answer, or its last chunk, whose provider sent neither a finish reason nor usage. Chat
+/// clients need a finish reason and get `stop`, but the answer may be incomplete.
 pub const UNCONFIRMED: &str = "palyra_unconfirmed";
 
 /// The elements of an array; none for any other value.

@@ -1,7 +1,7 @@
-//! Reads a provider's error: its cause, whose fault it is, and whether a retry can help.
+//! Classifies a provider's error: its cause, who is at fault, and whether a retry can help.
 //!
-//! The error's own code counts before the HTTP status, since providers report a bad key with 400 and a bad request in a
-//! stream that began with 200. Invariant: nothing in a [`ProviderError`] repeats a key.
+//! The error's own code takes precedence over the HTTP status, because providers report a bad key with 400, and a bad
+//! request inside a stream that started with 200. Invariant: a [`ProviderError`] never contains an API key.
 
 use std::time::SystemTime;
 
@@ -11,15 +11,15 @@ use serde_json::Value;
 use crate::events::without_mark;
 use crate::{ApiError, Decoder, EVENT_STREAM, is_blank, items, text};
 
-/// Characters of one text of an error that are passed on.
+/// Maximum characters forwarded from each string in an error.
 const TEXT_MAX: usize = 1_000;
-/// Bytes of an error's other fields that are passed on.
+/// Maximum bytes forwarded from an error's other fields.
 const FIELDS_MAX: usize = 8 << 10;
-/// A word with so many consecutive characters of a key is redacted.
+/// A word is redacted if it contains this many consecutive characters of a key.
 const KEY_PART: usize = 8;
 const REDACTED: &str = "[redacted]";
 
-/// Codes and phrases, in lower case, that say the same with any status.
+/// Lower-case codes and phrases that indicate a bad API key, whatever the HTTP status.
 const BAD_KEY: [&str; 8] = [
     "invalid_api_key",
     "api_key_invalid",
@@ -51,7 +51,7 @@ const BAD_PROMPT: [&str; 4] = [
     "content_filter",
     "content_policy",
 ];
-/// Codes that stand for a status, for an error in a stream that has no number.
+/// Maps error codes to HTTP statuses, for errors inside a stream that have no numeric status.
 const STATUSES: [(&str, u16); 9] = [
     ("rate_limit", 429),
     ("ratelimit", 429),
@@ -64,31 +64,31 @@ const STATUSES: [(&str, u16); 9] = [
     ("validation", 400),
 ];
 
-/// Whose fault an error is, and whether it lasts.
+/// The class of a provider error, which decides whether to retry or fail over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The request is at fault. No other provider is asked.
     Request,
     /// The provider's key, model or URL is wrong. A retry cannot help.
     Permanent,
-    /// The account at the provider is used up. A retry cannot help.
+    /// The account's quota at the provider is exhausted. A retry cannot help.
     Quota,
-    /// The provider asks for a pause.
+    /// The provider is rate limiting requests.
     Throttled,
     /// The provider has failed, and a retry may succeed.
     Transient,
 }
 
-/// Why a provider gave no answer.
+/// A failed request to a provider.
 #[derive(Clone, Debug)]
 pub struct ProviderError {
-    /// Whose fault it is.
+    /// The class of the error.
     pub kind: ErrorKind,
     /// The cause, for people.
     pub cause: String,
-    /// Seconds for which the provider asks to be left alone.
+    /// The delay in seconds that the provider requests before a retry.
     pub retry_after: Option<u64>,
-    /// The status that the error stands for; 0 if the provider sent no error.
+    /// The equivalent HTTP status, or 0 if the provider sent no error.
     pub(crate) status: u16,
     /// The fields of the provider's error object, except for its message.
     fields: Vec<(String, Value)>,
@@ -106,7 +106,7 @@ impl ProviderError {
         }
     }
 
-    /// Reads the body of a response that is no answer. `keys` are redacted.
+    /// Parses the body of an error response, and redacts `keys` from it.
     #[must_use]
     pub fn of_response(status: u16, body: &[u8], keys: &[&str]) -> ProviderError {
         let as_event = || {
@@ -122,7 +122,7 @@ impl ProviderError {
         ProviderError::read(status, items(&parsed).first().unwrap_or(&parsed), keys)
     }
 
-    /// The error in an object of a response with status 200, if it has one. `is_whole`: the object is the whole body.
+    /// Extracts the error, if any, from an object in a 200 response. `is_whole` means that it is the entire body.
     #[must_use]
     pub fn of_chunk(chunk: &Value, is_whole: bool, keys: &[&str]) -> Option<ProviderError> {
         let has_error = |it: &Value| !is_blank(&it["error"]) && it["error"] != false;
@@ -169,7 +169,7 @@ impl ProviderError {
         ProviderError {
             kind,
             cause: match (status, http_status) {
-                // Such a text often quotes a few characters of the key.
+                // Omit the provider's message, because it often quotes part of the key.
                 (401, 200) => "it refuses the key".to_owned(),
                 (401, _) => format!("it refuses the key, with status {http_status}"),
                 (_, 200) => redact(&message, keys),
@@ -201,7 +201,7 @@ impl ProviderError {
         matches!(self.kind, ErrorKind::Throttled | ErrorKind::Transient)
     }
 
-    /// The error for the client, with the provider's fields. `code` is used unless the provider's own code is final.
+    /// Converts to the client's error. Uses the provider's own code if the error is not retryable, otherwise `code`.
     #[must_use]
     pub fn to_api_error(&self, code: &str, message: String) -> ApiError {
         let status = match self.kind {
@@ -233,7 +233,7 @@ impl ProviderError {
     }
 }
 
-/// The kind of an error, and the status that it stands for. A bad key is always 401.
+/// Returns an error's kind and its equivalent HTTP status. A bad key is always 401.
 fn classify(http_status: u16, error: &Value, message: &str) -> (ErrorKind, u16) {
     let reasons = items(&error["details"]).iter().map(|detail| &detail["reason"]);
     let codes = [
@@ -244,7 +244,7 @@ fn classify(http_status: u16, error: &Value, message: &str) -> (ErrorKind, u16) 
     ];
     let codes: Vec<_> = codes.into_iter().chain(reasons).map(text).collect();
     let (codes, message) = (codes.join(" ").to_lowercase(), message.to_lowercase());
-    // A message may quote the prompt, so only whole phrases are looked for in it, and not in a server's failure.
+    // A message may quote the prompt, so match only multi-word phrases in it, and only for statuses below 500.
     let says = |signs: &[&str]| {
         let in_message = |sign: &str| sign.contains(' ') && http_status < 500 && message.contains(sign);
         signs.iter().any(|sign| codes.contains(sign) || in_message(sign))
@@ -294,7 +294,7 @@ fn message_of(error: &Value) -> Option<String> {
                 .iter()
                 .filter_map(|name| message_of(&error[name]))
                 .collect();
-            // OpenRouter has the cause that it got itself here, often as JSON in a string.
+            // OpenRouter puts the upstream error here, often as JSON in a string.
             let raw = &error["metadata"]["raw"];
             let parsed = serde_json::from_str(text(raw)).ok();
             found.extend(parsed.as_ref().and_then(message_of).or_else(|| message_of(raw)));
@@ -320,7 +320,7 @@ fn has_key(shown: &str, keys: &[&str]) -> bool {
         .any(|part| shown.contains(part))
 }
 
-/// A provider's text, cut to a bounded length, without the words that show a part of a key or a masked key.
+/// Truncates a provider's text and redacts the words that contain part of a key or a masked key.
 #[must_use]
 pub fn redact(told: &str, keys: &[&str]) -> String {
     let shown: String = told.chars().take(TEXT_MAX).collect();
@@ -332,7 +332,7 @@ pub fn redact(told: &str, keys: &[&str]) -> String {
         }
     };
     let redacted = shown.split(' ').map(hide).collect::<Vec<_>>().join(" ");
-    // A key with spaces lies across words.
+    // A key that contains spaces spans several words.
     if has_key(&redacted, keys) {
         REDACTED.to_owned()
     } else {
@@ -366,7 +366,7 @@ fn seconds(number: &str, per_second: f64) -> Option<u64> {
 pub fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<u64> {
     let header = |name| headers.get(name)?.to_str().ok();
     let date = |name| httpdate::parse_http_date(header(name)?).ok();
-    // The response's own date makes the pause independent of this machine's clock.
+    // Use the response's `Date` header, so that the delay does not depend on the local clock.
     let until_date = || {
         date("retry-after")?
             .duration_since(date("date").unwrap_or(now))

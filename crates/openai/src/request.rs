@@ -1,4 +1,4 @@
-//! A client's request, checked and estimated.
+//! Parses and validates a client's [`Request`], and estimates its tokens and memory.
 
 use serde_json::Value;
 
@@ -9,15 +9,15 @@ use crate::{ApiError, items, responses, text, tokens};
 const TEMPLATE: usize = 32;
 /// Copies of a request that exist at once: as parsed, for the provider, on its way there, and in a response's settings.
 const COPIES: usize = 4;
-/// Bytes of one parsed JSON value with its key.
+/// Estimated bytes of memory for one parsed JSON value and its key.
 const VALUE: usize = 128;
 
-/// The ways to call a model.
+/// The API endpoints that call a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
     /// `chat/completions`.
     Chat,
-    /// `responses`, which providers get as a chat.
+    /// `responses`, which is translated to a chat completion for the provider.
     Responses,
     /// `embeddings`.
     Embeddings,
@@ -39,29 +39,29 @@ impl Route {
 /// A checked request.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Its route.
+    /// The endpoint that the request was sent to.
     pub route: Route,
     /// The model, as the client wrote it.
     pub model: String,
     /// Whether the client wants a stream.
     pub streams: bool,
-    /// The estimate of its prompt.
+    /// The estimated number of prompt tokens.
     pub prompt_tokens: u32,
-    /// The most that its answer may have.
+    /// The maximum number of tokens in the answer.
     pub answer_tokens: u32,
-    /// Bytes of memory that it and its copies may take.
+    /// Estimated bytes of memory for the request and its copies.
     pub footprint: usize,
-    /// A request for a chat or for embeddings.
+    /// The JSON body, as a chat or embeddings request.
     pub(crate) body: Value,
-    /// The settings that a response repeats.
+    /// The request settings that the Responses API echoes back.
     pub(crate) settings: Value,
 }
 
 impl Request {
-    /// Reads the body of a request to `path`, which follows `/v1/`.
+    /// Parses the body of a request to `path`, the part of the URL after `/v1/`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The path is unknown or the body is invalid.
     pub fn parse(path: &str, body: &[u8]) -> Result<Request, ApiError> {
         let route = Route::of(path).ok_or_else(|| {
             ApiError::new(
@@ -72,7 +72,7 @@ impl Request {
         })?;
         let footprint = COPIES * (body.len() + VALUE * values_in(body));
         let mut body: Value = serde_json::from_slice(without_mark(body))
-            .map_err(|cause| ApiError::invalid(format!("the body is no JSON: {cause}")))?;
+            .map_err(|cause| ApiError::invalid(format!("the body is not valid JSON: {cause}")))?;
         let model = text(&body["model"]).trim().to_owned();
         if model.is_empty() {
             return Err(ApiError::invalid(
@@ -80,7 +80,9 @@ impl Request {
             ));
         }
         if !matches!(body["stream"], Value::Null | Value::Bool(_)) {
-            return Err(ApiError::invalid("`stream` is true or false, without quotes"));
+            return Err(ApiError::invalid(
+                "`stream` must be true or false, without quotes",
+            ));
         }
         let settings = if route == Route::Responses {
             responses::into_chat(&mut body)?
@@ -89,11 +91,11 @@ impl Request {
         };
         let (prompt, answer) = match route {
             Route::Embeddings if text(&body["input"]).is_empty() && items(&body["input"]).is_empty() => {
-                return Err(ApiError::invalid("`input` is a text or a list, and not empty"));
+                return Err(ApiError::invalid("`input` must be a non-empty string or list"));
             }
             Route::Embeddings => (tokens::of_embeddings(&body) + 2 * items(&body["input"]).len(), 0),
             _ if items(&body["messages"]).is_empty() => {
-                return Err(ApiError::invalid("`messages` is a list, and not empty"));
+                return Err(ApiError::invalid("`messages` must be a non-empty list"));
             }
             _ => (
                 tokens::of_chat(&body) + TEMPLATE,

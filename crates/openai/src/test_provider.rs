@@ -1,6 +1,6 @@
-//! The deterministic provider, which needs no server. It repeats the user's last message, and a word is a token.
+//! A deterministic built-in provider for tests. It echoes the user's last message and counts each word as a token.
 //!
-//! Lines of that message steer it: `/call NAME JSON`, `/count N`, `/slow MS`, `/break N`.
+//! Lines in that message control it: `/call NAME JSON`, `/count N`, `/slow MS`, `/break N`.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 use crate::request::max_tokens;
 use crate::{items, text};
 
-/// The most words of an answer.
+/// Maximum number of words in an answer.
 const WORDS_MAX: u64 = 10_000;
-/// The most inputs that are embedded.
+/// Maximum number of inputs in an embeddings request.
 const INPUTS_MAX: usize = 2_048;
 const DIMENSIONS: usize = 16;
 
-/// The objects that answer a request to `path`, and the pause before each.
+/// Returns the response objects for a request to `path`, and the delay before each.
 #[must_use]
 pub fn answer(path: &str, body: &Value) -> (Vec<Value>, Duration) {
     if path == "embeddings" {
@@ -96,7 +96,7 @@ fn tool_call(line: &str) -> Vec<Value> {
         .into()
 }
 
-/// Each word counts in one dimension, so texts with the same words lie close.
+/// Builds embeddings by hashing each word to one dimension, so that texts with the same words are close.
 fn embed(input: &Value) -> Value {
     let inputs = match items(input) {
         [] | [Value::Number(_), ..] => std::slice::from_ref(input),

@@ -1,4 +1,4 @@
-//! What providers really send, and what clients get of it.
+//! Tests the translation of real providers' responses for clients.
 
 #![allow(clippy::unwrap_used)]
 
@@ -19,7 +19,7 @@ fn request(path: &str, mut body: Value) -> Request {
     Request::parse(path, body.to_string().as_bytes()).unwrap()
 }
 
-/// The objects that the client reads.
+/// Relays provider chunks and returns the objects that the client receives.
 fn relayed(request: &Request, chunks: Vec<Value>, is_cut: bool) -> Vec<Value> {
     let mut answer = Answer::new(request, "C", 7);
     let body = chunks
@@ -40,7 +40,7 @@ fn delta(delta: Value) -> Value {
 }
 
 #[test]
-fn events_are_read_wherever_the_pieces_end() {
+fn events_decode_for_any_chunk_boundaries() {
     let body = "\u{feff}data:{\"a\":\r\ndata: \"é\"}\r\n\r\n: ping\n\ndata: : ping\n\nid: 1\rdata: {}\r\rdata: [DONE]";
     for size in 1..body.len() {
         let mut decoder = Decoder::new("Text/Event-Stream; charset=utf-8");
@@ -58,7 +58,7 @@ fn events_are_read_under_any_content_type() {
 }
 
 #[test]
-fn unknown_fields_pass_both_ways() {
+fn unknown_fields_pass_through_in_requests_and_responses() {
     let asked = request("chat/completions", json!({"top_k": 3}));
     assert_eq!(Dialect::default().request(&asked, "theirs", None).1["top_k"], 3);
     let mut chunks = vec![delta(json!({"role": "assistant", "reasoning_content": "hm"})); 2];
@@ -75,7 +75,7 @@ fn unknown_fields_pass_both_ways() {
 }
 
 #[test]
-fn tool_calls_are_repaired() {
+fn malformed_tool_call_deltas_are_normalised() {
     let calls = [
         json!({"index": 0, "id": null, "function": {"name": "a", "arguments": "{"}}),
         json!({"index": 0, "id": "", "type": "function", "function": {"name": "a", "arguments": "}"}}),
@@ -98,7 +98,7 @@ fn tool_calls_are_repaired() {
 }
 
 #[test]
-fn the_reason_has_its_own_chunk_and_usage_comes_when_asked_for() {
+fn finish_reason_has_own_chunk_and_usage_is_sent_on_request() {
     let choice = json!({"message": {"content": "all"}, "finish_reason": "stop"});
     for is_asked in [false, true] {
         let asked = request(
@@ -127,7 +127,7 @@ fn the_reason_has_its_own_chunk_and_usage_comes_when_asked_for() {
 }
 
 #[test]
-fn a_report_of_nothing_or_from_before_a_cut_does_not_count() {
+fn zero_or_partial_usage_report_is_replaced_by_estimate() {
     let asked = request("chat/completions", json!({}));
     for (reported, is_cut) in [(0, false), (1, true)] {
         let chunks = vec![
@@ -142,7 +142,7 @@ fn a_report_of_nothing_or_from_before_a_cut_does_not_count() {
 }
 
 #[test]
-fn a_history_of_responses_becomes_a_chat() {
+fn responses_input_is_translated_to_chat_messages() {
     let call = |id| json!({"type": "function_call", "call_id": id, "name": "f", "arguments": "{}"});
     let input =
         json!([call("1"), call("2"), {"type": "function_call_output", "call_id": "1", "output": "ok"}]);
@@ -166,7 +166,7 @@ fn a_history_of_responses_becomes_a_chat() {
 }
 
 #[test]
-fn embeddings_come_as_they_were_asked_for() {
+fn embeddings_use_requested_encoding() {
     let (floats, base64) = (json!([1.0]), json!("AACAPw=="));
     for (format, sent, seen) in [("base64", &floats, &base64), ("float", &base64, &floats)] {
         let asked = request("embeddings", json!({"input": "a", "encoding_format": format}));
@@ -176,7 +176,7 @@ fn embeddings_come_as_they_were_asked_for() {
 }
 
 #[test]
-fn no_text_passes_for_an_attachment() {
+fn text_in_attachment_part_is_still_counted_as_text() {
     let long = "1".repeat(9_000);
     let estimate = |part| tokens::of_chat(&json!({"type": "file", "messages": [{"content": [part]}]}));
     assert!(estimate(json!({"type": "file", "file": long})) < 3_000);
@@ -184,7 +184,7 @@ fn no_text_passes_for_an_attachment() {
 }
 
 #[test]
-fn an_answer_is_neither_begun_without_text_nor_whole_without_all_choices() {
+fn answer_needs_text_to_start_and_all_choices_to_finish() {
     let asked = request("chat/completions", json!({"stream": true, "n": 2}));
     let mut answer = Answer::new(&asked, "C", 7);
     assert_eq!(answer.push(json!({"choices": [{"finish_reason": "stop"}]})), "");
@@ -211,7 +211,7 @@ fn damaged(value: &Value) -> Vec<Value> {
 }
 
 #[test]
-fn any_shape_is_answered_or_refused() {
+fn malformed_requests_and_chunks_never_panic() {
     let call = json!({"index": 0, "id": "i", "function": {"name": "f", "arguments": "{}"}});
     let choice = json!({"index": 0, "delta": {"content": "a", "tool_calls": [call]}, "logprobs": {}});
     let chunk = json!({"choices": [choice], "usage": {"prompt_tokens": 1}, "data": [{"embedding": [1]}]});

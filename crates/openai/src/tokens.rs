@@ -1,11 +1,11 @@
-//! Estimates of tokens, which count until a provider reports its own figure.
+//! Token estimates, used until a provider reports the actual usage.
 
 use serde_json::Value;
 
 use crate::join::LABELS;
 use crate::{items, text};
 
-/// An image, sound, video or file, whose bytes say little about its tokens.
+/// The estimated tokens of any image, audio, video or file, whose size in bytes is a poor predictor.
 const ATTACHMENT: usize = 2_000;
 /// Types of parts with an attachment, besides those that end in `_url`.
 const ATTACHED: [&str; 8] = [
@@ -38,7 +38,7 @@ fn with_attachments<'a>(body: &Value, payloads: impl Iterator<Item = &'a Value>)
     })
 }
 
-/// Tokens of a chat.
+/// Estimates the prompt tokens of a chat request.
 pub(crate) fn of_chat(chat: &Value) -> usize {
     let payloads = items(&chat["messages"]).iter().flat_map(|message| {
         let parts = ["content", "images"]
@@ -49,7 +49,7 @@ pub(crate) fn of_chat(chat: &Value) -> usize {
     with_attachments(chat, payloads)
 }
 
-/// Tokens of a request for embeddings, whose inputs may be images.
+/// Estimates the tokens of an embeddings request, whose inputs may be images.
 pub(crate) fn of_embeddings(body: &Value) -> usize {
     let inputs = items(&body["input"]).iter();
     with_attachments(
@@ -58,7 +58,7 @@ pub(crate) fn of_embeddings(body: &Value) -> usize {
     )
 }
 
-/// Tokens of a prompt, on the high side: letters merge into tokens, where digits, signs and other scripts may not.
+/// Overestimates a prompt's tokens: three ASCII letters or spaces are one token, and so is every other byte.
 fn of_prompt(value: &Value) -> usize {
     let of_text = |text: &str| {
         let merging = text
@@ -78,7 +78,7 @@ fn of_prompt(value: &Value) -> usize {
     }
 }
 
-/// Tokens of a chunk. Most providers send one in each.
+/// Estimates the tokens in a chunk. Most providers send one token per chunk.
 #[must_use]
 pub fn tokens_of_chunk(chunk: &Value) -> u32 {
     let sizes = items(&chunk["choices"])
@@ -90,7 +90,7 @@ pub fn tokens_of_chunk(chunk: &Value) -> u32 {
         .sum()
 }
 
-/// The bytes of text in the field `name`. Encoded media count as the text that has as many tokens.
+/// Counts the text bytes in the field `name`. Encoded media count as text with the same number of tokens.
 fn written_bytes(name: &str, delta: &Value) -> usize {
     let most = ATTACHMENT * TEXT_PER_TOKEN;
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=-_".contains(byte);
@@ -101,7 +101,7 @@ fn written_bytes(name: &str, delta: &Value) -> usize {
         {
             (all.len().div_ceil(ENCODED_PER_TOKEN) * TEXT_PER_TOKEN).min(most)
         }
-        // A data URL is a field of its own, or stands in Markdown.
+        // A data URL can be a whole field or be embedded in Markdown.
         Value::String(all) => {
             let encoded = all
                 .split(";base64,")

@@ -1,8 +1,8 @@
-//! Addresses as people type and save them: `r1.example:7441`, `https://R1.example/`, `::1`, `[fe80::1%eth0]:7441`.
+//! Parses addresses as people type them: `r1.example:7441`, `https://R1.example/`, `::1`, `[fe80::1%eth0]:7441`.
 //!
-//! What never lives here: looking names up. Invariants: whoever takes an address from a command line, a file or the
-//! environment reads it here, so that a spelling works everywhere or nowhere; what an [`Address`] prints is read back
-//! as the same one, by every release; a text with two meanings is refused with both.
+//! Names are not resolved here. Invariants: every address from a command line, a file or the environment is parsed
+//! here, so a spelling works everywhere or nowhere; every release parses a printed [`Address`] to the same value;
+//! ambiguous input is rejected with an error that shows both meanings.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,41 +12,41 @@ use crate::layout::{self, BASE_PORT, NODE_PORT};
 
 /// The longest host name that DNS has.
 const MAX_HOST: usize = 253;
-/// So much of a text is quoted.
+/// Maximum characters of the input that an error quotes.
 const SHOWN: usize = 80;
 
-/// Where somebody listens.
+/// A host and a port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
     host: String,
     port: u16,
 }
 
-/// Why a text is no address, and what to write.
+/// The error for an invalid address, with a suggested correction.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no address: {cause}")]
+#[error("{text:?} is not a valid address: {cause}")]
 pub struct AddressError {
-    /// The text, or its beginning.
+    /// The input, truncated if it is long.
     pub text: String,
-    /// What is wrong with it.
+    /// Why the input is invalid.
     pub cause: &'static str,
-    /// What is probably meant, or an example: `r1.example:7441`.
+    /// The likely intended address, or an example such as `r1.example:7441`.
     pub right: String,
 }
 
 impl AddressError {
-    /// What is wrong and what to write, in one line.
+    /// Formats the error and the suggested correction as one line.
     #[must_use]
     pub fn told(&self) -> String {
         format!("{self}; write {}", self.right)
     }
 }
 
-/// What is wrong, and what to write instead; an example when that is empty.
+/// A cause and a suggested correction. An empty suggestion is replaced by an example.
 type Problem = (&'static str, String);
 
 impl Address {
-    /// Reads an address. Where it has no port, the port is `usual`: that of the service which is asked for.
+    /// Parses an address. `usual` is the default port.
     pub fn read(text: &str, usual: u16) -> Result<Address, AddressError> {
         read(text, Some(usual)).map_err(|problem| refuse(text, problem, usual))
     }
@@ -57,8 +57,7 @@ impl Address {
         &self.host
     }
 
-    /// The host as it is called elsewhere too: without the zone of an IPv6 address, which is an interface of this
-    /// machine.
+    /// The host without an IPv6 zone, which only has meaning on the local machine.
     #[must_use]
     pub fn plain_host(&self) -> &str {
         self.host.split('%').next().unwrap_or(&self.host)
@@ -83,7 +82,7 @@ impl Address {
 impl FromStr for Address {
     type Err = AddressError;
 
-    /// Reads an address that names its port.
+    /// Parses an address that must include a port.
     fn from_str(text: &str) -> Result<Address, AddressError> {
         read(text, None).map_err(|problem| refuse(text, problem, BASE_PORT + NODE_PORT))
     }
@@ -95,7 +94,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// Reads a host to which a port is given elsewhere. It comes without brackets.
+/// Parses a host without a port, and returns it without brackets.
 pub fn read_host(text: &str) -> Result<String, AddressError> {
     host_alone(text).map_err(|problem| refuse(text, problem, 0))
 }
@@ -152,15 +151,15 @@ fn read(text: &str, usual: Option<u16>) -> Result<Address, Problem> {
             (Some(whole), Some((host, port))) => {
                 let whole = layout::address(&whole, usual.unwrap_or(BASE_PORT + NODE_PORT), 0);
                 let right = format!("{} or {whole}", layout::address(&host, port, 0));
-                Err(("its end may be a port or not", right))
+                Err(("its last part could be a port or part of the address", right))
             }
-            (None, None) => Err(("it has colons and is no IPv6 address", String::new())),
+            (None, None) => Err(("it has colons and is not an IPv6 address", String::new())),
         },
     }
 }
 
 fn host_alone(text: &str) -> Result<String, Problem> {
-    const PORT: &str = "a port has no place in it";
+    const PORT: &str = "it must not include a port";
     let bare = bare(text)?;
     if bare == "*" {
         return Err((
@@ -187,19 +186,19 @@ fn host_alone(text: &str) -> Result<String, Problem> {
     }
 }
 
-/// What is left without space, scheme, and the slash or full stop behind it.
+/// Strips whitespace, the URL scheme, and any trailing slash or full stop.
 fn bare(text: &str) -> Result<String, Problem> {
-    // Files from other systems begin with a byte order mark, which is no space.
+    // Files from other systems may start with a byte order mark, which does not count as whitespace.
     let text = text.trim_matches(|symbol: char| symbol.is_whitespace() || symbol == '\u{feff}');
     let (is_url, rest) = text
         .split_once("://")
         .map_or((false, text), |(_, rest)| (true, rest));
     let (place, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
     if !path.trim_matches(['/', '.']).is_empty() {
-        return Err(("a path has no place in it", place.to_owned()));
+        return Err(("it must not include a path", place.to_owned()));
     }
     if let Some((_, place)) = place.rsplit_once('@') {
-        return Err(("a user has no place in it", place.to_owned()));
+        return Err(("it must not include a user name", place.to_owned()));
     }
     let place = place.trim_end_matches('.');
     if place.is_empty() {
@@ -213,18 +212,18 @@ fn bare(text: &str) -> Result<String, Problem> {
     })
 }
 
-/// What stands in brackets, and what follows them: nothing, or a colon and more.
+/// Splits `[host]:port` into the host and the remainder. Returns `None` if there are no brackets.
 fn bracketed(text: &str) -> Result<Option<(&str, &str)>, Problem> {
     let Some(rest) = text.strip_prefix('[') else {
         return Ok(None);
     };
     match rest.split_once(']') {
         Some((inside, after)) if after.is_empty() || after.starts_with(':') => Ok(Some((inside, after))),
-        _ => Err(("its brackets are not those of [::1]:7441", String::new())),
+        _ => Err(("its brackets must be placed as in [::1]:7441", String::new())),
     }
 }
 
-/// An IPv6 address without brackets, and a port behind it.
+/// Parses an IPv6 address without brackets that is followed by a port.
 fn unbracketed(text: &str) -> Option<(String, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port_of(port).filter(|_| !port.starts_with('0'))?;
@@ -237,7 +236,7 @@ fn port_of(text: &str) -> Option<u16> {
     text.parse().ok().filter(|port| is_number && *port != 0)
 }
 
-/// An IP address in its one spelling; of IPv6 also with a zone.
+/// Returns the canonical form of an IP address. An IPv6 address may have a zone.
 fn ip(text: &str) -> Option<String> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Some(ip.to_string());

@@ -1,27 +1,25 @@
-//! What signs the proofs of a worker: statements, egress bindings, and quotes of a provider in software.
+//! Signs a worker's attestation evidence: statements, egress bindings and software-generated hardware quotes.
 //!
-//! Works on bytes. What never lives here: what a statement says and whether it holds (`palyra_state::workers`,
-//! which judges it inside of apply; `docs/protocol/attestation.md` has every byte). A statement is encoded by
-//! who makes it (`Statement::encode_to_vec` of prost is canonical), and signed here. Invariant: a label
-//! stands in front of everything that is signed, so that no signature can pass for another's.
+//! This module only signs bytes. The caller encodes a statement (prost's `encode_to_vec` is canonical), and
+//! `palyra_state::workers` verifies it during apply; `docs/protocol/attestation.md` has the format. Invariant: every
+//! signed message is prefixed with a label, so a signature of one kind is never valid as another.
 //!
-//! [`TestProvider`] stands in for hardware: whoever holds its key file can vouch for anything. A policy that
-//! names its key says that it takes that as hardware evidence; it is for tests, and for trying out how a
-//! policy would work.
+//! [`TestProvider`] simulates hardware: anyone with its key file can attest to anything. A policy that lists its key
+//! accepts its quotes as hardware evidence, so use it only for tests and for trying out a policy.
 
 use rcgen::PublicKeyData as _;
 
 use crate::KeyPair;
 use crate::keys::KeyError;
 
-/// In front of a statement when it is signed.
+/// The prefix of a signed worker statement.
 pub const STATEMENT_LABEL: &[u8] = b"palyra worker attestation v1\0";
-/// In front of an egress binding when it is signed.
+/// The prefix of a signed egress binding.
 pub const EGRESS_LABEL: &[u8] = b"palyra egress binding v1\0";
-/// In front of a hardware quote when it is signed.
+/// The prefix of a signed hardware quote.
 pub const QUOTE_LABEL: &[u8] = b"palyra hardware quote v1\0";
 
-/// A key's public half as statements and policies carry it: SubjectPublicKeyInfo, DER.
+/// Returns the public key in the form that statements and policies use: a DER SubjectPublicKeyInfo.
 pub fn public_key(key: &KeyPair) -> Vec<u8> {
     key.subject_public_key_info()
 }
@@ -29,7 +27,7 @@ pub fn public_key(key: &KeyPair) -> Vec<u8> {
 /// Signs an encoded statement with the worker's identity key: ECDSA P-256 with SHA-256, ASN.1.
 ///
 /// # Errors
-/// The provider of cryptography gives no signature.
+/// The cryptography library fails to sign.
 pub fn sign_statement(key: &KeyPair, statement: &[u8]) -> Result<Vec<u8>, KeyError> {
     key.sign_message(&[STATEMENT_LABEL, statement].concat())
 }
@@ -37,31 +35,31 @@ pub fn sign_statement(key: &KeyPair, statement: &[u8]) -> Result<Vec<u8>, KeyErr
 /// Signs the attestation of an egress proxy.
 ///
 /// # Errors
-/// The provider of cryptography gives no signature.
+/// The cryptography library fails to sign.
 pub fn sign_proxy_statement(key: &KeyPair, statement: &[u8]) -> Result<Vec<u8>, KeyError> {
     key.sign_message(&[b"palyra egress attestation v1\0", statement].concat())
 }
 
-/// By an egress proxy, for one worker: `palyra.worker.v1.EgressBinding`.
+/// An egress proxy's signed statement that it serves one worker: `palyra.worker.v1.EgressBinding`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EgressBinding {
-    /// Name of the proxy, as the policy has it.
+    /// The proxy's name in the attestation policy.
     pub proxy: String,
     /// The worker's ULID.
     pub worker_id: [u8; 16],
-    /// First moment at which it is good, in milliseconds since the Unix epoch.
+    /// The start of validity, in Unix milliseconds.
     pub not_before_ms: u64,
-    /// First moment at which it is not good any more.
+    /// The expiry time (exclusive), in Unix milliseconds.
     pub expires_at_ms: u64,
     /// The proxy's signature.
     pub signature: Vec<u8>,
 }
 
 impl EgressBinding {
-    /// Binds a worker to a proxy, with the proxy's key.
+    /// Creates a binding of a worker to a proxy, signed with the proxy's key.
     ///
     /// # Errors
-    /// The provider of cryptography gives no signature.
+    /// The cryptography library fails to sign.
     pub fn sign(
         key: &KeyPair,
         proxy: &str,
@@ -80,7 +78,7 @@ impl EgressBinding {
         Ok(binding)
     }
 
-    /// The message, canonically encoded: what a file of it holds, and without the signature what is signed.
+    /// Returns the canonical encoding, as stored in files. The signature covers this encoding without that field.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_bytes(&mut out, 1, self.proxy.as_bytes());
@@ -92,21 +90,21 @@ impl EgressBinding {
     }
 }
 
-/// By hardware, or a test provider: `palyra.worker.v1.HardwareQuote`.
+/// A signed quote from hardware or a test provider: `palyra.worker.v1.HardwareQuote`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HardwareQuote {
-    /// Name of the provider, as the policy has it.
+    /// The provider's name in the attestation policy.
     pub provider: String,
     /// The statement's nonce.
     pub nonce: [u8; 32],
-    /// Image, build, artifact.
+    /// The image, build and artifact digests, concatenated.
     pub digests: [u8; 96],
     /// The provider's signature.
     pub signature: Vec<u8>,
 }
 
 impl HardwareQuote {
-    /// The message, canonically encoded; without the signature what is signed.
+    /// Returns the canonical encoding. The signature covers this encoding without that field.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_bytes(&mut out, 1, self.provider.as_bytes());
@@ -117,16 +115,16 @@ impl HardwareQuote {
     }
 }
 
-/// What vouches for the digests of a worker: hardware in production, a key in tests.
+/// Attests to a worker's digests: hardware in production, a software key in tests.
 pub trait QuoteProvider {
-    /// A quote over these digests (image, build, artifact) and the nonce of the open challenge.
+    /// Returns a quote over the digests (image, build, artifact) and the current challenge's nonce.
     ///
     /// # Errors
-    /// It gives none.
+    /// The provider cannot produce a quote.
     fn quote(&self, nonce: [u8; 32], digests: [[u8; 32]; 3]) -> Result<HardwareQuote, KeyError>;
 }
 
-/// A provider in software. It proves nothing but that its key was there.
+/// A software quote provider. Its quotes prove only possession of its key.
 #[derive(Debug)]
 pub struct TestProvider {
     name: String,
@@ -134,7 +132,7 @@ pub struct TestProvider {
 }
 
 impl TestProvider {
-    /// With this name and key, which the policy names.
+    /// Creates a provider with a name and key that the attestation policy lists.
     pub fn new(name: &str, key: KeyPair) -> Self {
         Self {
             name: name.to_owned(),
@@ -160,7 +158,7 @@ impl QuoteProvider for TestProvider {
     }
 }
 
-/// A field of bytes or text; one that is empty is left out.
+/// Appends a protobuf bytes or string field, unless it is empty.
 fn put_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         out.push(tag << 3 | 2);
@@ -169,7 +167,7 @@ fn put_bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     }
 }
 
-/// A field with a number; 0 is left out.
+/// Appends a protobuf varint field, unless it is 0.
 fn put_number(out: &mut Vec<u8>, tag: u8, value: u64) {
     if value != 0 {
         out.push(tag << 3);
@@ -198,10 +196,9 @@ mod tests {
             .is_ok()
     }
 
-    /// The messages inside the test vector of the protocol, which the state's tests compare with what prost
-    /// makes.
+    /// Uses the test vector in the protocol document, which the state's tests compare with prost's encoding.
     #[test]
-    fn messages_are_encoded_as_the_protocol_says() {
+    fn attestation_messages_match_protocol_test_vector() {
         let text = include_str!("../../../docs/protocol/attestation.md");
         let vector = text.split("```\n").nth(1).unwrap().replace('\n', "");
         for label in [STATEMENT_LABEL, EGRESS_LABEL, QUOTE_LABEL] {
@@ -226,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_hold_under_their_own_label_only() {
+    fn signatures_verify_only_with_their_own_label() {
         let key = KeyPair::generate(&mut Seeded::new(1)).unwrap();
         let signature = sign_statement(&key, b"statement").unwrap();
         assert!(holds(&key, STATEMENT_LABEL, b"statement", &signature));
@@ -241,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quote_vouches_for_its_digests_and_nonce() {
+    fn quote_signature_covers_digests_and_nonce() {
         let key = KeyPair::generate(&mut Seeded::new(2)).unwrap();
         let public = KeyPair::from_pkcs8(key.to_pkcs8()).unwrap();
         let provider = TestProvider::new("tp", key);
@@ -257,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_public_key_is_a_subject_public_key_info() {
+    fn public_key_is_encoded_as_spki() {
         let key = KeyPair::generate(&mut Seeded::new(3)).unwrap();
         assert_eq!(crate::sha256(&public_key(&key)), key.spki_sha256());
         assert_eq!(public_key(&key).len(), 91);

@@ -1,4 +1,4 @@
-//! The root's signature of a backup: ECDSA P-256 with SHA-256 over a label and the file's digest.
+//! Signs backups with the root CA's key: ECDSA P-256 with SHA-256 over a label and the file's digest.
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 
@@ -6,7 +6,7 @@ use crate::Root;
 use crate::identity::parse_certificate;
 use crate::keys::KeyError;
 
-/// The label keeps the signature apart from those of certificates and lists, whose messages begin with 0x30.
+/// Distinguishes backup signatures from those of certificates and CRLs, whose messages start with 0x30.
 const LABEL: &[u8] = b"palyra backup v1";
 
 /// Signs the digest of a backup.

@@ -1,11 +1,9 @@
-//! Certificate authority: the cluster's root, one authority per replica, and the leaves they issue.
+//! Issues certificates. The cluster has a [`Root`] CA, and each replica has an intermediate CA ([`Authority`]).
 //!
-//! What never lives here: the decision whether somebody may have a certificate, and the record of it. Callers
-//! issue, commit, and only then hand out.
+//! Callers decide who may have a certificate. They issue it, commit a record of it, and only then return it.
 //!
-//! Invariants: names and usages in a certificate come from the arguments, never from the request; a leaf
-//! never outlives its issuer; an authority can't make authorities (path length 0); serials are 127 random
-//! bits.
+//! Invariants: names and key usages come from the arguments, never from the signing request; a leaf never outlives its
+//! issuer; an intermediate CA cannot issue CAs (path length 0); serial numbers are 127 random bits.
 
 mod crl;
 
@@ -29,41 +27,41 @@ use crate::moment::date;
 use crate::{Entropy, Role, SpiffeId, TrustDomain};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
-/// How long a root lives, in milliseconds: ten years.
+/// The lifetime of a root CA in milliseconds: ten years.
 pub const ROOT_VALIDITY_MS: u64 = 3653 * DAY_MS;
-/// How long a replica's authority lives, in milliseconds: one year.
+/// The lifetime of a replica's intermediate CA in milliseconds: one year.
 pub const AUTHORITY_VALIDITY_MS: u64 = 365 * DAY_MS;
-/// How long a node's certificate lives unless policy says otherwise, in milliseconds: 24 hours.
+/// The default lifetime of a node's certificate in milliseconds: 24 hours.
 pub const NODE_VALIDITY_MS: u64 = DAY_MS;
-/// How far the start of validity is dated back, in milliseconds, so that a peer whose clock is behind accepts
-/// a fresh certificate; of a short life a quarter.
+/// How far certificates are backdated, in milliseconds, so that a peer with a slow clock accepts them. A short-lived
+/// certificate is backdated by at most a quarter of its lifetime.
 pub const BACKDATE_MS: u64 = 5 * 60 * 1000;
 /// The most DNS names and addresses that a certificate carries.
 pub const MAX_NAMES: usize = 32;
 
-/// Why nothing was issued.
+/// The error returned when a certificate cannot be issued.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CaError {
-    /// The request or key is refused.
+    /// The signing request or key is invalid.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// A name or the issuer's certificate is refused.
+    /// A name or the issuer's certificate is invalid.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The private key isn't the certificate's.
     #[error("the private key does not belong to the certificate")]
     KeyMismatch,
-    /// The certificate can't issue.
-    #[error("the certificate is no certificate authority")]
+    /// The certificate is not a CA certificate.
+    #[error("the certificate is not a certificate authority")]
     NotAnAuthority,
-    /// The issuer's own certificate is over.
+    /// The issuer's certificate has expired.
     #[error(
-        "the issuing certificate ended on {}, and this machine's clock shows {}; renew it first",
+        "the issuing certificate expired on {}, and this machine's clock shows {}; renew it first",
         date(*.not_after_ms), date(*.now_ms)
     )]
     IssuerExpired {
-        /// When the issuer's certificate ended.
+        /// The issuer's expiry time, in Unix milliseconds.
         not_after_ms: u64,
         /// The caller's clock.
         now_ms: u64,
@@ -71,23 +69,23 @@ pub enum CaError {
     /// The name is of another trust domain.
     #[error("{id} is not in this authority's trust domain {domain}")]
     OtherDomain {
-        /// Who the certificate was asked for.
+        /// The requested identity.
         id: String,
-        /// What the authority issues for.
+        /// The issuer's trust domain.
         domain: String,
     },
-    /// Host names or addresses for somebody who doesn't listen, or too many or ill-formed ones.
+    /// The host names or addresses are malformed, too many, or not allowed for this identity.
     #[error("{0}")]
     Names(String),
     /// The clock or the validity can't be written into a certificate.
     #[error("the time {0} ms can't be written into a certificate")]
     Time(u64),
-    /// The encoder gave up.
+    /// Encoding the certificate failed.
     #[error("the certificate could not be encoded: {0}")]
     Encoding(String),
 }
 
-/// A certificate that was just issued, with what the registry records about it.
+/// A newly issued certificate, with the metadata that the registry stores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedCert {
     /// The certificate, DER.
@@ -104,7 +102,7 @@ pub struct IssuedCert {
     pub spki_sha256: [u8; 32],
 }
 
-/// What a certificate of an authority says of itself.
+/// The validity period, key hash and serial number of a CA certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
     /// First millisecond of validity.
@@ -117,7 +115,7 @@ pub struct Described {
     pub serial: Vec<u8>,
 }
 
-/// Reads the certificate (DER) of a root or an authority.
+/// Parses the DER certificate of a root or intermediate CA.
 pub fn describe(der: &[u8]) -> Result<Described, IdentityError> {
     let parsed = parse_certificate(der)?;
     Ok(Described {
@@ -128,7 +126,7 @@ pub fn describe(der: &[u8]) -> Result<Described, IdentityError> {
     })
 }
 
-/// Host names and addresses for a certificate whose holder listens. Empty for everybody else.
+/// The host names and IP addresses in a server's certificate. Empty for clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostNames {
     /// DNS names.
@@ -138,7 +136,7 @@ pub struct HostNames {
 }
 
 impl HostNames {
-    /// Sorts listen hosts into addresses and names, adds `localhost`, drops doubles.
+    /// Splits hosts into IP addresses and DNS names, adds `localhost`, and removes duplicates.
     pub fn from_hosts<S: AsRef<str>>(hosts: impl IntoIterator<Item = S>) -> Self {
         let mut names = Self {
             dns: vec!["localhost".to_owned()],
@@ -157,12 +155,12 @@ impl HostNames {
     }
 }
 
-/// The cluster's root: self-signed, P-256, ten years. Signs replica authorities and nothing in daily use.
+/// The cluster's root CA: self-signed, P-256, valid for ten years. It signs intermediate CAs, not everyday leaves.
 #[derive(Debug)]
 pub struct Root(Signer);
 
 impl Root {
-    /// Makes a root for a cluster, with a key from `rng`, valid from five minutes before `now_ms`.
+    /// Creates a cluster's first root CA with a key from `rng`, valid from five minutes before `now_ms`.
     pub fn create(
         cluster_id: &str,
         domain: &TrustDomain,
@@ -172,8 +170,7 @@ impl Root {
         Self::create_next(cluster_id, 1, domain, now_ms, rng)
     }
 
-    /// The cluster's root with this number. From the second on the number is in its name, so that roots can be told
-    /// apart by it.
+    /// Creates the cluster's root CA with the given number. From number 2 on, the subject includes the number.
     pub fn create_next(
         cluster_id: &str,
         number: u32,
@@ -193,8 +190,7 @@ impl Root {
         Self::open(certificate.der().to_vec(), key)
     }
 
-    /// Takes a root certificate (DER) and its key; refuses a key of another certificate and a certificate
-    /// that is no authority.
+    /// Loads a root CA from its DER certificate and key. Fails if they do not match or the certificate is not a CA.
     pub fn open(der: Vec<u8>, key: KeyPair) -> Result<Self, CaError> {
         Signer::open(der, Arc::new(key)).map(Self)
     }
@@ -204,12 +200,12 @@ impl Root {
         &self.0.der
     }
 
-    /// The root's key, to be sealed.
+    /// The root CA's private key. Encrypt it before storing it.
     pub fn key(&self) -> &KeyPair {
         &self.0.key
     }
 
-    /// When the root ends, in milliseconds since the Unix epoch.
+    /// The root CA's expiry time, in Unix milliseconds.
     pub fn not_after_ms(&self) -> u64 {
         self.0.not_after_ms
     }
@@ -224,7 +220,7 @@ impl Root {
         self.0.key.spki_sha256()
     }
 
-    /// Signs the first authority of a replica (path length 0, one year) over the key in its signing request.
+    /// Signs a replica's first intermediate CA (path length 0, one year) for the key in its signing request.
     pub fn sign_authority(
         &self,
         csr_der: &[u8],
@@ -235,8 +231,8 @@ impl Root {
         self.sign_next_authority(csr_der, replica_id, 1, now_ms, rng)
     }
 
-    /// The replica's authority with this number. From the second on the number is in its name: whoever verifies a
-    /// certificate finds its issuer, and that issuer's list of revoked ones, by name.
+    /// Signs a replica's intermediate CA with the given number. From number 2 on, the subject includes the number,
+    /// because verifiers look up an issuer and its CRL by subject.
     pub fn sign_next_authority(
         &self,
         csr_der: &[u8],
@@ -253,8 +249,8 @@ impl Root {
         self.certify(&name, &request.public_key, u64::MAX, now_ms, rng)
     }
 
-    /// Signs an authority that another root of the cluster has signed: the same key under the same name, to the same
-    /// end. A chain through either is good then.
+    /// Cross-signs an intermediate CA from another of the cluster's roots, keeping its key, subject and expiry. Chains
+    /// through either root are then valid.
     pub fn certify_authority(
         &self,
         authority_der: &[u8],
@@ -265,7 +261,7 @@ impl Root {
         self.certify(&signed.name, &signed.public_key, signed.not_after_ms, now_ms, rng)
     }
 
-    /// Signs an authority that has ended: the same key under the same name, for another year.
+    /// Re-signs an expired intermediate CA for another year, keeping its key and subject.
     pub fn extend_authority(
         &self,
         authority_der: &[u8],
@@ -291,13 +287,13 @@ impl Root {
         self.0.sign(params, public_key)
     }
 
-    /// Signs a list of revoked certificates that this root has issued.
+    /// Signs a revocation list (CRL) for certificates that this root CA issued.
     pub fn sign_crl(&self, crl: &Crl) -> Result<Vec<u8>, CaError> {
         self.0.sign_crl(crl)
     }
 
-    /// Issues a leaf directly under the root; see [`Authority::issue_from_csr`]. For the certificate that a
-    /// replica joins with, so that it doesn't depend on the authority of the replica that admitted it.
+    /// Issues a leaf directly from the root CA; see [`Authority::issue_from_csr`]. A joining replica gets such a
+    /// certificate, so that it does not depend on the intermediate CA of the replica that admitted it.
     pub fn issue_from_csr(
         &self,
         csr_der: &[u8],
@@ -311,7 +307,7 @@ impl Root {
     }
 }
 
-/// Of an authority that is signed again, what stays.
+/// The fields of an intermediate CA's certificate that are reused when it is re-signed.
 struct Certified {
     name: String,
     public_key: SubjectPublicKeyInfo,
@@ -334,40 +330,40 @@ impl Certified {
     }
 }
 
-/// A replica's issuing authority. Its key never leaves the replica.
+/// A replica's intermediate CA. Its key never leaves the replica.
 #[derive(Debug)]
 pub struct Authority(Signer);
 
 impl Authority {
-    /// Takes an authority's certificate (DER) and its key; refuses a key of another certificate and a
-    /// certificate that is no authority.
+    /// Loads an intermediate CA from its DER certificate and key. Fails if they do not match or the certificate is not
+    /// a CA.
     pub fn new(der: Vec<u8>, key: impl Into<Arc<KeyPair>>) -> Result<Self, CaError> {
         Signer::open(der, key.into()).map(Self)
     }
 
-    /// The authority's certificate, DER: follows the leaf in every chain.
+    /// The intermediate CA's DER certificate, which follows the leaf in every chain.
     pub fn der(&self) -> &[u8] {
         &self.0.der
     }
 
-    /// The authority's key, to be sealed.
+    /// The intermediate CA's private key. Encrypt it before storing it.
     pub fn key(&self) -> &Arc<KeyPair> {
         &self.0.key
     }
 
-    /// When the authority ends, in milliseconds since the Unix epoch.
+    /// The intermediate CA's expiry time, in Unix milliseconds.
     pub fn not_after_ms(&self) -> u64 {
         self.0.not_after_ms
     }
 
-    /// Signs a list of revoked certificates that this authority has issued.
+    /// Signs a revocation list (CRL) for certificates that this intermediate CA issued.
     pub fn sign_crl(&self, crl: &Crl) -> Result<Vec<u8>, CaError> {
         self.0.sign_crl(crl)
     }
 
-    /// Issues a leaf over the key in a signing request. Only the key is taken from the request; name, usages
-    /// and validity come from the arguments. `validity_ms` counts from `now_ms` and is cut to the authority's
-    /// own end. `names` must be empty unless the holder is a replica or egress proxy.
+    /// Issues a leaf for the key in a signing request. The name, usages and validity come from the arguments.
+    /// `validity_ms` counts from `now_ms` and is capped at the intermediate CA's expiry. `names` must be empty unless
+    /// the holder is a replica or egress proxy.
     pub fn issue_from_csr(
         &self,
         csr_der: &[u8],
@@ -381,7 +377,7 @@ impl Authority {
     }
 }
 
-/// A certificate that may sign, and its key.
+/// A CA certificate and its private key.
 #[derive(Debug)]
 struct Signer {
     der: Vec<u8>,
@@ -490,10 +486,10 @@ fn base_params(
     name.push(DnType::CommonName, subject);
     params.distinguished_name = name;
     let mut serial: [u8; 16] = draw(rng);
-    // Positive and of constant length: DER neither needs a leading zero nor drops one.
+    // Make the serial positive and of constant length, so that DER neither adds nor drops a leading zero.
     serial[0] = (serial[0] & 0x7f) | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
-    // A certificate that lives seconds must not be mostly past when it is made.
+    // Limit the backdating, so that most of a very short lifetime is not already in the past.
     let backdate = BACKDATE_MS.min(validity_ms / 4);
     params.not_before = moment(now_ms.saturating_sub(backdate))?;
     params.not_after = moment(now_ms.saturating_add(validity_ms).min(limit_ms))?;
@@ -524,7 +520,7 @@ fn alternative_names(id: &SpiffeId, names: &HostNames) -> Result<Vec<SanType>, C
     for dns in &names.dns {
         let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
         if dns.is_empty() || dns.len() > 253 || !dns.bytes().all(plain) {
-            return Err(CaError::Names(format!("{dns:?} is no host name")));
+            return Err(CaError::Names(format!("{dns:?} is not a valid host name")));
         }
         all.push(SanType::DnsName(dns.as_str().try_into().map_err(encoding)?));
     }

@@ -1,10 +1,9 @@
-//! Is this certificate one of ours: chain, time, usage, role.
+//! Verifies certificate chains against the cluster's [`TrustBundle`].
 //!
-//! What never lives here: revocation, which is a question to the replicated registry (by fingerprint), and
-//! the clock.
+//! The caller supplies the time and checks revocation, by fingerprint, in the replicated registry.
 //!
-//! Invariants: an identity leaves this file only after its chain ends in a root of the bundle, is valid at
-//! the given time, has the right usage, is of the bundle's trust domain and of a role that the caller allows.
+//! Invariant: an identity is returned only if its chain leads to a root in the bundle, is valid at the given time, has
+//! the right usage, belongs to the bundle's trust domain, and has a role that the caller allows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,63 +19,62 @@ use crate::identity::{IdentityError, MAX_CERTIFICATE, parse_certificate};
 use crate::moment::{apart, date};
 use crate::{PeerIdentity, Role, TrustDomain};
 
-/// The most certificates in a presented chain: leaf, and during a rotation of the root the authority under either root
-/// and both roots; with one to spare.
+/// Maximum length of a presented chain. A root rotation needs five: the leaf, the intermediate CA signed by each root,
+/// and both roots.
 pub const MAX_CHAIN: usize = 6;
-/// The most roots in a bundle: the present one and, during a rotation, its successor, with room to spare.
+/// Maximum number of roots in a bundle. A rotation needs two: the current root and its successor.
 pub const MAX_ROOTS: usize = 8;
 
-/// Why a chain is refused.
+/// The reason why a certificate chain was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChainError {
     /// No certificate, or more than [`MAX_CHAIN`].
     #[error("the peer presented {0} certificates; 1 to {MAX_CHAIN} are allowed")]
     Length(usize),
-    /// The leaf says nothing usable about its holder.
+    /// The leaf certificate has no valid identity.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// Signed by nobody in the bundle, or by another key under a name in it: a certificate of another
-    /// cluster.
+    /// No root in the bundle signed the chain, so the certificate belongs to another cluster.
     #[error("the certificate was not issued by cluster {cluster_id}")]
     UnknownIssuer {
-        /// The cluster that this side belongs to.
+        /// The id of the verifier's own cluster.
         cluster_id: String,
     },
-    /// Over.
+    /// A certificate in the chain has expired.
     #[error(
-        "the certificate ended on {}, {} before the time that this machine's clock shows, {}",
+        "the certificate expired on {}, {} before the time that this machine's clock shows, {}",
         date(*.not_after_ms), apart(*.not_after_ms, *.now_ms), date(*.now_ms)
     )]
     Expired {
-        /// The end of validity of the leaf, or of the issuer that ended first.
+        /// The expiry time of the leaf, or of the issuer that expired first.
         not_after_ms: u64,
         /// The caller's clock.
         now_ms: u64,
     },
-    /// Not begun: a clock is wrong.
+    /// A certificate in the chain is not valid yet, which means that a clock is wrong.
     #[error(
-        "the certificate begins on {}, {} after the time that this machine's clock shows, {}",
+        "the certificate becomes valid on {}, {} after the time that this machine's clock shows, {}",
         date(*.not_before_ms), apart(*.not_before_ms, *.now_ms), date(*.now_ms)
     )]
     NotYetValid {
-        /// The begin of validity of the leaf, or of the issuer that hasn't begun.
+        /// The start of validity of the leaf, or of the issuer that is not valid yet.
         not_before_ms: u64,
         /// The caller's clock.
         now_ms: u64,
     },
-    /// Not issued for this side of a connection.
-    #[error("the certificate is not for this use")]
+    /// The certificate's extended key usage does not allow this side of a connection.
+    #[error("the certificate's key usage does not allow this use")]
     WrongUsage,
-    /// Not a role that is welcome here.
+    /// The certificate's role is not allowed here.
     #[error("{found} certificates are not accepted here; expected {expected}")]
     WrongRole {
         /// The role in the certificate.
         found: Role,
-        /// The roles that are welcome, joined by " or ".
+        /// The allowed roles, joined by " or ".
         expected: String,
     },
-    /// The right issuer, but a name of another trust domain.
+    /// The issuer is trusted, but the identity belongs to another trust domain.
     #[error("the certificate is of trust domain {found}, not {expected}")]
     WrongDomain {
         /// The trust domain in the certificate.
@@ -84,30 +82,30 @@ pub enum ChainError {
         /// The bundle's trust domain.
         expected: String,
     },
-    /// The right role, but somebody else.
+    /// The role is allowed, but the identity is not the expected one.
     #[error("the peer is {found}, not {expected}")]
     WrongIdentity {
-        /// Who the certificate names.
+        /// The identity in the certificate.
         found: String,
-        /// Who was wanted.
+        /// The expected identity.
         expected: String,
     },
     /// No presented certificate has the pinned key.
     #[error(
-        "no certificate of the server has the pinned root key: another cluster, somebody in between, or the root was \
-         rotated since"
+        "no certificate of the server has the pinned root key: it is another cluster, the connection is intercepted, \
+         or the root was rotated since"
     )]
     PinMismatch,
-    /// A root in a bundle is no certificate authority, or there are none or too many.
+    /// The bundle has no roots, too many roots, or a root that is not a CA.
     #[error("the trust bundle is unusable: {0}")]
     Bundle(String),
-    /// Anything else that the verifier says.
+    /// Any other verification error.
     #[error("the certificate is refused: {0}")]
     Other(String),
 }
 
 impl ChainError {
-    /// Whether the certificate is over or has not begun: one of two clocks may be wrong.
+    /// Whether the certificate is expired or not yet valid, which can mean that a clock is wrong.
     pub fn is_about_time(&self) -> bool {
         matches!(self, ChainError::Expired { .. } | ChainError::NotYetValid { .. })
     }
@@ -116,13 +114,13 @@ impl ChainError {
 /// Which side of a connection the certificate's holder is on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Usage {
-    /// The holder connects.
+    /// The holder is the TLS client.
     Client,
-    /// The holder listens.
+    /// The holder is the TLS server.
     Server,
 }
 
-/// What a member of a cluster trusts: the cluster's roots, under its id and trust domain. Cheap to clone.
+/// A cluster's trusted root CAs, with its id and trust domain. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct TrustBundle {
     cluster_id: String,
@@ -133,8 +131,7 @@ pub struct TrustBundle {
 }
 
 impl TrustBundle {
-    /// Makes a bundle of 1 to [`MAX_ROOTS`] root certificates (DER); refuses what is no certificate
-    /// authority.
+    /// Creates a bundle of 1 to [`MAX_ROOTS`] DER root certificates. Fails if one of them is not a CA.
     pub fn new(cluster_id: &str, domain: TrustDomain, roots: Vec<Vec<u8>>) -> Result<Self, ChainError> {
         if roots.is_empty() || roots.len() > MAX_ROOTS {
             return Err(ChainError::Bundle(format!(
@@ -147,7 +144,7 @@ impl TrustBundle {
         for der in roots {
             if !parse_certificate(&der)?.is_ca() {
                 return Err(ChainError::Bundle(
-                    "a certificate in it is no authority".to_owned(),
+                    "a certificate in it is not a CA certificate".to_owned(),
                 ));
             }
             let certificate = CertificateDer::from(der);
@@ -165,21 +162,20 @@ impl TrustBundle {
         })
     }
 
-    /// The same bundle, with authorities (DER) that chains may leave out: after a rotation of the root the chains that
-    /// were handed out before it end in the old one, while the authorities in them have a certificate under the new.
-    /// They are worth nothing by themselves: a chain still has to end in a root.
+    /// Adds intermediate CAs (DER) that presented chains may omit. After a root rotation, their cross-signed
+    /// certificates link older chains to the new root. They are not trust anchors: a chain must still lead to a root.
     #[must_use]
     pub fn with_authorities(mut self, authorities: Vec<Vec<u8>>) -> Self {
         self.authorities = Arc::new(authorities.into_iter().map(CertificateDer::from).collect());
         self
     }
 
-    /// The cluster that is trusted.
+    /// The id of the trusted cluster.
     pub fn cluster_id(&self) -> &str {
         &self.cluster_id
     }
 
-    /// The trust domain that all identities must be of.
+    /// The trust domain that all identities must belong to.
     pub fn trust_domain(&self) -> &TrustDomain {
         &self.domain
     }
@@ -189,8 +185,8 @@ impl TrustBundle {
         &self.roots
     }
 
-    /// SHA-256 over the fields label, cluster id, trust domain and each root's DER, in order: what the
-    /// server's proof of a pairing vouches for.
+    /// SHA-256 over a label, the cluster id, the trust domain and each root's DER, encoded as fields in that order. The
+    /// server's pairing proof covers this digest.
     pub fn digest(&self) -> [u8; 32] {
         let mut fields = Fields::default();
         fields.push(b"palyra trust bundle v1");
@@ -207,8 +203,8 @@ impl TrustBundle {
     }
 }
 
-/// Verifies a presented chain (leaf first) at `now_ms` for a use and a set of welcome roles, and says who it
-/// is.
+/// Verifies a presented chain (leaf first) at `now_ms` for a usage and a set of allowed roles. Returns the peer's
+/// identity.
 pub fn verify_chain(
     chain: &[CertificateDer<'_>],
     bundle: &TrustBundle,
@@ -227,8 +223,8 @@ pub fn verify_chain(
     check_role(peer, roles)
 }
 
-/// Verifies a presented chain whose root is known only by the SHA-256 of its public key info. The root must
-/// be in the chain. Answers who the server is and the root certificate, which can be trusted from here on.
+/// Verifies a server's chain against a pin, the SHA-256 of the root's public key info. The chain must include the root.
+/// Returns the server's identity and the root certificate, which can be trusted from then on.
 pub fn verify_pinned(
     chain: &[CertificateDer<'_>],
     pin: &[u8; 32],
@@ -239,7 +235,7 @@ pub fn verify_pinned(
     let mut root = None;
     for certificate in chain.iter().skip(1) {
         let parsed = parse_certificate(certificate)?;
-        // The key alone isn't enough: what is returned as the root must be signed by that key as a whole.
+        // A matching key is not enough: the root certificate itself must be signed by that key.
         if sha256(parsed.public_key().raw) == *pin && parsed.is_ca() && parsed.verify_signature(None).is_ok()
         {
             root = Some(certificate.clone().into_owned());
@@ -304,7 +300,7 @@ fn verify_signatures(
     Ok(PeerIdentity::from_der(leaf)?)
 }
 
-/// The verifier lets a leaf that names no usage pass for any; this doesn't.
+/// Requires the extended key usage explicitly, because webpki accepts a leaf that has none.
 fn check_usage(leaf: &CertificateDer<'_>, usage: Usage) -> Result<(), ChainError> {
     let certificate = parse_certificate(leaf)?;
     let named = certificate.extended_key_usage();

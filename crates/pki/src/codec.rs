@@ -6,7 +6,7 @@
 use aws_lc_rs::{digest, hmac};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-/// SHA-256 of a certificate's DER: how a certificate is named in the registry, the journal and on screens.
+/// SHA-256 of a certificate's DER. It identifies the certificate in the registry, the journal and user output.
 pub type Fingerprint = [u8; 32];
 
 /// SHA-256 of `bytes`.
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_do_not_run_into_each_other() {
+    fn field_encoding_is_unambiguous() {
         let mut first = Fields::default();
         first.push(b"ab");
         first.push(b"c");

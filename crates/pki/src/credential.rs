@@ -1,10 +1,9 @@
-//! A credential as text: what an operator's context and a node's data folder hold.
+//! A [`Credential`] is the JSON identity stored in an operator's context or a node's data directory.
 //!
-//! What never lives here: files and their permissions; whoever writes one makes it readable by its owner
-//! only.
+//! This module does no file I/O. A caller that writes a credential must make the file readable only by its owner.
 //!
-//! Invariants: a credential that was read is usable: the key belongs to the first certificate, its name is of
-//! the trust domain, the endpoints are well formed, the roots are authorities.
+//! Invariant: a parsed credential is usable. Its key matches the first certificate, its identity is in the trust
+//! domain, its endpoints are well formed, and its roots are CAs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::chain::MAX_CHAIN;
+pub use crate::layout::certificates_to_pem;
 use crate::ticket::{MAX_ENDPOINTS, TicketError, check_endpoints};
 use crate::tls::{SharedIdentity, SharedTrust};
 use crate::{ChainError, IdentityError, KeyPair, PeerIdentity, TrustBundle, TrustDomain};
@@ -23,29 +23,29 @@ pub const MAX_TEXT: usize = 128 * 1024;
 const FORM: u32 = 1;
 const CERTIFICATE: &str = "CERTIFICATE";
 
-/// Why a text is no credential.
+/// The error returned for an invalid credential.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CredentialError {
     /// Larger than [`MAX_TEXT`].
     #[error("a credential of {0} bytes; at most {MAX_TEXT} are allowed")]
     TooLarge(usize),
-    /// Not the JSON of a credential.
+    /// The text is not a credential's JSON.
     #[error("not a credential: {0}")]
     Json(String),
-    /// Made by a newer release.
-    #[error("the credential is of form {0}, which this release does not know; update this program")]
+    /// A newer release wrote the credential in this format version.
+    #[error("the credential has format {0}, which this release does not know; update this program")]
     Form(u32),
     /// The PEM of certificates or key is wrong.
     #[error("the {0} of the credential is not valid PEM")]
     Pem(&'static str),
-    /// The key is refused, or belongs to another certificate.
+    /// The key is invalid or does not match the certificate.
     #[error("the private key does not belong to the credential's certificate")]
     Key,
-    /// The certificates or roots are refused.
+    /// The certificates or roots are invalid.
     #[error(transparent)]
     Chain(#[from] ChainError),
-    /// The endpoints are refused.
+    /// The endpoints are invalid.
     #[error(transparent)]
     Endpoints(#[from] TicketError),
 }
@@ -56,7 +56,7 @@ impl From<IdentityError> for CredentialError {
     }
 }
 
-/// Who somebody is and what cluster it belongs to.
+/// A client's certificate and private key, with its cluster's endpoints and root CAs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Credential {
@@ -65,7 +65,7 @@ pub struct Credential {
     pub cluster_id: String,
     /// The cluster's trust domain.
     pub trust_domain: String,
-    /// Where replicas listen, `host:port`, 1 to 9.
+    /// The replicas' addresses as `host:port`; 1 to 9 entries.
     pub endpoints: Vec<String>,
     /// The certificates, PEM, leaf first.
     pub certificates: String,
@@ -73,14 +73,14 @@ pub struct Credential {
     pub key: String,
     /// The cluster's roots, PEM.
     pub roots: String,
-    /// The generation of the cluster's trust bundle that `roots` is; 0 when it is not known.
+    /// The generation of the trust bundle in `roots`, or 0 if unknown.
     #[serde(default)]
     pub trust_generation: u64,
 }
 
 impl Credential {
-    /// Puts a credential together and checks it as a whole. `chain` is DER, leaf first. Of more endpoints than
-    /// it holds the first are kept: a cluster may have more replicas than anybody needs to know at first.
+    /// Builds and validates a credential. `chain` is DER, leaf first. Endpoints beyond the limit are dropped, because a
+    /// client does not need to know every replica at first.
     pub fn new(
         trust: &TrustBundle,
         mut endpoints: Vec<String>,
@@ -113,14 +113,14 @@ impl Credential {
         Ok(next)
     }
 
-    /// The text form: JSON. Holds the private key in the clear.
+    /// Serialises the credential as JSON, including the unencrypted private key.
     pub fn to_json(&self) -> Result<Zeroizing<String>, CredentialError> {
         let text =
             serde_json::to_string_pretty(self).map_err(|error| CredentialError::Json(error.to_string()))?;
         Ok(Zeroizing::new(text + "\n"))
     }
 
-    /// Reads the text form and checks it as a whole; a field that isn't known is refused.
+    /// Parses and validates a credential. Unknown fields are rejected.
     pub fn from_json(text: &str) -> Result<Self, CredentialError> {
         if text.len() > MAX_TEXT {
             return Err(CredentialError::TooLarge(text.len()));
@@ -146,7 +146,7 @@ impl Credential {
         KeyPair::from_pem(&self.key).map_err(|_| CredentialError::Key)
     }
 
-    /// Who the credential is for.
+    /// The identity in the credential's leaf certificate.
     pub fn identity(&self) -> Result<PeerIdentity, CredentialError> {
         let chain = self.chain()?;
         Ok(PeerIdentity::from_der(
@@ -154,7 +154,7 @@ impl Credential {
         )?)
     }
 
-    /// What the holder trusts.
+    /// The trust bundle made of the credential's roots.
     pub fn trust(&self) -> Result<TrustBundle, CredentialError> {
         let roots = certificates_from_pem(&self.roots, "roots")?;
         Ok(TrustBundle::new(
@@ -164,7 +164,7 @@ impl Credential {
         )?)
     }
 
-    /// Identity and trust in the shape that [`crate::tls`] asks for.
+    /// Returns the identity and trust bundle as the types that [`crate::tls`] needs.
     pub fn for_tls(&self) -> Result<(Arc<SharedIdentity>, Arc<SharedTrust>), CredentialError> {
         Ok((
             SharedIdentity::new(self.chain()?, &self.key_pair()?)?,
@@ -209,15 +209,7 @@ struct FormOnly {
     form: u32,
 }
 
-/// Certificates as PEM blocks, in order.
-pub fn certificates_to_pem<C: AsRef<[u8]>>(certificates: &[C]) -> String {
-    certificates
-        .iter()
-        .map(|der| pem::encode(&pem::Pem::new(CERTIFICATE, der.as_ref())))
-        .collect()
-}
-
-/// Reads PEM blocks `CERTIFICATE`; other blocks, none, or more than 8 are refused under the name `what`.
+/// Parses 1 to 12 PEM `CERTIFICATE` blocks and rejects any other block. `what` names the input in errors.
 pub fn certificates_from_pem(text: &str, what: &'static str) -> Result<Vec<Vec<u8>>, CredentialError> {
     let blocks = pem::parse_many(text).map_err(|_| CredentialError::Pem(what))?;
     let plausible = !blocks.is_empty() && blocks.len() <= 2 * MAX_CHAIN;
@@ -227,7 +219,7 @@ pub fn certificates_from_pem(text: &str, what: &'static str) -> Result<Vec<Vec<u
     Ok(blocks.into_iter().map(|block| block.into_contents()).collect())
 }
 
-/// Certificates in the shape that `rustls` asks for.
+/// Converts DER certificates to the `rustls` type.
 pub fn to_rustls(chain: &[Vec<u8>]) -> Vec<CertificateDer<'static>> {
     chain
         .iter()
@@ -258,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_read_back() {
+    fn credential_round_trips_through_json() {
         let made = credential();
         let text = made.to_json().unwrap();
         let read = Credential::from_json(&text).unwrap();
@@ -270,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_cluster_fits() {
+    fn credential_truncates_endpoints_of_large_cluster() {
         let made = credential();
         let all: Vec<String> = (1..=32).map(|replica| format!("r{replica}:7441")).collect();
         let (trust, key) = (made.trust().unwrap(), made.key_pair().unwrap());
@@ -280,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_usable_is_refused() {
+    fn invalid_credentials_are_rejected() {
         let text = credential().to_json().unwrap();
         let changed = |from: &str, to: &str| Credential::from_json(&text.replacen(from, to, 1)).unwrap_err();
         assert_eq!(changed("\"form\": 1", "\"form\": 2"), CredentialError::Form(2));

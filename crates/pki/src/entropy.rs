@@ -1,16 +1,15 @@
-//! The one way randomness enters this crate.
+//! [`Entropy`] is this crate's source of randomness, supplied by the caller.
 //!
-//! Invariant: nothing here decides where bytes come from. Production passes the operating system's generator,
-//! a simulation passes a seeded one and gets the same keys and secrets again.
+//! Production passes the operating system's generator. A simulation passes a seeded one, and so gets the same keys and
+//! secrets in every run.
 
 use rand::{CryptoRng, RngCore};
 
 /// A source of cryptographic randomness that the caller owns.
 ///
-/// Any `FnMut(&mut [u8])` is one, so `&mut platform::fill_random` can be passed as it is.
+/// It is implemented for any `FnMut(&mut [u8])`, so `&mut platform::fill_random` can be passed directly.
 pub trait Entropy {
-    /// Fills `out` with bytes that nobody can predict. It can't fail: a caller that has no randomness left
-    /// must stop.
+    /// Fills `out` with unpredictable bytes. There is no error result: a source that fails must abort.
     fn fill(&mut self, out: &mut [u8]);
 }
 
@@ -27,7 +26,7 @@ pub(crate) fn draw<const N: usize>(rng: &mut dyn Entropy) -> [u8; N] {
     out
 }
 
-/// [`Entropy`] in the shape that `opaque-ke` asks for.
+/// Adapts [`Entropy`] to the random number traits that `opaque-ke` needs.
 pub(crate) struct Adapter<'a>(pub(crate) &'a mut dyn Entropy);
 
 impl RngCore for Adapter<'_> {
@@ -49,5 +48,5 @@ impl RngCore for Adapter<'_> {
     }
 }
 
-// The trait's contract is that of `CryptoRng`: bytes nobody can predict.
+// `Entropy` has the same contract as `CryptoRng`: its bytes are unpredictable.
 impl CryptoRng for Adapter<'_> {}

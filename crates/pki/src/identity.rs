@@ -1,7 +1,7 @@
-//! Names inside certificates: trust domain, role, SPIFFE id, and what a certificate says about its holder.
+//! Identities in certificates: [`TrustDomain`], [`Role`], [`SpiffeId`] and [`PeerIdentity`].
 //!
-//! Invariants: parsing accepts exactly the forms that formatting makes (`parse(format(x)) == x`, and no
-//! second spelling of the same identity exists); a certificate has exactly one URI name or it names nobody.
+//! Invariants: each identity has exactly one spelling, and `parse(format(x)) == x`; a certificate identifies its holder
+//! only if it has exactly one URI name.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,53 +11,53 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::codec::{Fingerprint, sha256};
 
-/// The largest certificate that is looked at, in bytes of DER.
+/// The maximum size of a DER certificate in bytes.
 pub const MAX_CERTIFICATE: usize = 8 * 1024;
 /// The longest trust domain, in characters.
 pub const MAX_TRUST_DOMAIN: usize = 255;
 /// The longest name of an operator or egress proxy, in characters.
 pub const MAX_NAME: usize = 64;
 
-/// Why a name or a certificate names nobody.
+/// The error returned for an invalid identity or certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
     /// Not a trust domain.
-    #[error("{0:?} is no trust domain: 1 to 255 of a-z, 0-9, '.', '-', '_' are allowed")]
+    #[error("{0:?} is not a valid trust domain: 1 to 255 of a-z, 0-9, '.', '-', '_' are allowed")]
     TrustDomain(String),
     /// Not `spiffe://<trust domain>/<role>/<id>`.
     #[error(
-        "{0:?} is no identity: expected spiffe://<trust domain>/<node|worker|replica|operator|egress>/<id>"
+        "{0:?} is not a valid identity: expected spiffe://<trust domain>/<node|worker|replica|operator|egress>/<id>"
     )]
     Form(String),
     /// The role is none of the five.
-    #[error("{0:?} is no role: expected node, worker, replica, operator or egress")]
+    #[error("{0:?} is not a valid role: expected node, worker, replica, operator or egress")]
     Role(String),
     /// The id doesn't fit its role.
-    #[error("{id:?} is no {role} id: expected {expected}")]
+    #[error("{id:?} is not a valid {role} id: expected {expected}")]
     Id {
         /// The role whose id this should be.
         role: Role,
-        /// The id as it came in.
+        /// The id as it was given.
         id: String,
-        /// What would have been right.
+        /// A description of the valid ids for the role.
         expected: &'static str,
     },
     /// The certificate is larger than [`MAX_CERTIFICATE`].
     #[error("the certificate has {0} bytes, more than the {MAX_CERTIFICATE} allowed")]
     TooLarge(usize),
-    /// The bytes are no X.509 certificate, or something follows it.
+    /// The bytes are not an X.509 certificate, or have trailing data.
     #[error("not an X.509 certificate in DER form")]
     Malformed,
     /// No URI name.
-    #[error("the certificate has no URI name, so it says nothing about who holds it")]
+    #[error("the certificate has no URI name, so it does not identify its holder")]
     NoUriSan,
     /// More than one URI name.
     #[error("the certificate has {0} URI names; exactly one is allowed")]
     ManyUriSans(usize),
 }
 
-/// What the holder of a certificate is.
+/// The role of a certificate's holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Role {
     /// A member of the fleet.
@@ -151,12 +151,12 @@ pub fn is_name(text: &str) -> bool {
         && text.bytes().all(|b| plain(b) || matches!(b, b'.' | b'-' | b'_'))
 }
 
-/// The part of an identity that says which cluster it belongs to.
+/// The part of an identity that names its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TrustDomain(String);
 
 impl TrustDomain {
-    /// Accepts 1 to 255 of `a-z 0-9 . - _`, or says [`IdentityError::TrustDomain`].
+    /// Accepts 1 to 255 characters of `a-z 0-9 . - _`; otherwise returns [`IdentityError::TrustDomain`].
     pub fn new(text: &str) -> Result<Self, IdentityError> {
         let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'.' | b'-' | b'_');
         if text.is_empty() || text.len() > MAX_TRUST_DOMAIN || !text.bytes().all(allowed) {
@@ -167,8 +167,8 @@ impl TrustDomain {
         Ok(Self(text.to_owned()))
     }
 
-    /// The default of a cluster: `palyra.<first 8 of its id, lower case>.internal`. Refuses an id that is no
-    /// ULID.
+    /// Returns a cluster's default trust domain, `palyra.<first 8 characters of its id, lower case>.internal`. The id
+    /// must be a ULID.
     pub fn for_cluster(cluster_id: &str) -> Result<Self, IdentityError> {
         if !is_ulid(cluster_id) {
             return Err(IdentityError::TrustDomain(
@@ -193,7 +193,7 @@ impl fmt::Display for TrustDomain {
     }
 }
 
-/// `spiffe://<trust domain>/<role>/<id>`: who somebody is, to the whole cluster.
+/// A cluster-wide identity: `spiffe://<trust domain>/<role>/<id>`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SpiffeId {
     domain: TrustDomain,
@@ -213,12 +213,12 @@ impl SpiffeId {
         })
     }
 
-    /// The identity of a replica; refuses 0, which is no replica id.
+    /// Returns the identity of a replica. Fails for 0, which is not a valid replica id.
     pub fn replica(domain: TrustDomain, id: u64) -> Result<Self, IdentityError> {
         Self::new(domain, Role::Replica, &id.to_string())
     }
 
-    /// Reads the text form; see [`IdentityError`] for what is refused.
+    /// Parses the URI form. [`IdentityError`] lists the possible errors.
     pub fn parse(text: &str) -> Result<Self, IdentityError> {
         let form = || IdentityError::Form(text.chars().take(400).collect());
         let mut parts = text.strip_prefix("spiffe://").ok_or_else(form)?.split('/');
@@ -245,7 +245,7 @@ impl SpiffeId {
         &self.id
     }
 
-    /// The replica id, or nothing when this is no replica.
+    /// The replica id, or `None` if this identity is not a replica's.
     pub fn replica_id(&self) -> Option<u64> {
         if self.role == Role::Replica {
             self.id.parse().ok()
@@ -269,11 +269,10 @@ impl FromStr for SpiffeId {
     }
 }
 
-/// What a certificate says about its holder. Says nothing about whether the certificate can be trusted:
-/// [`crate::chain`] does.
+/// The holder's identity and metadata from a certificate. Parsing does not verify it; [`crate::chain`] does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// The one URI name.
+    /// The identity in the certificate's only URI name.
     pub id: SpiffeId,
     /// SHA-256 of the certificate's DER.
     pub fingerprint: Fingerprint,
@@ -283,13 +282,13 @@ pub struct PeerIdentity {
     pub not_before_ms: u64,
     /// Last millisecond of validity, to the second.
     pub not_after_ms: u64,
-    /// SHA-256 of the subject public key info: names the key, across renewals with the same key.
+    /// SHA-256 of the subject public key info. It stays the same across renewals that keep the key.
     pub spki_sha256: [u8; 32],
 }
 
 impl PeerIdentity {
-    /// Reads a certificate in DER form. Refuses what has no or several URI names, trailing bytes, or more
-    /// than [`MAX_CERTIFICATE`] bytes.
+    /// Parses a DER certificate. Fails unless it has exactly one URI name, no trailing bytes, and at most
+    /// [`MAX_CERTIFICATE`] bytes.
     pub fn from_der(der: &[u8]) -> Result<Self, IdentityError> {
         let certificate = parse_certificate(der)?;
         let names = certificate
@@ -323,14 +322,14 @@ impl PeerIdentity {
     }
 }
 
-/// SHA-256 of a certificate's subject public key info: the pin in tickets and join tokens. Same refusals as
-/// [`PeerIdentity::from_der`], save those about names.
+/// Returns the SHA-256 of a certificate's subject public key info: the pin in tickets and join tokens. Fails like
+/// [`PeerIdentity::from_der`], but does not check names.
 pub fn spki_sha256(der: &[u8]) -> Result<[u8; 32], IdentityError> {
     Ok(sha256(parse_certificate(der)?.public_key().raw))
 }
 
-/// The replica and number of the authority that a certificate (DER) names as its issuer; none for a root. The name is
-/// the root's word once the chain is verified, because an authority can make no further one.
+/// Returns the replica id and number of the intermediate CA that issued a DER certificate, or `None` if a root did. In
+/// a verified chain this is trustworthy, because only a root can create intermediate CAs.
 pub fn issuing_authority(der: &[u8]) -> Option<(u64, u32)> {
     let certificate = parse_certificate(der).ok()?;
     let name = certificate.issuer().iter_common_name().next()?.as_str().ok()?;
@@ -372,7 +371,7 @@ mod tests {
     use crate::{KeyPair, ca::HostNames};
 
     #[test]
-    fn identities_are_read_back() {
+    fn spiffe_ids_round_trip() {
         let domain = TrustDomain::for_cluster(CLUSTER).unwrap();
         assert_eq!(domain.as_str(), "palyra.01jd7z8q.internal");
         let pairs = [
@@ -395,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_second_spelling() {
+    fn non_canonical_spiffe_ids_are_rejected() {
         let refused = [
             "",
             "spiffe://",
@@ -446,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_names_exactly_one_holder() {
+    fn certificate_must_have_exactly_one_uri_name() {
         let uri = |text: &str| rcgen::SanType::URI(text.try_into().unwrap());
         let dns = rcgen::SanType::DnsName("localhost".try_into().unwrap());
         let one =
@@ -467,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_certificates_are_refused() {
+    fn truncated_padded_or_oversized_certificates_are_rejected() {
         let mut rng = Seeded::new(2);
         let cluster = cluster(1);
         let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
@@ -494,7 +493,7 @@ mod tests {
         for index in 0..issued.der.len() {
             let mut bent = issued.der.clone();
             bent[index] ^= 0x20;
-            // Must not panic; whether it parses is the signature's business.
+            // Parsing must not panic. Detecting the change is left to signature verification.
             let _ = PeerIdentity::from_der(&bent);
         }
     }

@@ -1,7 +1,7 @@
-//! The authority under which an egress proxy decrypts the connections of one lease.
+//! [`LeaseAuthority`] is the CA with which an egress proxy intercepts the TLS connections of one lease.
 //!
-//! Invariants: keys and subject follow from the seed and the lease alone, so the certificate from one proxy verifies
-//! the leaves of another; the certificate is constrained for names and for addresses, whichever its hosts are.
+//! Invariants: its keys and subject depend only on the seed and the lease, so one proxy's CA certificate verifies
+//! another proxy's leaves; it always has name constraints for both DNS names and IP addresses.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ use time::{Duration, OffsetDateTime};
 
 use crate::{KeyPair, sha256, tls};
 
-/// A worker's clock may be behind the proxy's.
+/// Certificates are backdated because a worker's clock may be behind the proxy's.
 const BACKDATED: Duration = Duration::days(1);
 /// A certificate must outlast its lease, and some clients refuse one that lasts much over a year.
 const LIFETIME: Duration = Duration::days(365);
@@ -30,7 +30,7 @@ fn failed(cause: impl ToString) -> InterceptionError {
     InterceptionError(cause.to_string())
 }
 
-/// The keys of one lease.
+/// The CA key and the leaf key for intercepting one lease's connections.
 #[derive(Debug)]
 pub struct LeaseAuthority {
     key: KeyPair,
@@ -55,7 +55,7 @@ impl LeaseAuthority {
         })
     }
 
-    /// The self-signed certificate, constrained to these names (with the names below them) and addresses.
+    /// Returns the self-signed CA certificate, constrained to these host names (with subdomains) and addresses.
     pub fn certificate_pem(&self, hosts: &[&str], now_ms: u64) -> Result<String, InterceptionError> {
         let mut params = self.authority_params();
         params.name_constraints = Some(constraints(hosts));
@@ -66,7 +66,7 @@ impl LeaseAuthority {
     /// The TLS settings of a server with a new leaf for one name or address.
     pub fn server_config(&self, host: &str, now_ms: u64) -> Result<ServerConfig, InterceptionError> {
         let mut params = CertificateParams::new([host.to_owned()]).map_err(failed)?;
-        // The subject has no common name, which holds 64 characters at most and is checked against the constraints.
+        // Omit the common name: it is limited to 64 characters and would be checked against the name constraints.
         params.distinguished_name = organization();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -100,7 +100,7 @@ fn organization() -> DistinguishedName {
     name
 }
 
-/// Sets the validity and a positive serial number of its own.
+/// Sets the validity period, and a serial number derived from the time and subject.
 fn stamp(params: &mut CertificateParams, subject: &str, now_ms: u64) -> Result<(), InterceptionError> {
     let now = OffsetDateTime::from_unix_timestamp((now_ms / 1000).cast_signed()).map_err(failed)?;
     (params.not_before, params.not_after) = (now - BACKDATED, now.saturating_add(LIFETIME));

@@ -1,11 +1,10 @@
-//! The cryptography of `palyrad join`: a new replica proves its token, and gets the key encryption key back
-//! under it.
+//! The cryptography of `palyrad join`: a new replica proves that it has a join token, and receives the key encryption
+//! key (KEK) encrypted with that token.
 //!
-//! What never lives here: checking and consuming the token, and the certificates (see [`crate::ca`]).
+//! The caller validates and consumes the token, and [`crate::ca`] issues the certificates.
 //!
-//! Invariants: the proof covers both signing requests, the name and the addresses, so nothing of what is
-//! admitted can be exchanged on the way; the key encryption key opens only for who holds the token and sent
-//! exactly this request.
+//! Invariants: the proof covers both signing requests, the name and the addresses, so none can be swapped in transit;
+//! decrypting the KEK requires the token and exactly this request.
 
 use zeroize::Zeroizing;
 
@@ -17,7 +16,7 @@ use crate::{Entropy, Kek};
 /// The first field of every join transcript.
 pub const LABEL: &str = "palyra join v1";
 
-/// What a joining replica asks for.
+/// A new replica's request to join the cluster.
 #[derive(Debug, Clone)]
 pub struct JoinRequest<'a> {
     /// The cluster's id.
@@ -26,7 +25,7 @@ pub struct JoinRequest<'a> {
     pub token_id: &'a str,
     /// The signing request for the replica's certificate, DER.
     pub replica_csr: &'a [u8],
-    /// The signing request for the replica's authority, DER.
+    /// The signing request for the replica's intermediate CA, DER.
     pub authority_csr: &'a [u8],
     /// The replica's name.
     pub name: &'a str,
@@ -69,9 +68,8 @@ impl JoinRequest<'_> {
         same(&self.proof(secret), proof)
     }
 
-    /// The cluster's proof over its answer: HMAC-SHA256(derived key, `palyra join v1 cluster` || hash ||
-    /// SHA-256 over the answer's parts as fields). Both sides give the parts in the order that
-    /// `docs/protocol/pairing.md` says.
+    /// The cluster's proof for its response: HMAC-SHA256(derived key, `palyra join v1 cluster` || hash || SHA-256 of
+    /// the response's parts as fields). `docs/protocol/pairing.md` defines the order of the parts.
     pub fn answer_proof(&self, secret: &Secret, parts: &[&[u8]]) -> [u8; 32] {
         let mut fields = Fields::default();
         for part in parts {
@@ -89,7 +87,7 @@ impl JoinRequest<'_> {
         same(&self.answer_proof(secret, parts), proof)
     }
 
-    /// The key encryption key, sealed for who sent this request with this token.
+    /// Encrypts the KEK so that decrypting it requires this token and this request.
     pub fn wrap_kek(&self, secret: &Secret, kek: &Kek, rng: &mut dyn Entropy) -> Result<Vec<u8>, SealError> {
         seal_under(
             &wrap_key(secret),
@@ -100,7 +98,7 @@ impl JoinRequest<'_> {
         )
     }
 
-    /// Opens what [`JoinRequest::wrap_kek`] made.
+    /// Decrypts the output of [`JoinRequest::wrap_kek`].
     pub fn unwrap_kek(&self, secret: &Secret, blob: &[u8]) -> Result<Kek, SealError> {
         Kek::from_bytes(&open_under(
             &wrap_key(secret),
@@ -137,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kek_opens_for_this_token_and_request_only() {
+    fn kek_unwraps_only_with_same_token_and_request() {
         let mut rng = Seeded::new(1);
         let (secret, other) = (Secret::generate(&mut rng), Secret::generate(&mut rng));
         let kek = Kek::generate(&mut rng);
@@ -155,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_of_the_request_is_proved() {
+    fn join_proof_covers_every_request_field() {
         let secret = Secret::generate(&mut Seeded::new(2));
         let addresses = ["a:1".to_owned(), "b:2".to_owned()];
         let joined = ["a:1b:2".to_owned()];

@@ -1,6 +1,6 @@
-//! Several key encryption keys at once, as a replica holds them during a rekey, and keys that are sealed under keys.
+//! A [`Keyring`] holds several key encryption keys, as a replica does during a rekey. Keys can also wrap other keys.
 //!
-//! A blob does not name its key: the keys are tried in turn, and its tag tells the right one.
+//! A sealed blob does not name its key. Each key is tried in turn until the authentication tag matches.
 
 use zeroize::Zeroizing;
 
@@ -13,7 +13,7 @@ use crate::seal::{Kek, Purpose, SealError};
 pub struct Keyring(Vec<Kek>);
 
 impl Keyring {
-    /// Reads the texts of one or more key files.
+    /// Parses the concatenated contents of one or more key files.
     pub fn from_text(text: &str) -> Result<Self, SealError> {
         let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
         if lines.is_empty() {
@@ -26,7 +26,7 @@ impl Keyring {
         Ok(ring)
     }
 
-    /// The texts of the keys' files, one after the other.
+    /// Returns the keys in key file format, concatenated.
     pub fn to_text(&self) -> Zeroizing<String> {
         let texts: Vec<_> = self.0.iter().map(Kek::to_text).collect();
         Zeroizing::new(
@@ -38,14 +38,14 @@ impl Keyring {
         )
     }
 
-    /// Adds a key, unless it is there.
+    /// Adds a key, unless the ring already has it.
     pub fn add(&mut self, kek: &Kek) {
         if self.get(&kek.id()).is_none() {
             self.0.push(kek.clone());
         }
     }
 
-    /// Adds the keys that can be reached through `sealed`, in which each is sealed under the next.
+    /// Unwraps and adds older keys from `sealed`, a chain in which each key is encrypted with its successor.
     pub fn add_predecessors(&mut self, sealed: &[impl AsRef<[u8]>]) {
         for blob in sealed.iter().rev() {
             let opened = self.open(Purpose::Predecessor, &[], blob.as_ref());
@@ -65,7 +65,7 @@ impl Keyring {
         self.0.iter().find(|kek| kek.id() == id)
     }
 
-    /// Opens what any of the keys has sealed.
+    /// Decrypts a blob that was sealed with any of the ring's keys.
     pub fn open(
         &self,
         purpose: Purpose,
@@ -82,7 +82,7 @@ impl Keyring {
 }
 
 impl Kek {
-    /// Seals another key under this one.
+    /// Encrypts another key with this key.
     pub fn wrap(
         &self,
         purpose: Purpose,
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_key_opens_what_its_predecessors_sealed_and_not_the_other_way() {
+    fn newer_key_decrypts_blobs_of_predecessors_but_not_vice_versa() {
         let rng = &mut |out: &mut [u8]| out.fill(7);
         let keys = [1, 2, 3].map(|byte| Kek::from_bytes(&[byte; 32]).unwrap());
         let links = [1, 2].map(|at| {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_and_the_text_keep_their_form() {
+    fn purpose_labels_and_keyring_text_format_are_stable() {
         let purposes = [
             Purpose::DataKey,
             Purpose::SecretValue,

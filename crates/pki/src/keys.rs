@@ -1,9 +1,9 @@
-//! P-256 key pairs and certificate signing requests.
+//! P-256 key pairs ([`KeyPair`]) and certificate signing requests.
 //!
-//! What never lives here: issuing (see [`crate::ca`]), files, encryption of keys (see [`crate::seal`]).
+//! [`crate::ca`] issues certificates and [`crate::seal`] encrypts keys. This module does no file I/O.
 //!
-//! Invariants: a private key exists only as zeroized PKCS#8 and inside the crypto provider, and is never
-//! printed; a request is believed only for its public key, after its signature is checked.
+//! Invariants: a private key exists only as zeroized PKCS#8 and inside the crypto provider, and is never printed; only
+//! the public key is taken from a signing request, after its signature is verified.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,12 +22,12 @@ use zeroize::Zeroizing;
 use crate::Entropy;
 use crate::codec::sha256;
 
-/// The largest certificate signing request that is looked at, in bytes of DER.
+/// The maximum size of a DER certificate signing request in bytes.
 pub const MAX_CSR: usize = 4 * 1024;
-/// The largest private key that is looked at, in bytes of PKCS#8.
+/// The maximum size of a PKCS#8 private key in bytes.
 pub const MAX_KEY: usize = 1024;
 
-/// A key's file may hold a chain of certificates too.
+/// The maximum size of a PEM key file. It is large because the file may also hold a certificate chain.
 const MAX_PEM: usize = 64 * 1024;
 const KEY_PEM_LABEL: &str = "PRIVATE KEY";
 const PUBLIC_KEY_OID: &str = "1.2.840.10045.2.1";
@@ -37,14 +37,14 @@ const ECDSA_SHA256_OID: &str = "1.2.840.10045.4.3.2";
 /// See [`sign_repeatably`].
 static REPEATABLE: AtomicBool = AtomicBool::new(false);
 
-/// From now on all keys of this process sign with nonces that come from key and message (RFC 6979) instead of the
-/// provider's own randomness: the same message has the same signature. As safe and verified in the same way, but
-/// slower. For simulations, whose runs must repeat byte by byte.
+/// Makes all later signatures in this process deterministic (RFC 6979): the same key and message give the same
+/// signature. They are equally secure and verify in the same way, but signing is slower. Simulations use this so that
+/// runs repeat exactly.
 pub fn sign_repeatably() {
     REPEATABLE.store(true, Ordering::Relaxed);
 }
 
-/// Why a key or a signing request is refused.
+/// The error returned for an invalid key or signing request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
@@ -57,16 +57,16 @@ pub enum KeyError {
     /// The text holds no private key, or several.
     #[error("it holds {0} private keys in PEM, where one is needed")]
     KeyCount(usize),
-    /// The provider or the entropy source gives no usable key.
-    #[error("no key could be made: the source of randomness gave nothing usable")]
+    /// The crypto provider or the entropy source failed to produce a usable key.
+    #[error("cannot generate a key: the source of randomness returned unusable bytes")]
     Generation,
     /// The request is larger than [`MAX_CSR`].
     #[error("the signing request has {0} bytes, more than the {MAX_CSR} allowed")]
     CsrTooLarge(usize),
-    /// The bytes are no PKCS#10 request, or something follows it.
+    /// The bytes are not a PKCS#10 request, or have trailing data.
     #[error("not a PKCS#10 signing request in DER form")]
     CsrMalformed,
-    /// Another kind of key.
+    /// The request's key is not ECDSA P-256.
     #[error("the signing request holds another kind of key; only ECDSA P-256 with SHA-256 is accepted")]
     CsrKeyType,
     /// The request isn't signed by the key inside it.
@@ -81,9 +81,8 @@ pub struct KeyPair {
 }
 
 impl KeyPair {
-    /// Makes a key from `rng`: a 32-byte candidate is drawn until it lies between 1 and the group order (FIPS
-    /// 186-5, A.2.2), which fails once in 2^32 draws. [`KeyError::Generation`] after 16 of them: the source
-    /// is broken.
+    /// Generates a key from `rng` by rejection sampling (FIPS 186-5, A.2.2); about one candidate in 2^32 is out of
+    /// range. Returns [`KeyError::Generation`] after 16 such candidates, since the source must be broken.
     pub fn generate(rng: &mut dyn Entropy) -> Result<Self, KeyError> {
         // ECPrivateKey (RFC 5915) without its public half, which the provider computes.
         const HEAD: [u8; 7] = [0x30, 0x31, 0x02, 0x01, 0x01, 0x04, 0x20];
@@ -156,7 +155,7 @@ impl KeyPair {
         sha256(&self.subject_public_key_info())
     }
 
-    /// Signs a message: ECDSA P-256 with SHA-256, ASN.1. Whoever calls puts a label of its own in front.
+    /// Signs a message: ECDSA P-256 with SHA-256, ASN.1. The caller must prefix the message with its own label.
     pub(crate) fn sign_message(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         if REPEATABLE.load(Ordering::Relaxed) {
             return self.sign_by_message(message);
@@ -167,8 +166,8 @@ impl KeyPair {
             .map_err(|_| KeyError::Generation)
     }
 
-    /// See [`sign_repeatably`]. The key is taken as the number that it is: `p256`'s own key types compute the public
-    /// key first, which takes as long as the signature.
+    /// Signs deterministically; see [`sign_repeatably`]. Uses the raw scalar, because `p256`'s signing key types first
+    /// compute the public key, which takes as long as signing.
     fn sign_by_message(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
         let failed = |_| KeyError::Generation;
         let number = self.pair.private_key().as_be_bytes().map_err(failed)?;
@@ -180,8 +179,7 @@ impl KeyPair {
         Ok(signature.to_der().as_bytes().to_vec())
     }
 
-    /// A signing request (PKCS#10, DER) that carries the public key and nothing else: names come from whoever
-    /// issues.
+    /// Creates a signing request (PKCS#10, DER) that holds only the public key. The issuer chooses the names.
     pub fn make_csr(&self) -> Result<Vec<u8>, KeyError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -213,7 +211,7 @@ impl SigningKey for KeyPair {
     }
 }
 
-/// What a checked signing request is believed for: its public key.
+/// The public key from a verified signing request.
 #[derive(Debug)]
 pub struct CsrKey {
     pub(crate) public_key: SubjectPublicKeyInfo,
@@ -263,7 +261,7 @@ mod tests {
     use crate::testing::Seeded;
 
     #[test]
-    fn the_same_entropy_gives_the_same_key() {
+    fn same_entropy_generates_same_key() {
         let first = KeyPair::generate(&mut Seeded::new(7)).unwrap();
         let again = KeyPair::generate(&mut Seeded::new(7)).unwrap();
         let other = KeyPair::generate(&mut Seeded::new(8)).unwrap();
@@ -272,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn candidates_outside_the_group_are_drawn_again() {
+    fn out_of_range_key_candidates_are_redrawn() {
         let mut calls = 0;
         let mut rng = |out: &mut [u8]| {
             calls += 1;
@@ -291,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_survive_pkcs8_and_pem() {
+    fn keys_round_trip_through_pkcs8_and_pem() {
         let key = KeyPair::generate(&mut Seeded::new(1)).unwrap();
         assert_eq!(
             KeyPair::from_pkcs8(key.to_pkcs8()).unwrap().spki_sha256(),
@@ -315,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_checked_before_it_is_believed() {
+    fn malformed_signing_requests_are_rejected() {
         let key = KeyPair::generate(&mut Seeded::new(2)).unwrap();
         let csr = key.make_csr().unwrap();
         assert_eq!(check_csr(&csr).unwrap().spki_sha256, key.spki_sha256());
@@ -334,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn no_flipped_bit_makes_a_request_believed_for_another_key() {
+    fn bit_flip_in_signing_request_never_yields_another_key() {
         let key = KeyPair::generate(&mut Seeded::new(3)).unwrap();
         let csr = key.make_csr().unwrap();
         let mut accepted = 0;
@@ -346,12 +344,12 @@ mod tests {
                 accepted += 1;
             }
         }
-        // The algorithm identifier is outside of what a request signs; the parser reads its tag loosely.
+        // The signature does not cover the algorithm identifier, and the parser is lenient about its tag.
         assert!(accepted <= 2, "{accepted} bent requests accepted");
     }
 
     #[test]
-    fn other_kinds_of_key_are_refused() {
+    fn signing_requests_with_other_key_types_are_rejected() {
         for algorithm in [&rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519] {
             let key = rcgen::KeyPair::generate_for(algorithm).unwrap();
             let csr = CertificateParams::default().serialize_request(&key).unwrap();

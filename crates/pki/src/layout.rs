@@ -1,21 +1,20 @@
-//! The data folder of a replica: names of its files, the contexts that its keys are sealed in, and its
-//! configuration file as `palyra cluster init` and `palyrad join` first write it.
+//! The layout of a replica's data directory: file names, the contexts for sealing its keys, and the initial
+//! configuration file.
 //!
-//! What never lives here: reading or writing any of them. Both programs that make a data folder share this
-//! file, so that they can't make two kinds.
+//! `palyra cluster init` and `palyrad join` both use this module, so they create the same layout. It does no I/O.
 //!
 //! ```text
 //! palyrad.toml               configuration
-//! kek.key                    the cluster's key encryption key; mode 0600
-//! kek.next                   further such keys, during a rekey; mode 0600
-//! tls/authority.key.sealed   this replica's issuing key, PKCS#8, sealed under the KEK
-//! tls/authority.pem          certificate of that key, signed by the root
+//! kek.key                    the cluster's key encryption key (KEK); mode 0600
+//! kek.next                   additional KEKs during a rekey; mode 0600
+//! tls/authority.key.sealed   the key of this replica's intermediate CA, PKCS#8, sealed with the KEK
+//! tls/authority.pem          the intermediate CA's certificate, signed by the root CA
 //! tls/root.pem               the cluster's root certificates
-//! genesis.pb                 the cluster's first log entry; only in the first replica, until it is committed
-//! tls/keys/                  keys of further authorities of this replica, sealed; by the hash of their public half
-//! peers.cache                where the other replicas were last seen; disposable
+//! genesis.pb                 the cluster's first log entry; only on the first replica, until it is committed
+//! tls/keys/                  sealed keys of this replica's other intermediate CAs, named by public key hash
+//! peers.cache                the last known addresses of the other replicas; disposable
 //! palyrad.lock               held by the running process
-//! started                    empty; there once the replica has a database: from then on it never starts without
+//! started                    empty marker; once it exists, the replica refuses to start without db/
 //! db/                        RocksDB: log, votes and state
 //! ```
 
@@ -25,25 +24,25 @@ pub const CONFIG: &str = "palyrad.toml";
 pub const KEK: &str = "kek.key";
 /// The keys of a rekey that this replica has not finished, as [`crate::Keyring::to_text`] writes them; mode 0600.
 pub const KEK_NEXT: &str = "kek.next";
-/// Folder of the certificates and the sealed key; mode 0700.
+/// The directory for certificates and sealed keys; mode 0700.
 pub const TLS_DIR: &str = "tls";
-/// The replica's issuing key, sealed for [`crate::Purpose::ReplicaKey`] in [`authority_context`]; mode 0600.
+/// The intermediate CA's key, sealed for [`crate::Purpose::ReplicaKey`] in [`authority_context`]; mode 0600.
 pub const AUTHORITY_KEY: &str = "tls/authority.key.sealed";
-/// The certificate of the replica's issuing key, PEM.
+/// The certificate of the replica's intermediate CA, PEM.
 pub const AUTHORITY_CERT: &str = "tls/authority.pem";
 /// The cluster's root certificate, PEM.
 pub const ROOT_CERT: &str = "tls/root.pem";
-/// Folder of the keys of older and newer authorities of the replica, sealed as [`AUTHORITY_KEY`]; mode 0700.
+/// The directory for keys of the replica's other intermediate CAs, sealed like [`AUTHORITY_KEY`]; mode 0700.
 pub const KEYS_DIR: &str = "tls/keys";
 /// The encoded genesis envelope; removed once it is committed.
 pub const GENESIS: &str = "genesis.pb";
-/// Where the other replicas were last seen.
+/// The cache of the other replicas' last known addresses.
 pub const PEERS: &str = "peers.cache";
-/// Lock of the running process.
+/// The lock file held by the running process.
 pub const LOCK: &str = "palyrad.lock";
-/// Mark of a replica that has run: it has voted, and must not start again without its [`DB`].
+/// A marker file for a replica that has run. Such a replica has voted, so it must not start without its [`DB`].
 pub const STARTED: &str = "started";
-/// Folder of the database.
+/// The database directory.
 pub const DB: &str = "db";
 /// Label of the PEM blocks in [`AUTHORITY_CERT`] and [`ROOT_CERT`].
 pub const CERTIFICATE_LABEL: &str = "CERTIFICATE";
@@ -63,8 +62,8 @@ pub const METRICS_PORT: u16 = 5;
 /// Base port when none is given.
 pub const BASE_PORT: u16 = 7440;
 
-/// How far a port is behind the base port, where replicas have their usual ones: 7440, and 7450 to 7490 for more of
-/// them on one machine.
+/// Returns a port's offset from its base port, if it is in a conventional range: base port 7440, or 7450 to 7490 for
+/// more replicas on one machine.
 pub fn usual_offset(port: u16) -> Option<u16> {
     (BASE_PORT..BASE_PORT + 60).contains(&port).then_some(port % 10)
 }
@@ -74,7 +73,7 @@ pub fn root_context(cluster_id: &str) -> Vec<u8> {
     cluster_id.as_bytes().to_vec()
 }
 
-/// The context that a replica's issuing key is sealed in, for [`crate::Purpose::ReplicaKey`].
+/// The context for sealing a replica's intermediate CA key, with [`crate::Purpose::ReplicaKey`].
 pub fn authority_context(cluster_id: &str, replica_id: u64) -> Vec<u8> {
     format!("{cluster_id}/replica/{replica_id}/authority").into_bytes()
 }
@@ -91,8 +90,7 @@ pub fn crl_to_pem(der: &[u8]) -> String {
     pem::encode(&pem::Pem::new("X509 CRL", der.to_vec()))
 }
 
-/// The certificates (DER) in PEM text, in order; blocks of other labels are passed over. Nothing when the
-/// text is not PEM.
+/// Parses the certificates in PEM text to DER, skipping other blocks. Returns `None` for malformed PEM.
 pub fn certificates_from_pem(text: &str) -> Option<Vec<Vec<u8>>> {
     let blocks = pem::parse_many(text).ok()?;
     Some(
@@ -104,7 +102,7 @@ pub fn certificates_from_pem(text: &str) -> Option<Vec<Vec<u8>>> {
     )
 }
 
-/// What a new replica's configuration file says.
+/// The values for a new replica's configuration file.
 #[derive(Debug, Clone)]
 pub struct NewConfig<'a> {
     /// The cluster's id.
@@ -115,15 +113,15 @@ pub struct NewConfig<'a> {
     pub replica_id: u64,
     /// The replica's name.
     pub name: &'a str,
-    /// Address that it listens on.
+    /// The address that the replica listens on.
     pub listen_host: &'a str,
-    /// First of its six ports.
+    /// The first of the replica's six ports.
     pub base_port: u16,
-    /// Host that others reach it at.
+    /// The host name or address that clients and peers use to reach the replica.
     pub advertise_host: &'a str,
 }
 
-/// `host:port` of a listener, `offset` behind the base port; an IPv6 address gets its brackets.
+/// Formats `host:port` for the port `base_port + offset`, with brackets around an IPv6 address.
 pub fn address(host: &str, base_port: u16, offset: u16) -> String {
     let port = base_port.saturating_add(offset);
     if host.contains(':') && !host.starts_with('[') {
@@ -133,8 +131,7 @@ pub fn address(host: &str, base_port: u16, offset: u16) -> String {
     }
 }
 
-/// The text of [`CONFIG`] for a new replica. Only what differs between replicas is set; the rest is named
-/// with its default, as a comment.
+/// Renders the [`CONFIG`] file for a new replica. It sets only the per-replica values and shows some defaults.
 pub fn render_config(new: &NewConfig<'_>) -> String {
     format!(
         "# One replica of a Palyra cluster. `palyrad check-config --config FILE` checks this file;\n\
@@ -167,7 +164,7 @@ pub fn render_config(new: &NewConfig<'_>) -> String {
     )
 }
 
-/// A TOML basic string.
+/// Quotes and escapes text as a TOML basic string.
 fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -201,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_survive_pem() {
+    fn certificates_round_trip_through_pem() {
         let ders = vec![vec![1u8, 2, 3], vec![4; 200]];
         assert_eq!(certificates_from_pem(&certificates_to_pem(&ders)), Some(ders));
         assert_eq!(certificates_from_pem("no pem"), Some(vec![]));

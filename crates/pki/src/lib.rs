@@ -1,16 +1,15 @@
-//! Keys, certificates, pairing secrets and the TLS configurations of Palyra.
+//! Keys, certificates, pairing secrets and TLS configurations.
 //!
-//! What lives here: the certificate authority and its checks, the names inside certificates, sealing of
-//! secrets, the text forms of tickets and join tokens, the PAKE behind the eight digits, the pairing
-//! transcript, and the `rustls` configurations that all listeners and clients use.
+//! This crate has the certificate authority, chain verification, identities, encryption of secrets at rest, tickets and
+//! join tokens, the PAKE for eight-digit PINs, the pairing transcript, and all `rustls` configurations.
 //!
-//! What never does: no clock, no file, no socket, no random source is read here. Time comes as `now_ms` (milliseconds
-//! since the Unix epoch) or as a [`tls::Clock`], randomness as [`Entropy`]. One exception is inside the crypto
-//! provider: ECDSA signatures draw their nonce from aws-lc's own generator, so two runs with the same [`Entropy`]
-//! agree on keys, serials and secrets but not on signature bytes, unless [`keys::sign_repeatably`] was called.
+//! It reads no clock, file, socket or random source. The caller passes time as `now_ms` (Unix milliseconds) or a
+//! [`tls::Clock`], and randomness as [`Entropy`]. The exception is ECDSA nonces, which come from aws-lc's generator:
+//! the same [`Entropy`] gives the same keys, serials and secrets, but different signatures unless
+//! [`keys::sign_repeatably`] was called.
 //!
-//! Invariants: private keys are P-256, zeroized on drop and never printed; every comparison of a secret is
-//! constant time; every parser has a size limit that is checked before anything is allocated for the input.
+//! Invariants: private keys are P-256, zeroized on drop and never printed; secrets are compared in constant time; every
+//! parser checks a size limit before it allocates.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

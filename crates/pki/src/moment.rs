@@ -1,4 +1,4 @@
-//! Times in messages: a date that people can compare with their clock, and how far two moments are apart.
+//! Formats dates and time differences for error messages.
 
 use time::OffsetDateTime;
 use time::format_description::BorrowedFormatItem;
@@ -17,7 +17,7 @@ pub fn date(ms: u64) -> String {
         .unwrap_or_else(|| "a time that no calendar has".to_owned())
 }
 
-/// `2 days`, `47 hours`, `90 seconds`: how far two moments are apart, in the largest unit of which there are two.
+/// Formats the difference between two times, such as `47 hours`, in the largest unit that fits at least twice.
 #[must_use]
 pub fn apart(one_ms: u64, other_ms: u64) -> String {
     let seconds = one_ms.abs_diff(other_ms) / 1_000;
@@ -34,7 +34,7 @@ mod tests {
     use crate::testing::NOW;
 
     #[test]
-    fn dates_and_distances_are_for_people() {
+    fn dates_and_differences_are_formatted_readably() {
         assert_eq!(date(NOW), "2026-11-21 12:00:00 UTC");
         assert!(date(u64::MAX).contains("no calendar"));
         let hour = 3_600_000;

@@ -1,14 +1,14 @@
-//! The eight digits: how they are made, written and read, and the PAKE that lets both sides prove them.
+//! Eight-digit pairing [`Pin`]s, and the password-authenticated key exchange (PAKE) that proves them.
 //!
-//! The PAKE is OPAQUE (RFC 9807, `opaque-ke`): ristretto255, SHA-512, triple Diffie-Hellman, Argon2id. The
-//! side that mints the PIN registers it with itself; what it keeps is a [`PinVerifier`], from which the PIN
-//! can only be found by trying, at the price of one Argon2id each. Keep it sealed.
+//! The PAKE is OPAQUE (RFC 9807, `opaque-ke`) with ristretto255, SHA-512, triple Diffie-Hellman and Argon2id. The
+//! replica that creates a PIN keeps only a [`PinVerifier`]. Recovering the PIN from it takes brute force, at one
+//! Argon2id per guess, so store it sealed.
 //!
-//! What never lives here: counting attempts. A client learns from the second message whether its guess was
-//! right, so the attempt must be counted, durably, BEFORE [`server_begin`]'s answer leaves the process.
+//! The caller must count attempts. The second message tells a client whether its guess was right, so record the attempt
+//! durably BEFORE sending the result of [`server_begin`].
 //!
-//! Invariants: both sides bind the context (all of the transcript that is known before the second message),
-//! so messages taken from one connection are worthless on another; a PIN is never printed by `Debug`.
+//! Invariants: both sides bind the context (the transcript up to the second message), so messages from one connection
+//! are useless on another; `Debug` never prints a PIN.
 
 use std::fmt;
 
@@ -33,36 +33,35 @@ pub const KE1_LEN: usize = 96;
 pub const KE2_LEN: usize = 320;
 /// The length of the third message, client to server, in bytes.
 pub const KE3_LEN: usize = 64;
-/// The length of the key that both sides end with, in bytes.
+/// The length of the shared session key, in bytes.
 pub const SESSION_KEY_LEN: usize = 64;
-/// Argon2id memory in KiB, passes and lanes: the floor that OWASP recommends, so that a small node can pay
-/// it.
+/// Argon2id memory in KiB, passes and lanes. These are OWASP's minimum values, so that a small node can afford them.
 pub const ARGON2: (u32, u32, u32) = (19 * 1024, 2, 1);
 
 const SETUP_LEN: usize = 128;
 const REGISTRATION_LEN: usize = 192;
 const FORM: u8 = 1;
 
-/// Why a PIN or a PAKE message is refused.
+/// The error returned for an invalid PIN or PAKE message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PinError {
     /// Not eight digits.
     #[error("a PIN has {DIGITS} digits; spaces and dashes between them are ignored")]
     Form,
-    /// The other side holds another PIN, or somebody sits in between.
+    /// The other side has a different PIN, or the connection is intercepted.
     #[error("the PIN is wrong, or somebody sits between this machine and the cluster")]
     WrongPin,
     /// The client's proof of the PIN is wrong.
     #[error("the proof of the PIN is wrong")]
     WrongProof,
-    /// A message is truncated, oversized or no message at all.
+    /// A message is truncated, oversized or malformed.
     #[error("the {0} message of the PIN exchange is malformed")]
     Malformed(&'static str),
-    /// What the cluster kept for the code is unusable.
-    #[error("the stored half of the PIN code is unusable")]
+    /// The stored verifier for the PIN code is invalid.
+    #[error("the stored verifier of the PIN code is invalid")]
     Verifier,
-    /// The protocol library failed in itself.
+    /// The OPAQUE library reported an internal error.
     #[error("the PIN exchange failed: {0}")]
     Internal(String),
 }
@@ -80,7 +79,7 @@ impl CipherSuite for Suite {
 pub struct Pin([u8; DIGITS]);
 
 impl Pin {
-    /// Draws a PIN uniformly: four bytes at a time, values from 4,200,000,000 on are drawn again.
+    /// Generates a uniformly random PIN. 32-bit values of 4,200,000,000 or more are redrawn to avoid modulo bias.
     pub fn generate(rng: &mut dyn Entropy) -> Self {
         const SPACE: u32 = 100_000_000;
         const LIMIT: u32 = u32::MAX - u32::MAX % SPACE;
@@ -98,7 +97,7 @@ impl Pin {
         }
     }
 
-    /// Reads what a person typed: eight digits, with any spaces and dashes around and between them.
+    /// Parses a typed PIN: eight digits, ignoring spaces and dashes.
     pub fn parse(text: &str) -> Result<Self, PinError> {
         if text.len() > 64 {
             return Err(PinError::Form);
@@ -134,7 +133,7 @@ impl fmt::Debug for Pin {
     }
 }
 
-/// What the cluster keeps for a PIN code: the server's OPAQUE setup and the registration. Seal it.
+/// The server's record of a PIN code: its OPAQUE setup and registration. Seal it before storing it.
 #[derive(Clone)]
 pub struct PinVerifier(Zeroizing<Vec<u8>>);
 
@@ -144,7 +143,7 @@ impl PinVerifier {
         &self.0
     }
 
-    /// Reads what [`PinVerifier::to_bytes`] made; checks form and length, the content when it is used.
+    /// Parses the output of [`PinVerifier::to_bytes`]. Checks the version and length; the rest is checked on use.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, PinError> {
         if bytes.len() != 1 + SETUP_LEN + REGISTRATION_LEN || bytes[0] != FORM {
             return Err(PinError::Verifier);
@@ -169,13 +168,13 @@ impl fmt::Debug for PinVerifier {
 /// The key that both sides share after the exchange: 64 bytes, zeroized on drop.
 pub type SessionKey = Zeroizing<[u8; SESSION_KEY_LEN]>;
 
-/// What the replica keeps in memory between the second and the third message.
+/// The replica's in-memory state between the second and third PAKE messages.
 pub struct ServerState {
     login: ServerLogin<Suite>,
     context: Vec<u8>,
 }
 
-/// What the node keeps between the first and the second message.
+/// The node's state between the first and second PAKE messages.
 pub struct ClientState(ClientLogin<Suite>);
 
 impl fmt::Debug for ServerState {
@@ -190,8 +189,8 @@ impl fmt::Debug for ClientState {
     }
 }
 
-/// Registers a PIN under a code id (the id is part of what the verifier is good for). Takes one Argon2id:
-/// tens of milliseconds and 19 MiB, so run it off the async threads.
+/// Creates the verifier for a PIN, valid only with this code id. Runs Argon2id once (tens of milliseconds and 19 MiB),
+/// so call it outside the async threads.
 pub fn mint(pin: &Pin, code_id: &str, rng: &mut dyn Entropy) -> Result<PinVerifier, PinError> {
     let mut rng = Adapter(rng);
     let setup = ServerSetup::<Suite>::new(&mut rng);
@@ -211,14 +210,14 @@ pub fn mint(pin: &Pin, code_id: &str, rng: &mut dyn Entropy) -> Result<PinVerifi
     Ok(PinVerifier(bytes))
 }
 
-/// The node's first message. Drawn anew for each attempt.
+/// Creates the node's first message. Each attempt needs a new one.
 pub fn client_begin(pin: &Pin, rng: &mut dyn Entropy) -> Result<(ClientState, Vec<u8>), PinError> {
     let begun = ClientLogin::<Suite>::start(&mut Adapter(rng), &pin.0).map_err(internal)?;
     Ok((ClientState(begun.state), begun.message.serialize().to_vec()))
 }
 
-/// Checks the first message by itself: its length, and that its points are points. What is refused here need
-/// not be counted, as nothing was asked about the PIN.
+/// Validates the length and curve points of the first message. A failure here reveals nothing about the PIN, so it need
+/// not count as an attempt.
 pub fn check_first(ke1: &[u8]) -> Result<(), PinError> {
     first(ke1).map(drop)
 }
@@ -230,8 +229,8 @@ fn first(ke1: &[u8]) -> Result<CredentialRequest<Suite>, PinError> {
     CredentialRequest::deserialize(ke1).map_err(|_| PinError::Malformed("first"))
 }
 
-/// The replica's answer to the first message. `context` is
-/// [`crate::transcript::Transcript::context`]. Count the attempt before the answer is sent.
+/// Creates the replica's response to the first message. `context` is [`crate::transcript::Transcript::context`]. Count
+/// the attempt before sending the response.
 pub fn server_begin(
     verifier: &PinVerifier,
     code_id: &str,
@@ -261,9 +260,8 @@ pub fn server_begin(
     Ok((state, begun.message.serialize().to_vec()))
 }
 
-/// The node's third message and the key. [`PinError::WrongPin`] says that the other side doesn't hold this
-/// PIN or that the two sides disagree about the context: end the pairing, never try again without asking the
-/// person. Takes one Argon2id.
+/// Returns the node's third message and the session key. Runs Argon2id once. [`PinError::WrongPin`] means that the
+/// server has another PIN or context: abort the pairing, and never retry without asking the user.
 pub fn client_finish(
     state: ClientState,
     pin: &Pin,
@@ -288,7 +286,7 @@ pub fn client_finish(
     Ok((finished.message.serialize().to_vec(), key(&finished.session_key)?))
 }
 
-/// Checks the node's third message and answers the key.
+/// Verifies the node's third message and returns the session key.
 pub fn server_finish(state: ServerState, ke3: &[u8]) -> Result<SessionKey, PinError> {
     if ke3.len() != KE3_LEN {
         return Err(PinError::Malformed("third"));
@@ -334,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn pins_are_written_and_read() {
+    fn pin_parsing_ignores_separators_and_rejects_other_text() {
         for text in [
             "48219034",
             "4821 9034",
@@ -358,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn pins_are_uniform_by_rejection() {
+    fn generated_pins_are_uniformly_distributed() {
         let mut draws = vec![
             [0xff; 4],
             4_200_000_000u32.to_le_bytes(),
@@ -387,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn the_right_pin_gives_both_sides_one_key() {
+    fn correct_pin_gives_both_sides_same_key() {
         let mut rng = Seeded::new(2);
         let verifier = mint(&pin("48219034"), "CODE", &mut rng).unwrap();
         let verifier = PinVerifier::from_bytes(verifier.to_bytes()).unwrap();
@@ -400,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_pin_code_or_context_is_noticed_by_the_client() {
+    fn client_detects_wrong_pin_code_id_or_context() {
         let mut rng = Seeded::new(3);
         let verifier = mint(&pin("48219034"), "CODE", &mut rng).unwrap();
         for (typed, code, context) in [
@@ -420,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replayed_or_bent_third_message_is_refused() {
+    fn replayed_or_modified_third_message_is_rejected() {
         let mut rng = Seeded::new(4);
         let verifier = mint(&pin("48219034"), "CODE", &mut rng).unwrap();
         let (client, ke1) = client_begin(&pin("48219034"), &mut rng).unwrap();

@@ -1,11 +1,11 @@
-//! What a node signs to recover after its certificate ran out. Written down byte by byte in
-//! `docs/protocol/recovery.md`, with vectors that `tests/vectors.rs` checks.
+//! The signed request with which a node recovers after its certificate has expired. `docs/protocol/recovery.md`
+//! specifies the bytes, and `tests/vectors.rs` checks its test vectors.
 //!
-//! What never lives here: whether a device may recover (the replicated state decides), and keys.
+//! The state machine, not this module, decides whether a device may recover.
 //!
-//! Invariants: the signed bytes cover the cluster, the device, the certificate whose key signs, the server's
-//! certificate, the new key, both nonces and the counter; they begin with a label that no certificate, signing
-//! request or TLS handshake begins with.
+//! Invariants: the signature covers the cluster, the device, the expired certificate, the server's certificate, the new
+//! key, both nonces and the counter; the signed bytes start with a label that no certificate, signing request or TLS
+//! handshake starts with.
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 
@@ -14,11 +14,11 @@ use crate::identity::{is_ulid, parse_certificate};
 use crate::keys::{KeyError, KeyPair};
 use crate::transcript::{NONCE_LEN, TranscriptError};
 
-/// The first field of what is signed.
+/// The first field of an encoded recovery request.
 pub const LABEL: &str = "palyra recovery v1";
-/// Stands before the hash that is signed.
+/// The prefix of the signed hash.
 const SIGNED: &[u8] = b"palyra recovery v1 node";
-/// The longest signature that is looked at, in bytes of DER.
+/// The maximum size of a DER signature in bytes.
 pub const MAX_SIGNATURE: usize = 72;
 
 /// A request for recovery, as both sides see it.
@@ -34,16 +34,16 @@ pub struct Recovery<'a> {
     pub server_end_point: [u8; 32],
     /// SHA-256 of the signing request for the new key (DER).
     pub csr_sha256: [u8; 32],
-    /// Drawn by the node.
+    /// A random nonce chosen by the node.
     pub node_nonce: [u8; NONCE_LEN],
-    /// Drawn by the server.
+    /// A random nonce chosen by the server.
     pub server_nonce: [u8; NONCE_LEN],
     /// The counter that the node asks for.
     pub counter: u64,
 }
 
 impl Recovery<'_> {
-    /// All encoded fields: what is hashed. Refuses ids that are no ULIDs.
+    /// Encodes all fields for hashing. Fails if an id is not a ULID.
     pub fn encoded(&self) -> Result<Vec<u8>, TranscriptError> {
         for (what, value) in [("cluster id", self.cluster_id), ("node id", self.device_id)] {
             if !is_ulid(value) {
@@ -83,7 +83,7 @@ impl Recovery<'_> {
         key.sign_message(&signed)
     }
 
-    /// Whether `signature` is of the key in this certificate (DER), which must be the one that the request names.
+    /// Whether the request names this DER certificate and `signature` was made with its key.
     pub fn check(&self, certificate: &[u8], signature: &[u8]) -> bool {
         if sha256(certificate) != self.certificate || signature.len() > MAX_SIGNATURE {
             return false;
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_key_of_the_named_certificate_will_do() {
+    fn signature_verifies_only_with_named_certificate() {
         let ((key, certificate), (other_key, other)) = (node(3), node(4));
         let base = request(&certificate);
         let signature = base.sign(&key).unwrap();
@@ -174,7 +174,7 @@ mod tests {
 
     /// The vector of docs/protocol/recovery.md, which was computed without this code.
     #[test]
-    fn the_vector_holds() {
+    fn encoding_matches_documented_test_vector() {
         let given = Recovery {
             cluster_id: "01JD7Z8QK3M5N7P9R1S3T5V7X9",
             device_id: "01JD7ZA1B2C3D4E5F6G7H8J9K0",

@@ -1,12 +1,12 @@
-//! Sealing of secrets at rest under the cluster's key encryption key (KEK).
+//! Seals (encrypts and authenticates) secrets at rest with the cluster's key encryption key ([`Kek`]).
 //!
-//! What never lives here: reading or writing the key file, and where blobs are stored.
+//! The caller reads and writes the key file and stores the blobs.
 //!
-//! Invariants: a sealed blob opens only under the same KEK, for the same purpose and in the same context, so
-//! blobs can't be swapped between records; a sealed blob shows the length of its secret and nothing else.
+//! Invariants: a blob decrypts only with the same KEK, purpose and context, so blobs cannot be swapped between records;
+//! a blob reveals only the length of its secret.
 //!
-//! Form of a blob: one byte 0x01, 12 bytes nonce, then AES-256-GCM-SIV ciphertext with its 16-byte tag.
-//! Additional data: the fields (32-bit big-endian length, bytes) `palyra seal v1`, purpose, context.
+//! Blob format: the byte 0x01, a 12-byte nonce, then the AES-256-GCM-SIV ciphertext with its 16-byte tag. The
+//! additional data is the fields (32-bit big-endian length, bytes) `palyra seal v1`, purpose and context.
 
 use std::fmt;
 
@@ -22,7 +22,7 @@ use crate::entropy::draw;
 
 /// The largest secret that is sealed, in bytes.
 pub const MAX_SECRET: usize = 64 * 1024;
-/// How many bytes a blob is longer than its secret.
+/// The number of bytes that sealing adds to a secret.
 pub const OVERHEAD: usize = 1 + NONCE + TAG;
 const NONCE: usize = 12;
 const TAG: usize = 16;
@@ -30,26 +30,24 @@ const FORM: u8 = 1;
 const LABEL: &[u8] = b"palyra seal v1";
 const HEADER: &str = "palyra key encryption key, form 1";
 
-/// What a sealed secret is for. Part of what is authenticated, so a blob made for one purpose opens for no
-/// other.
+/// The use of a sealed secret. It is authenticated, so a blob cannot be decrypted for another purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Purpose {
     /// The cluster root's private key; context: cluster id.
     RootKey,
-    /// A replica's private key, of its authority or its certificate; context: cluster id and replica id, and
-    /// which.
+    /// A replica's intermediate CA key or leaf key; context: cluster id, replica id and the kind of key.
     ReplicaKey,
-    /// What a PIN code keeps: the PAKE's server side; context: code id.
+    /// The PAKE verifier of a PIN code; context: code id.
     PinVerifier,
     /// A pairing ticket's key; context: ticket id.
     TicketKey,
     /// A join token's secret; context: token id.
     JoinSecret,
-    /// The KEK itself on its way to a joining replica; context: the join transcript's hash.
+    /// The KEK in transit to a joining replica; context: the join transcript's hash.
     KekHandOver,
-    /// A browser session's secret on its way to another replica; context: that replica's id.
+    /// A browser session's secret in transit to another replica; context: that replica's id.
     SessionHandOver,
-    /// The `state` of a company sign-in; context: the cookie of the browser that began it.
+    /// The `state` parameter of a single sign-on; context: the cookie of the browser that started it.
     SignInState,
     /// The data key of a secret's version; context: the secret's name.
     DataKey,
@@ -57,9 +55,9 @@ pub enum Purpose {
     SecretValue,
     /// The key that the seeds of leases are derived from; no context.
     LeaseSeed,
-    /// A KEK, under the one that replaces it; no context.
+    /// An old KEK, encrypted with its successor; no context.
     Predecessor,
-    /// The secret key of the store that backups go to; no context.
+    /// The secret key for the backup store; no context.
     StoreKey,
 }
 
@@ -84,20 +82,20 @@ impl Purpose {
     }
 }
 
-/// Why something was not sealed, or does not open.
+/// The error returned when sealing or decrypting fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SealError {
     /// The secret is larger than [`MAX_SECRET`].
     #[error("a secret of {0} bytes can't be sealed; at most {MAX_SECRET} are allowed")]
     TooLarge(usize),
-    /// Too short for a blob, or of another form.
+    /// The blob is too short or has an unknown format version.
     #[error("not a sealed secret, or one of a newer form")]
     Malformed,
-    /// Another KEK, another purpose or context, or bytes were changed.
+    /// Authentication failed: the KEK, purpose or context is wrong, or the blob was modified.
     #[error("the sealed {0} does not open: another key encryption key, another record, or changed bytes")]
     WontOpen(&'static str),
-    /// The text is no key file.
+    /// The text is not a valid key file.
     #[error("not a key encryption key file: {0}")]
     KeyFile(&'static str),
 }
@@ -107,12 +105,12 @@ pub enum SealError {
 pub struct Kek(Zeroizing<[u8; 32]>);
 
 impl Kek {
-    /// Draws a new key.
+    /// Generates a random key.
     pub fn generate(rng: &mut dyn Entropy) -> Self {
         Self(Zeroizing::new(draw(rng)))
     }
 
-    /// Takes exactly 32 bytes.
+    /// Creates a key from exactly 32 bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, SealError> {
         let key = bytes
             .try_into()
@@ -155,7 +153,7 @@ impl Kek {
         Self::from_bytes(&decoded)
     }
 
-    /// Sixteen hexadecimal digits that name the key without telling it, to compare what two replicas hold.
+    /// Returns a 16-digit hexadecimal id that does not reveal the key, for comparing the keys of two replicas.
     pub fn id(&self) -> String {
         hex::encode(&hmac256(self.0.as_slice(), &[b"palyra kek id"])[..8])
     }
@@ -171,7 +169,7 @@ impl Kek {
         seal_under(&self.0, purpose, context, secret, rng)
     }
 
-    /// Opens what [`Kek::seal`] made for the same purpose and context.
+    /// Decrypts a blob that [`Kek::seal`] created with the same purpose and context.
     pub fn open(
         &self,
         purpose: Purpose,
@@ -257,7 +255,7 @@ mod tests {
     use crate::testing::Seeded;
 
     #[test]
-    fn a_blob_opens_only_for_its_purpose_and_context() {
+    fn blob_decrypts_only_with_same_key_purpose_and_context() {
         let mut rng = Seeded::new(1);
         let kek = Kek::generate(&mut rng);
         let other = Kek::generate(&mut rng);
@@ -282,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn purpose_and_context_do_not_run_into_each_other() {
+    fn empty_context_differs_from_zero_byte_context() {
         let mut rng = Seeded::new(2);
         let kek = Kek::generate(&mut rng);
         let blob = kek.seal(Purpose::RootKey, b"", b"x", &mut rng).unwrap();
@@ -290,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn no_flipped_or_missing_byte_goes_unnoticed() {
+    fn modified_or_truncated_blob_fails_to_decrypt() {
         let mut rng = Seeded::new(3);
         let kek = Kek::generate(&mut rng);
         let blob = kek

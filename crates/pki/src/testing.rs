@@ -1,5 +1,4 @@
-//! A seeded [`Entropy`] and ready-made authorities for this crate's own tests. Never compiled into the
-//! library.
+//! Test fixtures for this crate: a seeded [`Entropy`] and ready-made CAs. Compiled only for tests.
 
 use crate::{Authority, Entropy, KeyPair, Root, TrustBundle, TrustDomain, sha256};
 
@@ -33,7 +32,7 @@ impl Entropy for Seeded {
     }
 }
 
-/// A cluster's root, one authority, and the bundle that trusts them.
+/// A cluster's root CA, one intermediate CA, and the matching trust bundle.
 pub(crate) struct Cluster {
     pub(crate) root: Root,
     pub(crate) authority: Authority,

@@ -1,13 +1,13 @@
-//! The text forms of pairing tickets and join tokens: what an operator pastes or scans.
+//! The text formats of pairing [`Ticket`]s and [`JoinToken`]s, which an operator pastes or scans.
 //!
-//! What never lives here: the decision whether a ticket is still good; only the cluster knows.
+//! Only the cluster can tell whether a ticket is still valid; this module just parses and formats.
 //!
-//! Form: `palyra-ticket.` or `palyra-join.`, then base64url without padding of: one byte 0x01; the fields
-//! (32-bit big-endian length, bytes) cluster id, ticket or token id, secret (16 bytes), root pin (32 bytes:
-//! SHA-256 of the root's public key info), each endpoint `host:port`; and the first four bytes of SHA-256
-//! over prefix and all before. The checksum finds typing errors; the secret is what protects.
+//! Format: `palyra-ticket.` or `palyra-join.`, then unpadded base64url of: the byte 0x01; the fields (32-bit big-endian
+//! length, bytes) cluster id, ticket or token id, secret (16 bytes), root pin (SHA-256 of the root's public key info)
+//! and each endpoint `host:port`; and the first four bytes of SHA-256 over the prefix and all earlier bytes. The
+//! checksum only detects typing errors; security comes from the secret.
 //!
-//! Invariants: the text is never longer than [`MAX_TEXT`]; parsing accepts only what formatting makes.
+//! Invariants: the text is never longer than [`MAX_TEXT`]; parsing accepts only what formatting produces.
 
 use std::fmt;
 
@@ -30,11 +30,11 @@ pub const MAX_ENDPOINT: usize = 260;
 const FORM: u8 = 1;
 const CHECKSUM: usize = 4;
 
-/// Why a text is no ticket or join token.
+/// The error returned for an invalid ticket or join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TicketError {
-    /// Something else was pasted, perhaps the other of the two kinds.
+    /// The text has the wrong prefix. A ticket may have been given instead of a join token, or the reverse.
     #[error("the text has to begin with {expected:?}{}", if *.other { "; this is another kind" } else { "" })]
     Prefix {
         /// The prefix that was expected.
@@ -51,16 +51,16 @@ pub enum TicketError {
     /// The checksum is wrong: characters are missing or changed.
     #[error("the text is damaged: characters are missing or changed; copy it again, in one piece")]
     Checksum,
-    /// Made by a newer release.
-    #[error("the text is of form {0}, which this release does not know; update this program")]
+    /// A newer release created the text in this format version.
+    #[error("the text has format {0}, which this release does not know; update this program")]
     Form(u8),
     /// A part is missing or has the wrong size.
     #[error("the text has no valid {0}")]
     Part(&'static str),
     /// An endpoint isn't `host:port`.
-    #[error("{0:?} is no endpoint: expected host:port")]
+    #[error("{0:?} is not a valid endpoint: expected host:port")]
     Endpoint(String),
-    /// None, or more than [`MAX_ENDPOINTS`].
+    /// The number of endpoints is zero or above [`MAX_ENDPOINTS`].
     #[error("{0} endpoints; 1 to {MAX_ENDPOINTS} are allowed")]
     EndpointCount(usize),
 }
@@ -70,12 +70,12 @@ pub enum TicketError {
 pub struct Secret([u8; 16]);
 
 impl Secret {
-    /// Draws a new secret.
+    /// Generates a random secret.
     pub fn generate(rng: &mut dyn Entropy) -> Self {
         Self(draw(rng))
     }
 
-    /// Takes exactly 16 bytes.
+    /// Creates a secret from exactly 16 bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, TicketError> {
         bytes
             .try_into()
@@ -118,10 +118,10 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// What every ticket begins with.
+    /// The prefix of every ticket's text.
     pub const PREFIX: &'static str = "palyra-ticket.";
 
-    /// The text to show. Refuses ids that are no ULIDs and endpoints that are none, too many or ill-formed.
+    /// Formats the ticket as text. Fails if an id is not a ULID or the endpoints are invalid.
     pub fn to_text(&self) -> Result<Zeroizing<String>, TicketError> {
         encode(
             Self::PREFIX,
@@ -145,7 +145,7 @@ impl Ticket {
         })
     }
 
-    /// The key of the pairing proofs; what the cluster keeps, sealed, instead of the secret.
+    /// Derives the key for pairing proofs. The cluster stores this key, sealed, instead of the secret.
     pub fn key(&self) -> Zeroizing<[u8; 32]> {
         ticket_key(&self.secret, &self.cluster_id, &self.id)
     }
@@ -158,8 +158,8 @@ pub fn ticket_key(secret: &Secret, cluster_id: &str, ticket_id: &str) -> Zeroizi
     Zeroizing::new(derive(secret.as_bytes(), "palyra ticket v1 key", &context))
 }
 
-/// A join token: what a new replica needs to find its cluster, to know it, and to prove that it was invited.
-/// The secret also protects the key encryption key on its way, see [`crate::join`].
+/// A join token lets a new replica find its cluster, authenticate it, and prove that it was invited. The secret also
+/// encrypts the KEK in transit; see [`crate::join`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// The cluster's id, a ULID.
@@ -175,10 +175,10 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// What every join token begins with.
+    /// The prefix of every join token's text.
     pub const PREFIX: &'static str = "palyra-join.";
 
-    /// The text to show; same refusals as [`Ticket::to_text`].
+    /// Formats the token as text. Fails in the same cases as [`Ticket::to_text`].
     pub fn to_text(&self) -> Result<Zeroizing<String>, TicketError> {
         encode(
             Self::PREFIX,
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_read_back() {
+    fn tickets_and_join_tokens_round_trip() {
         let made = ticket(&["127.0.0.1:7442", "[::1]:7452", "r3.example.org:7462"]);
         let text = made.to_text().unwrap();
         assert_eq!(Ticket::parse(&format!("  {}\n", *text)).unwrap(), made);
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn the_other_kind_is_named() {
+    fn ticket_parsed_as_join_token_reports_wrong_kind() {
         let text = ticket(&["a:1"]).to_text().unwrap();
         let error = JoinToken::parse(&text).unwrap_err();
         assert_eq!(
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_found() {
+    fn truncated_or_modified_ticket_is_rejected() {
         let text = ticket(&["127.0.0.1:7442"]).to_text().unwrap();
         for cut in 0..text.len() {
             assert!(Ticket::parse(&text[..cut]).is_err(), "cut at {cut}");
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_checksum_is_not_enough() {
+    fn ticket_with_valid_checksum_but_invalid_fields_is_rejected() {
         let (cluster, id, secret, pin) = (CLUSTER.as_bytes(), DEVICE.as_bytes(), [1u8; 16], [2u8; 32]);
         let good: [&[u8]; 5] = [cluster, id, &secret, &pin, b"a:1"];
         assert!(Ticket::parse(&forged(1, &good)).is_ok());
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_depends_on_cluster_and_ticket() {
+    fn ticket_key_depends_on_ticket_id() {
         let one = ticket(&["a:1"]);
         let mut other = one.clone();
         other.id = CLUSTER.to_owned();

@@ -1,11 +1,10 @@
-//! The `rustls` configurations of every listener and every client, TLS 1.3 only.
+//! The `rustls` configurations for all listeners and clients. Only TLS 1.3 is supported.
 //!
-//! What never lives here: sockets, and the registry (revocation is checked by fingerprint on each call).
+//! Callers own the sockets, and check revocation by fingerprint on each request.
 //!
-//! Invariants: no session is ever resumed and no early data is taken, because a resumed session skips the
-//! check of the certificate; who a peer is comes from its URI name, never from a DNS name or an address;
-//! exactly one configuration accepts a server without knowing it, and it is named for the only thing that it
-//! may be used for.
+//! Invariants: session resumption and early data are disabled, because resumption skips certificate verification; a
+//! peer's identity comes from its URI name, never from a DNS name or address; only
+//! [`client_unverified_for_pin_pairing`] accepts an unverified server.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
@@ -39,12 +38,12 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(aws_lc_rs::default_provider())))
 }
 
-/// Where the handshakes read the time: milliseconds since the Unix epoch.
+/// The time source for TLS handshakes, in Unix milliseconds.
 #[derive(Clone)]
 pub struct Clock(Arc<dyn Fn() -> u64 + Send + Sync>);
 
 impl Clock {
-    /// Wraps a function that answers milliseconds since the Unix epoch.
+    /// Wraps a function that returns Unix milliseconds.
     pub fn new(now_ms: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self(Arc::new(now_ms))
     }
@@ -62,20 +61,20 @@ impl TimeProvider for Clock {
     }
 }
 
-/// A certificate chain and key that can be exchanged while listeners and clients use them. A handshake takes
-/// what is current when it begins.
+/// A certificate chain and key that can be replaced while listeners and clients use them. Each handshake uses the pair
+/// that is current when it starts.
 #[derive(Debug)]
 pub struct SharedIdentity(RwLock<Arc<CertifiedKey>>);
 
 impl SharedIdentity {
-    /// Takes a chain (DER, leaf first) and the leaf's key. Refuses an empty chain and a key of another
-    /// certificate.
+    /// Creates an identity from a chain (DER, leaf first) and the leaf's key. Fails if the chain is empty or the key
+    /// does not match.
     pub fn new(chain: Vec<Vec<u8>>, key: &KeyPair) -> Result<Arc<Self>, ChainError> {
         Ok(Arc::new(Self(RwLock::new(certified(chain, key)?))))
     }
 
-    /// Puts another chain and key in place, for handshakes that begin from now on. Same refusals as
-    /// [`SharedIdentity::new`]; on an error the old ones stay.
+    /// Replaces the chain and key for future handshakes. Fails like [`SharedIdentity::new`], and then keeps the old
+    /// pair.
     pub fn replace(&self, chain: Vec<Vec<u8>>, key: &KeyPair) -> Result<(), ChainError> {
         let next = certified(chain, key)?;
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = next;
@@ -108,17 +107,17 @@ impl ResolvesClientCert for SharedIdentity {
     }
 }
 
-/// A trust bundle that can be exchanged while listeners and clients use it.
+/// A trust bundle that can be replaced while listeners and clients use it.
 #[derive(Debug)]
 pub struct SharedTrust(RwLock<TrustBundle>);
 
 impl SharedTrust {
-    /// Starts with a bundle.
+    /// Wraps an initial trust bundle.
     pub fn new(bundle: TrustBundle) -> Arc<Self> {
         Arc::new(Self(RwLock::new(bundle)))
     }
 
-    /// Puts another bundle in place, for handshakes that begin from now on.
+    /// Replaces the bundle for future handshakes.
     pub fn replace(&self, bundle: TrustBundle) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = bundle;
     }
@@ -129,12 +128,11 @@ impl SharedTrust {
     }
 }
 
-/// What the enrol listener needs for one accepted connection: the configuration, and the hash of the
-/// certificate that it presents. Both belong together: take a fresh pair for each connection, and the hash of
-/// that pair goes into the transcripts of what happens on it, even when the certificate is renewed meanwhile.
+/// The enrol listener's TLS configuration and the hash of the certificate that it presents. Fetch a current pair for
+/// each connection, and use its hash in all that connection's transcripts, even if the certificate is renewed.
 #[derive(Debug, Clone)]
 pub struct EnrolTls {
-    /// Server without client authentication.
+    /// The server configuration, without client authentication.
     pub config: Arc<ServerConfig>,
     /// `tls-server-end-point` of the certificate in `config`.
     pub end_point: [u8; 32],
@@ -146,7 +144,7 @@ pub fn server_end_point(certificate_der: &[u8]) -> [u8; 32] {
     sha256(certificate_der)
 }
 
-/// A server that demands a certificate of the cluster, of one of `roles`.
+/// Builds a server configuration that requires a client certificate from this cluster with one of `roles`.
 pub fn server_mutual(
     identity: Arc<SharedIdentity>,
     trust: Arc<SharedTrust>,
@@ -167,8 +165,8 @@ pub fn server_mutual(
     Ok(Arc::new(config))
 }
 
-/// A server that asks for no certificate: the enrol listener. `chain` is leaf, authority if there is one, and
-/// root, so that a client that knows only the root's pin finds the root in it.
+/// Builds the enrol listener's configuration, which asks for no client certificate. `chain` is the leaf, any
+/// intermediate CA, and the root, which a client that knows only the root's pin needs.
 pub fn server_enrol(
     chain: Vec<Vec<u8>>,
     key: &KeyPair,
@@ -189,8 +187,8 @@ pub fn server_enrol(
     })
 }
 
-/// A client of a replica: the server's chain must end in the trust bundle and name a replica, or exactly
-/// `expected` when that is given. DNS names are not looked at. `identity` is what the client presents.
+/// Builds a client configuration that accepts any replica under the trust bundle, or only `expected` if given. DNS
+/// names are ignored. The client presents `identity`.
 pub fn client_verified(
     trust: Arc<SharedTrust>,
     expected: Option<SpiffeId>,
@@ -206,7 +204,7 @@ pub fn client_verified(
     client(check, identity, clock, alpn)
 }
 
-/// As [`client_verified`], for any replica, with nothing to present; the server's certificate is then in `seen`.
+/// Like [`client_verified`] for any replica and without a client certificate. Records the server in `seen`.
 pub fn client_verified_recording(
     trust: Arc<SharedTrust>,
     seen: Arc<SeenServer>,
@@ -221,8 +219,8 @@ pub fn client_verified_recording(
     client(check, None, clock, alpn)
 }
 
-/// A client that knows a cluster only by the pin in a ticket or join token: the server's chain must contain
-/// and end in a root whose public key info has that SHA-256, and name a replica. The root is then in `seen`.
+/// Builds a client configuration that trusts only the root pin from a ticket or join token. The server must be a
+/// replica whose chain includes and leads to that root. Records the root in `seen`.
 pub fn client_pinned(
     pin: [u8; 32],
     cluster_id: &str,
@@ -242,10 +240,9 @@ pub fn client_pinned(
     )
 }
 
-/// A client that accepts ANY server and records its certificate. Only for PIN pairing, where the PAKE and the
-/// proofs over a transcript that holds the recorded certificate's hash decide whom one talked to. Nothing
-/// that such a connection says may be believed before [`crate::transcript::Transcript::check_server_proof`]
-/// agrees.
+/// Builds a client configuration that accepts ANY server and records its certificate. Use it only for PIN pairing,
+/// where the PAKE authenticates the server through a transcript that includes the certificate's hash. Trust nothing
+/// from the connection until [`crate::transcript::Transcript::check_server_proof`] succeeds.
 pub fn client_unverified_for_pin_pairing(
     seen: Arc<SeenServer>,
     clock: &Clock,
@@ -254,8 +251,8 @@ pub fn client_unverified_for_pin_pairing(
     client(Check::RecordOnly { seen }, None, clock, alpn)
 }
 
-/// What a pinned or recording client learned about its server. One per pairing: once a server was seen, a
-/// handshake that shows another certificate fails, so that all messages of a pairing go to one server.
+/// Records the server certificate that a client saw. Use one per pairing: a later handshake with a different
+/// certificate fails, so all messages of the pairing go to the same server.
 #[derive(Debug, Default)]
 pub struct SeenServer(Mutex<Option<Seen>>);
 
@@ -266,19 +263,19 @@ struct Seen {
 }
 
 impl SeenServer {
-    /// Nothing seen yet.
+    /// Creates an empty record.
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
-    /// `tls-server-end-point` of the server's certificate; nothing before the first handshake.
+    /// `tls-server-end-point` of the server's certificate, or `None` before the first handshake.
     pub fn end_point(&self) -> Option<[u8; 32]> {
         self.lock()
             .as_ref()
             .map(|seen| server_end_point(&seen.certificate))
     }
 
-    /// Who the server is and the pinned root; nothing unless a pinned client verified it.
+    /// The server's identity and the pinned root, or `None` unless a pinned client verified them.
     pub fn verified(&self) -> Option<(PeerIdentity, CertificateDer<'static>)> {
         self.lock().as_ref().and_then(|seen| seen.verified.clone())
     }
@@ -301,7 +298,7 @@ impl SeenServer {
     }
 }
 
-/// The reason inside a failed handshake, when this side refused the peer's certificate.
+/// Extracts the [`ChainError`] from a handshake that failed because this side rejected the peer's certificate.
 pub fn chain_error(error: &Error) -> Option<&ChainError> {
     match error {
         Error::InvalidCertificate(CertificateError::Other(OtherError(inner))) => inner.downcast_ref(),
@@ -309,15 +306,14 @@ pub fn chain_error(error: &Error) -> Option<&ChainError> {
     }
 }
 
-/// What it means for a client when the server ended the connection with an alert about the client's
-/// certificate.
+/// Explains a TLS alert with which the server rejected the client's certificate.
 pub fn explain_alert(error: &Error) -> Option<&'static str> {
     match error {
         Error::AlertReceived(AlertDescription::UnknownCA) => {
             Some("the server does not know who issued this certificate: it is of another cluster")
         }
         Error::AlertReceived(AlertDescription::CertificateExpired) => {
-            Some("the server says that this certificate is over, or not valid yet by its clock")
+            Some("the server says that this certificate has expired, or not valid yet by its clock")
         }
         Error::AlertReceived(AlertDescription::AccessDenied) => {
             Some("the server does not accept certificates of this role on this port")
@@ -404,10 +400,10 @@ fn check_signature(
 }
 
 fn no_tls12() -> Error {
-    Error::General("TLS 1.2 is not spoken here".to_owned())
+    Error::General("TLS 1.2 is not supported".to_owned())
 }
 
-/// Accepts clients of the cluster, of some roles.
+/// A verifier that accepts this cluster's client certificates with the given roles.
 #[derive(Debug)]
 struct ClusterClients {
     trust: Arc<SharedTrust>,
@@ -460,7 +456,7 @@ impl ClientCertVerifier for ClusterClients {
     }
 }
 
-/// The alert is all that a refused client sees, so each cause keeps its own.
+/// Maps each cause to its own TLS alert, because the alert is all that a rejected client sees.
 fn alert_of(error: &ChainError) -> CertificateError {
     match error {
         ChainError::UnknownIssuer { .. } | ChainError::PinMismatch => CertificateError::UnknownIssuer,
@@ -476,7 +472,7 @@ fn alert_of(error: &ChainError) -> CertificateError {
     }
 }
 
-/// How a client decides about a server.
+/// How a client verifies the server's certificate.
 #[derive(Debug)]
 enum Check {
     Trust {

@@ -1,12 +1,10 @@
-//! What two sides of a pairing agree on, and the proofs over it. Written down byte by byte in
-//! `docs/protocol/pairing.md`, with test vectors that `tests/vectors.rs` recomputes.
+//! The pairing [`Transcript`] that node and server must agree on, and the proofs over it. `docs/protocol/pairing.md`
+//! specifies the bytes, and `tests/vectors.rs` recomputes its test vectors.
 //!
-//! What never lives here: where the key comes from (a ticket's key, or the PAKE's session key) and what is
-//! stored.
+//! The caller supplies the key, which is a ticket's key or the PAKE's session key.
 //!
-//! Invariants: the hash covers everything that decides who is paired with whom: cluster, code, node, the
-//! server's certificate, the node's key; proofs of the two directions have different labels, so neither can
-//! be reflected; proofs are compared in constant time.
+//! Invariants: the hash covers the cluster, the code, the node, the server's certificate and the node's key; each
+//! direction's proof has its own label, so neither can be reflected; proofs are compared in constant time.
 
 use std::fmt;
 
@@ -25,7 +23,7 @@ pub const NONCE_LEN: usize = 32;
 pub enum Method {
     /// A 128-bit secret in a ticket.
     Ticket,
-    /// Eight digits, through a PAKE.
+    /// An eight-digit PIN, proved through a PAKE.
     Pin,
 }
 
@@ -45,21 +43,21 @@ impl fmt::Display for Method {
     }
 }
 
-/// Why there is no transcript.
+/// The error returned when a transcript cannot be built.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TranscriptError {
     /// An id isn't a ULID.
     #[error("{what} {value:?} is no ULID: 26 characters of 0-9 and A-Z without I, L, O, U are expected")]
     Id {
-        /// Which id.
+        /// The name of the invalid field.
         what: &'static str,
-        /// The id as it came in, cut to 64 characters.
+        /// The invalid id, truncated to 64 characters.
         value: String,
     },
 }
 
-/// What both sides know before the second message: all fields of the transcript but the messages of the PAKE.
+/// The transcript fields that both sides know before the second message: all except the PAKE messages.
 #[derive(Debug, Clone)]
 pub struct Opening<'a> {
     /// The cluster's id, a ULID.
@@ -72,11 +70,11 @@ pub struct Opening<'a> {
     pub node_id: &'a str,
     /// `tls-server-end-point` of the enrol server's certificate as this side sees it.
     pub server_end_point: [u8; 32],
-    /// SHA-256 of the node's signing request (DER). Whoever gets the request itself must compare.
+    /// SHA-256 of the node's DER signing request. The receiver of the request must check it against this hash.
     pub csr_sha256: [u8; 32],
-    /// Drawn by the node.
+    /// A random nonce chosen by the node.
     pub node_nonce: [u8; NONCE_LEN],
-    /// Drawn by the server.
+    /// A random nonce chosen by the server.
     pub server_nonce: [u8; NONCE_LEN],
 }
 
@@ -90,7 +88,7 @@ pub struct Transcript {
 }
 
 impl Transcript {
-    /// Begins a transcript; refuses ids that are no ULIDs.
+    /// Starts a transcript. Fails if an id is not a ULID.
     pub fn new(opening: &Opening<'_>) -> Result<Self, TranscriptError> {
         let ids = [
             ("cluster id", opening.cluster_id),
@@ -140,7 +138,7 @@ impl Transcript {
         self
     }
 
-    /// All encoded fields: what is hashed.
+    /// Encodes all fields for hashing.
     pub fn encoded(&self) -> Vec<u8> {
         let mut all = Fields::default();
         all.extend(self.opening.as_bytes());
@@ -164,8 +162,7 @@ impl Transcript {
         same(&self.node_proof(key), proof)
     }
 
-    /// The server's proof, which also vouches for a trust bundle: HMAC-SHA256(key, `palyra pairing v1 server`
-    /// || hash
+    /// The server's proof, which also authenticates a trust bundle: HMAC-SHA256(key, `palyra pairing v1 server` || hash
     /// || [`crate::TrustBundle::digest`]).
     pub fn server_proof(&self, key: &[u8], bundle_digest: &[u8; 32]) -> [u8; 32] {
         hmac256(key, &[b"palyra pairing v1 server", &self.hash(), bundle_digest])
@@ -186,14 +183,14 @@ impl Transcript {
         format!("{:03} {:03}", digits / 1000, digits % 1000)
     }
 
-    /// With which the node asks any replica for the outcome: HMAC-SHA256(key, `palyra pairing v1 fetch` ||
-    /// hash).
+    /// The token with which the node fetches the pairing's result from any replica: HMAC-SHA256(key, `palyra pairing v1
+    /// fetch` || hash).
     pub fn fetch_token(&self, key: &[u8]) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(hmac256(key, &[b"palyra pairing v1 fetch", &self.hash()]))
     }
 }
 
-/// What the cluster stores of a fetch token: its SHA-256.
+/// Returns the SHA-256 of a fetch token, which the cluster stores instead of the token.
 pub fn fetch_token_hash(token: &[u8]) -> [u8; 32] {
     sha256(token)
 }
@@ -253,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn proofs_do_not_stand_in_for_each_other() {
+    fn node_and_server_proofs_are_not_interchangeable() {
         let transcript = Transcript::new(&opening()).unwrap();
         let (node, server) = (
             transcript.node_proof(b"key"),
@@ -273,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sas_has_six_digits() {
+    fn short_authentication_string_has_six_digits() {
         let transcript = Transcript::new(&opening()).unwrap();
         for key in 0u8..50 {
             let sas = transcript.sas(&[key; 32]);

@@ -1,5 +1,5 @@
-//! Files that a released build wrote, in `golden/`: today's code reads them, and writes the same text. The keys in them
-//! belong to a cluster that serves nobody.
+//! Compatibility tests: files from a released build (`golden/`) must parse and serialise unchanged. Their keys belong
+//! to a throwaway cluster.
 #![allow(clippy::unwrap_used)]
 
 use palyra_pki::{Authority, Credential, Kek, KeyPair, Purpose, layout};
@@ -7,7 +7,7 @@ use palyra_pki::{Authority, Credential, Kek, KeyPair, Purpose, layout};
 const CLUSTER: &str = "01MAMB7WAGCVPVNRBXXA2PJE0S";
 
 #[test]
-fn credentials_read_and_write_the_same() {
+fn released_credentials_round_trip() {
     for text in [
         include_str!("golden/node.json"),
         include_str!("golden/operator.json"),
@@ -19,7 +19,7 @@ fn credentials_read_and_write_the_same() {
 }
 
 #[test]
-fn a_sealed_key_opens_and_belongs_to_its_certificate() {
+fn released_sealed_key_decrypts_and_matches_certificate() {
     let text = include_str!("golden/kek.key");
     let kek = Kek::from_text(text).unwrap();
     assert_eq!(*kek.to_text(), text);

@@ -1,10 +1,13 @@
-//! Every decoder that a stranger's bytes reach: bent, cut and stretched messages, and bytes that were never one.
+//! Property tests that feed mutated and random bytes to every decoder of untrusted input.
 //!
-//! What holds for all: nothing panics, and what is accepted means what the original meant.
+//! No decoder may panic, and any accepted input must mean the same as the original.
 #![allow(clippy::unwrap_used, missing_docs)]
+
+mod kit;
 
 use std::sync::OnceLock;
 
+use kit::seeded;
 use palyra_pki::ca::{HostNames, NODE_VALIDITY_MS};
 use palyra_pki::chain::{Usage, verify_chain, verify_pinned};
 use palyra_pki::keys::check_csr;
@@ -12,7 +15,7 @@ use palyra_pki::pin::{self, PinVerifier};
 use palyra_pki::ticket::{Secret, check_endpoint};
 use palyra_pki::{
     Authority, Credential, JoinToken, Kek, KeyPair, PeerIdentity, Pin, Purpose, Role, Root, SpiffeId, Ticket,
-    TrustBundle, TrustDomain, sha256,
+    TrustBundle, TrustDomain,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -23,18 +26,7 @@ const CLUSTER: &str = "01JD7Z8QK3M5N7P9R1S3T5V7X9";
 const CODE: &str = "01JD7ZA1B2C3D4E5F6G7H8J9K0";
 const DEVICE: &str = "01JD7ZB2C4D6E8F0G1H3J5K7M9";
 
-fn seeded(seed: u8) -> impl FnMut(&mut [u8]) {
-    let mut counter = 0u64;
-    move |out: &mut [u8]| {
-        for chunk in out.chunks_mut(32) {
-            counter += 1;
-            let block = sha256(&[&[seed][..], &counter.to_be_bytes()].concat());
-            chunk.copy_from_slice(&block[..chunk.len()]);
-        }
-    }
-}
-
-/// What is honest, made once.
+/// Valid inputs for the tests to mutate, built once.
 struct Honest {
     csr: Vec<u8>,
     spki: [u8; 32],
@@ -87,7 +79,7 @@ fn honest() -> &'static Honest {
     })
 }
 
-/// One change of a message. Places are fractions of its length.
+/// One mutation of a message. Positions are fractions of its length.
 #[derive(Debug, Clone)]
 enum Bend {
     Xor(u16, u8),
@@ -161,7 +153,7 @@ proptest! {
     #![proptest_config(config(1024))]
 
     #[test]
-    fn a_bent_request_is_believed_for_no_other_key(bends in bends()) {
+    fn mutated_signing_request_never_yields_another_key(bends in bends()) {
         let honest = honest();
         if let Ok(key) = check_csr(&bent(&honest.csr, &bends)) {
             prop_assert_eq!(key.spki_sha256, honest.spki);
@@ -169,7 +161,7 @@ proptest! {
     }
 
     #[test]
-    fn a_bent_certificate_names_nobody_else(bends in bends()) {
+    fn mutated_certificate_never_yields_another_identity(bends in bends()) {
         let honest = honest();
         let leaf = bent(&honest.chain[0], &bends);
         let _ = PeerIdentity::from_der(&leaf);
@@ -181,7 +173,7 @@ proptest! {
     }
 
     #[test]
-    fn a_bent_chain_leads_to_no_other_root(bends in bends(), which in 0..3usize) {
+    fn mutated_chain_never_yields_another_root(bends in bends(), which in 0..3usize) {
         let honest = honest();
         let mut chain = honest.server.clone();
         chain[which] = CertificateDer::from(bent(&chain[which], &bends));
@@ -192,7 +184,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_that_never_were_a_message_are_refused(bytes in vec(any::<u8>(), 0..700)) {
+    fn random_bytes_are_rejected_by_every_decoder(bytes in vec(any::<u8>(), 0..700)) {
         prop_assert!(check_csr(&bytes).is_err());
         prop_assert!(PeerIdentity::from_der(&bytes).is_err());
         prop_assert!(PinVerifier::from_bytes(&bytes).is_err() || bytes.len() == 321);
@@ -204,7 +196,7 @@ proptest! {
     }
 
     #[test]
-    fn a_bent_first_message_is_refused_or_answered(bends in bends()) {
+    fn check_first_agrees_with_server_begin_on_mutated_input(bends in bends()) {
         let verifier = &honest().verifier;
         let (_, ke1) = pin::client_begin(&Pin::parse("48219034").unwrap(), &mut seeded(4)).unwrap();
         let ke1 = bent(&ke1, &bends);
@@ -213,7 +205,7 @@ proptest! {
     }
 
     #[test]
-    fn a_bent_ticket_is_no_other_ticket(bends in bends()) {
+    fn mutated_ticket_never_parses_as_another_ticket(bends in bends()) {
         let ticket = Ticket {
             cluster_id: CLUSTER.to_owned(),
             id: CODE.to_owned(),
@@ -230,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn typed_texts_are_refused_or_have_one_spelling(text in "\\PC{0,80}") {
+    fn arbitrary_text_is_rejected_or_parses_canonically(text in "\\PC{0,80}") {
         if let Ok(pin) = Pin::parse(&text) {
             let digits = |text: &str| text.chars().filter(char::is_ascii_digit).collect::<String>();
             prop_assert_eq!(digits(&pin.grouped()), digits(&text));
@@ -243,7 +235,7 @@ proptest! {
     }
 
     #[test]
-    fn a_bent_blob_does_not_open(bends in bends()) {
+    fn mutated_sealed_blob_fails_to_decrypt(bends in bends()) {
         let kek = Kek::generate(&mut seeded(6));
         let blob = kek.seal(Purpose::PinVerifier, b"C1", b"a secret", &mut seeded(7)).unwrap();
         let changed = bent(&blob, &bends);
@@ -255,9 +247,9 @@ proptest! {
     #![proptest_config(config(192))]
 
     #[test]
-    fn a_bent_last_message_proves_nothing(bends in bends()) {
+    fn server_rejects_mutated_third_pake_message(bends in bends()) {
         let typed = Pin::parse("48219034").unwrap();
-        // The exchange is the same each time; the node's Argon2id is paid once.
+        // The exchange is deterministic, so run the node's Argon2id only once.
         static KE3: OnceLock<Vec<u8>> = OnceLock::new();
         let (client, ke1) = pin::client_begin(&typed, &mut seeded(8)).unwrap();
         let (server, ke2) =
@@ -270,7 +262,7 @@ proptest! {
     }
 
     #[test]
-    fn a_bent_credential_is_refused_or_usable(bends in bends()) {
+    fn mutated_credential_is_rejected_or_usable(bends in bends()) {
         let text = bent(honest().credential.as_bytes(), &bends);
         if let Ok(read) = Credential::from_json(&String::from_utf8_lossy(&text)) {
             prop_assert!(read.for_tls().is_ok());
@@ -279,11 +271,11 @@ proptest! {
 }
 
 proptest! {
-    // Each case may pay an Argon2id.
+    // Use few cases, because each may run Argon2id.
     #![proptest_config(config(24))]
 
     #[test]
-    fn a_bent_second_message_is_noticed_by_the_node(bends in bends()) {
+    fn node_rejects_mutated_second_pake_message(bends in bends()) {
         let typed = Pin::parse("48219034").unwrap();
         let (client, ke1) = pin::client_begin(&typed, &mut seeded(11)).unwrap();
         let (_, ke2) =

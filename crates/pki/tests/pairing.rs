@@ -1,6 +1,9 @@
-//! Whole pairings with everything but the sockets, and what becomes of those who sit in between.
+//! Tests complete pairings without sockets, including man-in-the-middle attempts.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod kit;
+
+use kit::seeded;
 use palyra_pki::ca::{HostNames, NODE_VALIDITY_MS};
 use palyra_pki::chain::{Usage, verify_chain};
 use palyra_pki::pin::{self, PinError, PinVerifier};
@@ -16,17 +19,6 @@ const NOW: u64 = 1_795_262_400_000;
 const CLUSTER: &str = "01JD7Z8QK3M5N7P9R1S3T5V7X9";
 const CODE: &str = "01JD7ZA1B2C3D4E5F6G7H8J9K0";
 const DEVICE: &str = "01JD7ZB2C4D6E8F0G1H3J5K7M9";
-
-fn seeded(seed: u8) -> impl FnMut(&mut [u8]) {
-    let mut counter = 0u64;
-    move |out: &mut [u8]| {
-        for chunk in out.chunks_mut(32) {
-            counter += 1;
-            let block = sha256(&[&[seed][..], &counter.to_be_bytes()].concat());
-            chunk.copy_from_slice(&block[..chunk.len()]);
-        }
-    }
-}
 
 struct Cluster {
     authority: Authority,
@@ -64,7 +56,7 @@ fn opening(method: Method, end_point: u8, csr: &[u8]) -> Opening<'static> {
     }
 }
 
-/// What one side ends with.
+/// One side's transcript and key after the exchange.
 struct Side {
     transcript: Transcript,
     key: Vec<u8>,
@@ -110,7 +102,7 @@ fn pin_pairing(
 }
 
 #[test]
-fn eight_digits_become_a_certificate() {
+fn pin_pairing_yields_valid_node_certificate() {
     let cluster = cluster();
     let mut rng = seeded(3);
     let key = KeyPair::generate(&mut rng).unwrap();
@@ -146,7 +138,7 @@ fn eight_digits_become_a_certificate() {
 }
 
 #[test]
-fn a_relay_between_two_tls_connections_ends_inside_the_pake() {
+fn pake_fails_when_relayed_between_two_tls_connections() {
     let cluster = cluster();
     // The node sees the relay's certificate, the server its own; the PIN is right and the bytes are
     // untouched.
@@ -155,18 +147,18 @@ fn a_relay_between_two_tls_connections_ends_inside_the_pake() {
 }
 
 #[test]
-fn a_swapped_key_ends_inside_the_pake() {
+fn pake_fails_when_signing_request_is_swapped() {
     let cluster = cluster();
     let swapped = pin_pairing(&cluster, "48219034", (7, 7), (b"the node's", b"somebody's"));
     assert_eq!(swapped.map(drop).unwrap_err(), PinError::WrongPin);
 }
 
 #[test]
-fn who_poses_as_the_server_has_one_guess() {
+fn fake_server_with_wrong_pin_guess_is_detected() {
     let mut rng = seeded(4);
     let typed = Pin::parse("48219034").unwrap();
     let node = Transcript::new(&opening(Method::Pin, 8, b"csr")).unwrap();
-    // Posing means to register a guessed PIN with oneself and to answer from that.
+    // A fake server must register a guessed PIN and respond from that verifier.
     let guess = pin::mint(&Pin::parse("00000000").unwrap(), CODE, &mut rng).unwrap();
     let (state, ke1) = pin::client_begin(&typed, &mut rng).unwrap();
     let (_, ke2) = pin::server_begin(&guess, CODE, node.context(), &ke1, &mut rng).unwrap();
@@ -175,7 +167,7 @@ fn who_poses_as_the_server_has_one_guess() {
 }
 
 #[test]
-fn a_ticket_is_proved_over_its_own_connection_and_request_only() {
+fn ticket_proof_is_bound_to_connection_and_signing_request() {
     let cluster = cluster();
     let ticket = Ticket {
         cluster_id: CLUSTER.to_owned(),

@@ -1,4 +1,4 @@
-//! Signatures that repeat. A test program of its own: the choice is one process's.
+//! Tests deterministic signatures. This is a separate test program because the setting is process-wide.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use palyra_pki::ca::HostNames;
@@ -7,7 +7,7 @@ use palyra_pki::{Authority, KeyPair, Root, SpiffeId, TrustBundle, TrustDomain};
 
 const NOW: u64 = 1_767_225_600_000;
 
-/// Everything that a cluster signs at its birth, from a source of chance that begins at `seed`.
+/// Returns everything that a cluster signs at bootstrap, using entropy derived from `seed`.
 fn chain(seed: u8) -> Vec<Vec<u8>> {
     let mut count = seed;
     let mut rng = move |out: &mut [u8]| {
@@ -34,7 +34,7 @@ fn chain(seed: u8) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn the_same_chance_signs_the_same_bytes() {
+fn same_entropy_produces_identical_signatures() {
     sign_repeatably();
     let one = chain(3);
     assert_eq!(one, chain(3), "and what checks signatures has taken them");

@@ -1,8 +1,11 @@
 //! Real handshakes in memory, between every kind of listener and every kind of client.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod kit;
+
 use std::sync::Arc;
 
+use kit::seeded;
 use palyra_pki::ca::HostNames;
 use palyra_pki::tls::{
     ALPN_H2, Clock, EnrolTls, SeenServer, SharedIdentity, SharedTrust, chain_error, client_pinned,
@@ -19,17 +22,6 @@ const CLUSTER: &str = "01JD7Z8QK3M5N7P9R1S3T5V7X9";
 const DEVICE: &str = "01JD7ZB2C4D6E8F0G1H3J5K7M9";
 const DAY: u64 = 24 * 60 * 60 * 1000;
 const ALPN: [&[u8]; 1] = [ALPN_H2];
-
-fn seeded(seed: u8) -> impl FnMut(&mut [u8]) {
-    let mut counter = 0u64;
-    move |out: &mut [u8]| {
-        for chunk in out.chunks_mut(32) {
-            counter += 1;
-            let block = palyra_pki::sha256(&[&[seed][..], &counter.to_be_bytes()].concat());
-            chunk.copy_from_slice(&block[..chunk.len()]);
-        }
-    }
-}
 
 struct Cluster {
     root: Root,
@@ -120,7 +112,7 @@ fn at(now: u64) -> Clock {
     Clock::new(move || now)
 }
 
-/// Both ends of a handshake that succeeded, or who refused, and what the client is told.
+/// The result of a handshake: both connections, or the side that rejected it and the client's error.
 #[derive(Debug)]
 enum Outcome {
     Both(Box<ClientConnection>, Box<ServerConnection>),
@@ -181,7 +173,7 @@ fn alert_of(outcome: Outcome) -> &'static str {
 }
 
 #[test]
-fn a_member_is_let_in_and_both_sides_know_each_other() {
+fn mutual_tls_authenticates_both_sides() {
     let ours = cluster(1);
     let node = format!("node/{DEVICE}");
     let Outcome::Both(client, server) = handshake(
@@ -199,7 +191,7 @@ fn a_member_is_let_in_and_both_sides_know_each_other() {
 }
 
 #[test]
-fn each_refusal_of_a_client_has_its_own_alert() {
+fn each_client_rejection_has_distinct_alert() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let node = format!("node/{DEVICE}");
     let server = ours.mutual(&[Role::Replica]);
@@ -223,11 +215,11 @@ fn each_refusal_of_a_client_has_its_own_alert() {
         &ALPN,
     )
     .unwrap();
-    assert!(alert_of(handshake(&ours.client(Some(&node)), &late)).contains("over"));
+    assert!(alert_of(handshake(&ours.client(Some(&node)), &late)).contains("expired"));
 }
 
 #[test]
-fn a_client_knows_a_replica_by_its_uri_name_only() {
+fn client_identifies_replica_only_by_uri_name() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let open = ours.enrol(70).config;
     assert!(matches!(handshake(&ours.client(None), &open), Outcome::Both(..)));
@@ -244,7 +236,7 @@ fn a_client_knows_a_replica_by_its_uri_name_only() {
     let other = client_verified(ours.trust(), id(2), None, &clock(), &ALPN).unwrap();
     let refused = refused_by_client(handshake(&other, &open));
     assert!(matches!(refused, ChainError::WrongIdentity { .. }), "{refused:?}");
-    // Somebody of the cluster who isn't a replica can't pose as one.
+    // A cluster member that is not a replica cannot pose as one.
     let (chain, key) = ours.leaf("operator/ann", 71);
     let posing = server_enrol(chain, &key, &clock(), &ALPN).unwrap();
     assert_eq!(
@@ -274,7 +266,7 @@ fn a_pinned_client_learns_the_root() {
 }
 
 #[test]
-fn a_recording_client_accepts_anybody_once() {
+fn recording_client_accepts_only_first_server_certificate() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let (first, second) = (ours.enrol(73), theirs.enrol(74));
     let seen = SeenServer::new();
@@ -292,7 +284,7 @@ fn a_recording_client_accepts_anybody_once() {
 }
 
 #[test]
-fn certificates_and_trust_are_exchanged_while_listening() {
+fn certificate_and_trust_bundle_can_be_replaced_while_listening() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let node = format!("node/{DEVICE}");
     let (identity, trust) = (ours.identity("replica/1", 75), ours.trust());

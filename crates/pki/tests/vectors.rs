@@ -1,6 +1,5 @@
-//! Recomputes `docs/protocol/pairing-vectors.json`. `docs/protocol/pairing_vectors.py` does it too, from the
-//! text of `docs/protocol/pairing.md` and the RFCs alone and without a line of ours, so the page and the code
-//! can't drift apart together.
+//! Recomputes `docs/protocol/pairing-vectors.json`. `docs/protocol/pairing_vectors.py` recomputes it independently from
+//! `docs/protocol/pairing.md` and the RFCs, so the specification and this code cannot drift apart.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, missing_docs)]
 
 use palyra_pki::join::JoinRequest;
@@ -53,7 +52,7 @@ fn bundle(vectors: &Value) -> TrustBundle {
 }
 
 #[test]
-fn pairing_proofs() {
+fn pairing_proofs_match_vectors() {
     let vectors = vectors();
     let digest = bundle(&vectors).digest();
     assert_eq!(hex::encode(digest), text(&vectors["trust_bundle"], "sha256"));
@@ -102,7 +101,7 @@ fn pairing_proofs() {
 }
 
 #[test]
-fn ticket_and_join_token_texts() {
+fn ticket_and_join_token_texts_match_vectors() {
     let vectors = vectors();
     let given = &vectors["ticket"];
     let made = Ticket {
@@ -131,7 +130,7 @@ fn fixed(nonce: Vec<u8>) -> impl FnMut(&mut [u8]) {
 }
 
 #[test]
-fn join_proof_and_key_hand_over() {
+fn join_proof_and_wrapped_kek_match_vectors() {
     let vectors = vectors();
     let given = &vectors["join"];
     let (replica_csr, authority_csr) = (bytes(given, "replica_csr"), bytes(given, "authority_csr"));
@@ -166,7 +165,7 @@ fn join_proof_and_key_hand_over() {
 }
 
 #[test]
-fn sealed_blobs() {
+fn sealed_blob_matches_vector() {
     let vectors = vectors();
     let given = &vectors["seal"];
     let kek = Kek::from_bytes(&bytes(given, "kek")).unwrap();
@@ -189,14 +188,14 @@ fn sealed_blobs() {
     );
 }
 
-/// Entropy that gives these draws, one after the other.
+/// Entropy that returns the given byte strings in order.
 fn tape(draws: Vec<Vec<u8>>) -> impl FnMut(&mut [u8]) {
     let mut draws = draws.into_iter();
     move |out: &mut [u8]| out.copy_from_slice(&draws.next().expect("no draw more than in the vector"))
 }
 
 #[test]
-fn an_exchange_with_given_choices() {
+fn pake_exchange_with_fixed_randomness_matches_vectors() {
     let vectors = vectors();
     let (code, given) = (&vectors["pin_code"], &vectors["pin_code"]["exchange"]);
     let pin = Pin::parse(text(code, "pin")).unwrap();
@@ -212,7 +211,7 @@ fn an_exchange_with_given_choices() {
     ];
     let (client, ke1) = pin::client_begin(&pin, &mut tape(node)).unwrap();
     assert_eq!(hex::encode(&ke1), text(given, "ke1"));
-    // What it draws first stands in for a code that doesn't exist, and is not used here.
+    // The library's first random value is for a fake record of an unknown code, and is unused here.
     let mut replica = vec![vec![0; 64]];
     let names = ["masking_nonce", "server_keyshare_seed", "server_nonce"];
     replica.extend(names.map(|name| bytes(given, name)));
@@ -232,7 +231,7 @@ fn an_exchange_with_given_choices() {
 }
 
 #[test]
-fn a_stored_code_stays_usable() {
+fn stored_pin_verifier_still_completes_exchange() {
     let vectors = vectors();
     let given = &vectors["pin_code"];
     let pin = Pin::parse(text(given, "pin")).unwrap();

@@ -1,13 +1,11 @@
-//! Clocks and timers. Three of them, and they are not interchangeable:
+//! Three clocks that are not interchangeable, and timers.
 //!
-//! - [`now`]: for timeouts inside one process. Virtual on a paused runtime. May stand still while a machine
-//!   sleeps.
-//! - [`boot_ms`]: for authority that must lapse (quorum age, sessions). Goes on while a machine sleeps, never
-//!   back.
-//! - [`wall_ms`]: for what people read and for the `at` that a leader stamps. May jump either way; nothing
-//!   may depend on it for safety.
+//! - [`now`] is for timeouts within one process. It is virtual on a paused runtime and may stop during suspend.
+//! - [`boot_ms`] is for permissions that must expire (quorum age, sessions). It is monotonic and counts suspend.
+//! - [`wall_ms`] is for display and for the timestamps of log entries. It may jump in either direction, so safety must
+//!   not depend on it.
 //!
-//! Invariant: timers here are tokio's, so a paused runtime drives all of them.
+//! Invariant: all timers are Tokio's, so a paused runtime controls them.
 
 use std::future::Future;
 use std::time::Duration;
@@ -19,8 +17,8 @@ use crate::hooks::{self, abort, hooks};
 pub use tokio::time::error::Elapsed;
 pub use tokio::time::{Instant, Interval, Sleep, Timeout};
 
-/// This moment on the process's monotonic clock; virtual on a paused runtime, and in a simulation that of the running
-/// replica, which may go too fast or too slow.
+/// The current time on the monotonic clock. It is virtual on a paused runtime. In a simulation it is the running
+/// replica's clock, which may be fast or slow.
 pub fn now() -> Instant {
     match hooks() {
         Some(hooks) => hooks.to_local(hooks::tag(), Instant::now()),
@@ -36,13 +34,13 @@ pub fn sleep(duration: Duration) -> Sleep {
     }
 }
 
-/// Waits until `deadline`; at once when it is past.
+/// Waits until `deadline`, or returns immediately if it has passed.
 pub fn sleep_until(deadline: Instant) -> Sleep {
     tokio::time::sleep_until(to_true(deadline))
 }
 
-/// Bounds `future`: `Err(Elapsed)` when it has not ended after `duration`. The future is dropped then, so it
-/// must be safe to stop at any of its awaits.
+/// Runs `future` with a timeout. After `duration` it drops the future and returns `Err(Elapsed)`, so the future must be
+/// cancel safe.
 pub fn timeout<F: Future>(duration: Duration, future: F) -> Timeout<F> {
     match hooks() {
         Some(_) => timeout_at(later(duration), future),
@@ -50,12 +48,12 @@ pub fn timeout<F: Future>(duration: Duration, future: F) -> Timeout<F> {
     }
 }
 
-/// [`timeout`] at a moment.
+/// Like [`timeout`], with an absolute deadline.
 pub fn timeout_at<F: Future>(deadline: Instant, future: F) -> Timeout<F> {
     tokio::time::timeout_at(to_true(deadline), future)
 }
 
-/// When the runtime's clock will show what ours shows at `deadline`.
+/// Converts a deadline from the replica's simulated clock to the runtime's clock.
 fn to_true(deadline: Instant) -> Instant {
     match hooks() {
         Some(hooks) => hooks.to_true(hooks::tag(), deadline),
@@ -63,14 +61,13 @@ fn to_true(deadline: Instant) -> Instant {
     }
 }
 
-/// A moment that far away, on the clock of [`now`]; some day when it is too far.
+/// Returns [`now`] plus `duration`, capped at 30 years to avoid overflow.
 fn later(duration: Duration) -> Instant {
     const SOME_DAY: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
     now() + duration.min(SOME_DAY)
 }
 
-/// Ticks at once and then every `period`. Ticks that were missed are not made up for: after a stall a
-/// periodic task runs once, not many times in a row.
+/// Ticks immediately and then every `period`. After a stall it ticks once instead of catching up in a burst.
 ///
 /// # Panics
 /// When `period` is zero.
@@ -84,8 +81,8 @@ pub fn interval(period: Duration) -> Interval {
     interval
 }
 
-/// Milliseconds since the Unix epoch. In a simulation, the skewed clock of the running replica. 0 when the
-/// machine's clock stands before 1970.
+/// Milliseconds since the Unix epoch, or 0 if the system clock is before 1970. In a simulation, this is the running
+/// replica's skewed clock.
 pub fn wall_ms() -> u64 {
     match hooks() {
         Some(hooks) => hooks.wall_ms(hooks::tag()),
@@ -104,8 +101,8 @@ pub fn boot_ms() -> u64 {
     }
 }
 
-// CLOCK_MONOTONIC stands still in suspend on Linux: a laptop that slept for an hour would believe that its
-// authority is seconds old. Elsewhere CLOCK_MONOTONIC is the nearest there is.
+// On Linux, CLOCK_MONOTONIC stops during suspend, so a laptop that slept for an hour would think that its permissions
+// are seconds old. Other systems have nothing closer than CLOCK_MONOTONIC.
 #[cfg(target_os = "linux")]
 const BOOT_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
 #[cfg(not(target_os = "linux"))]
@@ -158,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn missed_ticks_are_not_made_up_for() {
+    async fn interval_does_not_burst_after_stall() {
         let mut ticks = interval(Duration::from_secs(1));
         ticks.tick().await;
         sleep(Duration::from_secs(10)).await;
@@ -174,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_clocks_are_plausible() {
+    fn system_clocks_return_plausible_values() {
         assert!(wall_ms() > 1_700_000_000_000, "wall clock is after 2023");
         let earlier = boot_ms();
         assert!(earlier > 0);

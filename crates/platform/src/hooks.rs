@@ -1,9 +1,7 @@
-//! What a simulation may replace, and the tag that tells it which replica a task belongs to.
+//! [`Hooks`] lets a simulation control time, randomness and crashes. A task's tag says which replica it belongs to.
 //!
-//! Lives here: the [`Hooks`] trait, its installation, tags, [`io_point`] and [`abort`]. Never here: a policy.
-//! When to crash, and how far a clock is off, is decided by whoever implements [`Hooks`].
-//!
-//! Invariant: hooks are installed at most once per process and before the first task; there is no way back.
+//! This module also has [`io_point`] and [`abort`]. The implementer of [`Hooks`] decides when to crash and how to skew
+//! clocks. Invariant: hooks are installed at most once per process, before the first task, and are never removed.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -20,53 +18,49 @@ tokio::task_local! {
     static TAG: u64;
 }
 
-/// What an I/O point does once the simulation has had its say.
+/// The simulation's decision at an I/O point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IoVerdict {
-    /// Go on as in production. The hook may have delayed or yielded before it said so.
+pub enum IoOutcome {
+    /// Continue as in production, after any delay that the hook added.
     Continue,
-    /// The process of this tag dies here: [`Hooks::abort`] is called and the task never gets past the point.
+    /// Crash the task's replica: [`Hooks::abort`] is called and the task never resumes.
     Crash,
 }
 
-/// The simulation's side of the seam. `tag` is what [`scope`] set around the calling task, `None` outside of
-/// any.
+/// The interface that a simulation implements. `tag` is the calling task's tag from [`scope`], if it has one.
 ///
-/// Every method must be a pure function of the simulation's seed and of what happened before in virtual time,
-/// or the run cannot be replayed.
+/// Every method must depend only on the seed and on earlier simulated events, or the run cannot be replayed.
 pub trait Hooks: Send + Sync {
-    /// A task was spawned, and has not run yet. `name` is the place in the source (`file:line`) or, for
-    /// [`crate::spawn_io`], the name of its thread. Aborting all handles of a tag is `kill -9` of that
-    /// replica.
+    /// Called when a task is spawned, before it runs. `name` is the source location (`file:line`) or, for
+    /// [`crate::spawn_io`], the thread name. Aborting all tasks with one tag simulates `kill -9` of that replica.
     fn on_spawn(&self, tag: Option<u64>, name: &dyn Display, task: AbortHandle);
     /// Milliseconds since the Unix epoch as the replica's skewed wall clock shows them.
     fn wall_ms(&self, tag: Option<u64>) -> u64;
-    /// Milliseconds on the replica's boot-time clock: never goes back, goes on during suspend.
+    /// Milliseconds on the replica's boot clock, which is monotonic and keeps running during suspend.
     fn boot_ms(&self, tag: Option<u64>) -> u64;
     /// Fills `buf` from the seed.
     fn fill_random(&self, tag: Option<u64>, buf: &mut [u8]);
-    /// What the clock behind [`crate::now`] shows on the replica at this moment of the runtime's clock. Timers go
-    /// by it: a replica whose clock is too fast gives up too early. Must rise with `time`.
+    /// Converts the runtime's time to the replica's clock, which [`crate::now`] and timers use. A replica with a fast
+    /// clock times out early. The result must increase with `time`.
     fn to_local(&self, tag: Option<u64>, time: Instant) -> Instant {
         let _ = tag;
         time
     }
-    /// The other way round: when the replica's clock will show `time`.
+    /// The inverse of `to_local`: converts a time on the replica's clock to the runtime's clock.
     fn to_true(&self, tag: Option<u64>, time: Instant) -> Instant {
         let _ = tag;
         time
     }
-    /// Called at each [`io_point`]; the returned future may yield or sleep. `None`: go on at once.
-    fn io_point(&self, tag: Option<u64>, name: &'static str) -> Option<BoxFuture<'static, IoVerdict>>;
-    /// The replica must be dead when this returns: all its tasks aborted, nothing of it scheduled again. The
-    /// calling task unwinds right after.
+    /// Called at each [`io_point`]. The returned future may yield or sleep. `None` continues immediately.
+    fn io_point(&self, tag: Option<u64>, name: &'static str) -> Option<BoxFuture<'static, IoOutcome>>;
+    /// Kills the replica: all its tasks must be aborted when this returns. The calling task then unwinds.
     fn abort(&self, tag: Option<u64>, reason: &str);
 }
 
-/// Hands every function of this crate over to a simulation, for the rest of the process.
+/// Routes this crate's functions through a simulation's hooks for the rest of the process.
 ///
 /// # Panics
-/// When hooks were installed before: two simulations in one process would take each other's tasks.
+/// If hooks are already installed, because two simulations in one process would share each other's tasks.
 pub fn install(hooks: &'static dyn Hooks) {
     assert!(
         HOOKS.set(hooks).is_ok(),
@@ -88,7 +82,7 @@ pub fn tag() -> Option<u64> {
     TAG.try_with(|tag| *tag).ok()
 }
 
-/// Runs `future` under `tag`. What it spawns, and what that spawns, inherits the tag.
+/// Runs `future` with `tag`. All tasks that it spawns, directly or indirectly, inherit the tag.
 pub fn scope<F: Future>(tag: u64, future: F) -> impl Future<Output = F::Output> {
     TAG.scope(tag, future)
 }
@@ -98,9 +92,8 @@ pub fn scope_sync<T>(tag: u64, body: impl FnOnce() -> T) -> T {
     TAG.sync_scope(tag, body)
 }
 
-/// A named place around a disk or network effect. In production it costs one load and never waits; in a
-/// simulation, and in the fault harness's build, the replica may be delayed here, or die here. Names are stable:
-/// `component.before_what`.
+/// Marks a fault injection point next to disk or network I/O. In production it costs one load and never waits. A
+/// simulation or the fault harness may delay or crash the replica here. Names are stable: `component.step`.
 pub async fn io_point(name: &'static str) {
     let Some(hooks) = hooks() else {
         return failpoint(name).await;
@@ -109,20 +102,20 @@ pub async fn io_point(name: &'static str) {
         return;
     };
     match passage.await {
-        IoVerdict::Continue => {}
-        IoVerdict::Crash => {
+        IoOutcome::Continue => {}
+        IoOutcome::Crash => {
             hooks.abort(tag(), name);
-            // The abort reaches this task at this very await.
+            // The task is aborted at this await.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// What the fault harness armed here in a real process; nothing in a product.
+/// Runs the action that the fault harness armed for this point. Does nothing in production builds.
 async fn failpoint(name: &'static str) {
     match palyra_fault::hit(name) {
         palyra_fault::Action::Pass => {}
-        // Nothing is flushed and nothing is told: as a kill in the middle.
+        // Use SIGKILL, so that nothing is flushed or reported.
         palyra_fault::Action::Crash => {
             // A process may always signal itself.
             let _ = nix::sys::signal::raise(nix::sys::signal::Signal::SIGKILL);
@@ -131,20 +124,18 @@ async fn failpoint(name: &'static str) {
     }
 }
 
-/// Ends the process because going on would be wrong (a failed fsync, a state that cannot be). In production:
-/// one line on standard error, then `SIGABRT`. In a simulation: the replica of the running task is dead, and
-/// the task unwinds.
+/// Aborts the process after an unrecoverable error, such as a failed fsync. In production it prints one line to
+/// standard error and raises `SIGABRT`. In a simulation it kills the running task's replica and unwinds the task.
 pub fn abort(reason: &str) -> ! {
     match hooks() {
         Some(hooks) => {
             hooks.abort(tag(), reason);
-            // Not `panic!`: the simulation has recorded the death, and a back trace per injected crash hides
+            // Avoid `panic!`: the simulation has recorded the crash, and a backtrace per injected crash would hide
             // bugs.
             std::panic::resume_unwind(Box::new(format!("aborted: {reason}")))
         }
         None => {
-            // Not `eprintln!`: it panics when standard error is a file on the disk that is full, and that panic
-            // would take the place of the abort.
+            // Avoid `eprintln!`: it panics if standard error is a file on a full disk, which would skip the abort.
             let _ = writeln!(std::io::stderr(), "aborting: {reason}");
             std::process::abort()
         }

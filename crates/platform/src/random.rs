@@ -1,13 +1,11 @@
-//! Randomness: the operating system's in production, the seed's in a simulation.
+//! Random bytes, from the operating system in production and from the seed in a simulation.
 //!
-//! Never here: a generator of our own. Keys, tokens and nonces come from [`fill_random`] and from nowhere
-//! else.
+//! All keys, tokens and nonces come from [`fill_random`]. Palyra has no generator of its own.
 
 use crate::clock::wall_ms;
 use crate::hooks::{abort, hooks, tag};
 
-/// Fills `buf` with bytes fit for keys. Aborts the process when the operating system has none to give: there
-/// is no safe way to go on.
+/// Fills `buf` with cryptographically secure random bytes. Aborts the process if the operating system fails.
 pub fn fill_random(buf: &mut [u8]) {
     match hooks() {
         Some(hooks) => hooks.fill_random(tag(), buf),
@@ -39,7 +37,7 @@ pub fn new_ulid_bytes() -> [u8; 16] {
     ulid_bytes_at(wall_ms())
 }
 
-/// The same of another time, in milliseconds since 1970; its upper 16 bits are left out.
+/// Like [`new_ulid_bytes`] for the Unix time `ms`, of which only the low 48 bits are used.
 pub fn ulid_bytes_at(ms: u64) -> [u8; 16] {
     let mut bytes = [0; 16];
     fill_random(&mut bytes[6..]);
@@ -52,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ulids_carry_the_clock_and_differ() {
+    fn ulids_contain_current_time_and_are_unique() {
         let before = wall_ms();
         let one = new_ulid_bytes();
         let other = new_ulid_bytes();

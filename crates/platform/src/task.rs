@@ -1,10 +1,7 @@
-//! Tasks and the dedicated I/O thread.
+//! Spawns futures as tasks ([`spawn`]) or on dedicated threads ([`spawn_io`]), and runs [`blocking`] work.
 //!
-//! Lives here: how a future gets its own task, its own thread, or a turn on the blocking pool. Never here: a
-//! policy on what happens when one dies; whoever holds the handle decides.
-//!
-//! Invariants: dropping a handle detaches and never aborts; a task inherits its parent's tag; in a simulation
-//! there are no threads at all, so the order of everything is the order of one queue.
+//! The owner of a handle decides what to do when its task fails. Invariants: dropping a handle detaches the task and
+//! never aborts it; a task inherits its parent's tag; a simulation uses no threads, so one queue orders everything.
 
 use std::any::Any;
 use std::fmt::{self, Display};
@@ -21,10 +18,10 @@ use crate::hooks::{self, abort, hooks};
 
 pub use tokio::task::AbortHandle;
 
-/// Why a task gave no value.
+/// The reason why a task did not return a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TaskEnded {
-    /// Somebody called [`Task::abort`], the runtime shut down, or a simulation killed the replica.
+    /// [`Task::abort`] was called, the runtime shut down, or a simulation killed the replica.
     Aborted,
     /// The task panicked, with this message.
     Panicked(String),
@@ -41,7 +38,7 @@ impl fmt::Display for TaskEnded {
 
 impl std::error::Error for TaskEnded {}
 
-/// A running task. Awaiting it gives what the task returned. Dropping it lets the task run on.
+/// A handle to a running task. Awaiting it returns the task's result. Dropping it detaches the task.
 #[derive(Debug)]
 #[must_use = "drop it explicitly to detach the task"]
 pub struct Task<T> {
@@ -64,7 +61,7 @@ impl<T> Task<T> {
         self.handle.is_finished()
     }
 
-    /// Lets the task run on by itself.
+    /// Lets the task keep running in the background.
     pub fn detach(self) {}
 }
 
@@ -112,8 +109,8 @@ where
     handle
 }
 
-/// The other end of [`spawn_io`]. Awaiting it gives what the future returned. There is no abort: a thread
-/// ends when its future does, which in practice is when the channel it drains is closed.
+/// A handle from [`spawn_io`]. Awaiting it returns the future's result. It cannot abort the thread, which exits when
+/// its future completes, usually because its input channel was closed.
 #[derive(Debug)]
 #[must_use = "await it, or drop it explicitly"]
 pub struct IoHandle<T = ()> {
@@ -130,15 +127,15 @@ enum Driver<T> {
 }
 
 impl<T> IoHandle<T> {
-    /// Blocks until the thread is gone, and with it everything that `future` owned; what it returned is dropped.
+    /// Blocks until the thread has exited and dropped everything that its future owned. Discards the result.
     ///
-    /// For what must not outlive its owner, such as a database that a process may not exit with while another
-    /// thread still closes it. Returns at once in a simulation, which has no threads, and on the thread itself.
+    /// Use it for resources that must not outlive their owner, such as a database that must be closed before the
+    /// process exits. Returns immediately in a simulation, or when called on the thread itself.
     pub fn join(self) {
         if let Driver::Thread { thread, .. } = self.ended
             && thread.thread().id() != std::thread::current().id()
         {
-            // A panic went into the result.
+            // Any panic was already caught and put into the result.
             let _ = thread.join();
         }
     }
@@ -185,7 +182,7 @@ where
             None => futures::executor::block_on(future),
         });
         let result = catch_unwind(drive).map_err(|panic| message(&*panic));
-        // Nobody has to be waiting for it.
+        // The handle may have been dropped.
         let _ = done.send(result);
     };
     match std::thread::Builder::new().name(name.to_owned()).spawn(body) {
@@ -196,9 +193,8 @@ where
     }
 }
 
-/// Runs `body`, which computes or blocks for longer than a task may, away from the runtime's workers. In a
-/// simulation it runs inline. A panic in `body` goes on in the caller. `body` runs to its end even when the
-/// caller is dropped.
+/// Runs slow or blocking `body` off the runtime's worker threads, or inline in a simulation. A panic in `body` is
+/// resumed in the caller. `body` runs to completion even if the caller is cancelled.
 pub async fn blocking<T: Send + 'static>(body: impl FnOnce() -> T + Send + 'static) -> T {
     if hooks::simulated() {
         return body();
@@ -212,16 +208,16 @@ pub async fn blocking<T: Send + 'static>(body: impl FnOnce() -> T + Send + 'stat
         Ok(value) => value,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),
-            // Only a runtime that is shutting down refuses; the caller is about to be dropped with it.
+            // This happens only during runtime shutdown, which is about to drop the caller too.
             Err(_) => std::future::pending().await,
         },
     }
 }
 
-/// Runs `future`, without which the process is of no use: a panic in it ends the process, where a task's panic
-/// would end only the task and leave the rest waiting for it. `what` names it in the last words.
+/// Runs an essential future and aborts the process if it panics. An ordinary task's panic would leave the rest of the
+/// process waiting for that task. `what` names the future in the abort message.
 ///
-/// In a simulation the panic goes on, so that the simulation sees it as what it is.
+/// In a simulation the panic is resumed, so that it is reported as a panic.
 pub async fn vital<F: Future>(what: &str, future: F) -> F::Output {
     match AssertUnwindSafe(future).catch_unwind().await {
         Ok(value) => value,
@@ -245,7 +241,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn a_task_gives_its_value_its_abort_or_its_panic() {
+    async fn awaiting_task_returns_value_abort_or_panic() {
         assert_eq!(spawn(async { 7 }).await, Ok(7));
         let endless = spawn(std::future::pending::<()>());
         endless.abort();
@@ -280,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_io_thread_waits_on_channels_and_timers_and_ends_with_its_future() {
+    async fn io_thread_can_await_channels_and_timers() {
         let (work, mut queue) = tokio::sync::mpsc::unbounded_channel::<u64>();
         let io = spawn_io("io-test", async move {
             let mut sum = 0;
@@ -297,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_io_thread_owns_is_gone_once_it_is_joined() {
+    fn join_waits_until_io_thread_drops_its_values() {
         struct Slow(std::sync::Arc<std::sync::atomic::AtomicBool>);
         impl Drop for Slow {
             fn drop(&mut self) {
@@ -312,7 +308,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_on_an_io_thread_is_told() {
+    async fn panic_on_io_thread_is_returned_as_error() {
         let io = spawn_io("io-panics", async { resume_unwind(Box::new("disk".to_owned())) });
         assert_eq!(io.await, Err::<(), _>(TaskEnded::Panicked("disk".into())));
     }

@@ -1,7 +1,7 @@
-//! Spans of a request, and their W3C trace context. Sampling and export are the server's.
+//! Request tracing: [`Span`]s and their W3C trace context. The server crate handles sampling and export.
 //!
-//! Invariant: until [`install`] is called, a span costs one atomic load: it allocates nothing, and reads neither a
-//! clock nor a random number, so a simulation replays the same with and without these calls.
+//! Invariant: until [`install`] is called, a span costs one atomic load. It allocates nothing and reads neither a clock
+//! nor a random number, so spans do not affect a simulation's replay.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -23,9 +23,9 @@ pub fn install(sink: impl Fn(Record) + Send + Sync + 'static) {
 /// The content of a `traceparent` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Context {
-    /// The trace.
+    /// The trace id.
     pub trace_id: u128,
-    /// The parent span; 0 in front of a trace's first span.
+    /// The parent span's id, or 0 for the first span of a trace.
     pub span_id: u64,
     /// Whether the parent is recorded.
     pub sampled: bool,
@@ -64,12 +64,12 @@ impl fmt::Display for Context {
     }
 }
 
-/// A span's side of a call, numbered as in OTLP.
+/// The kind of a span, numbered as in OTLP.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
     /// Work within a process.
     Internal = 1,
-    /// Answers another process.
+    /// Serves a request from another process.
     Server = 2,
     /// Calls another process.
     Client = 3,
@@ -87,21 +87,21 @@ pub enum Value {
 /// A recorded span.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// What was done.
+    /// The name of the operation.
     pub name: &'static str,
-    /// Its side.
+    /// Whether the span is internal work, a server's or a client's.
     pub kind: Kind,
-    /// Its trace and parent.
+    /// The trace id and the parent span.
     pub parent: Context,
-    /// Its own id.
+    /// The span's id.
     pub id: u64,
-    /// Its start, since 1970.
+    /// The start time, measured from the Unix epoch.
     pub start: Duration,
-    /// How long it took.
+    /// The span's duration.
     pub duration: Duration,
-    /// Its attributes.
+    /// The span's attributes, as keys and values.
     pub attributes: Vec<(&'static str, Value)>,
-    /// Why it failed, if it did.
+    /// The error message, if the operation failed.
     pub error: Option<String>,
 }
 
@@ -213,7 +213,7 @@ mod tests {
     const HEADER: &str = "00-000000000000000000000000000000ab-00000000000000cd-01";
 
     #[test]
-    fn only_a_well_formed_traceparent_is_read() {
+    fn malformed_traceparent_is_rejected() {
         let read = |text: &str| Context::parse(text).map(|context| context.to_string());
         assert_eq!(read(HEADER).as_deref(), Some(HEADER));
         assert_eq!(read(&format!("01{}-more", &HEADER[2..])).as_deref(), Some(HEADER));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_recorded_or_passed_on_while_tracing_is_off() {
+    fn spans_are_not_recorded_or_propagated_when_tracing_is_off() {
         let span = Span::remote("call", HEADER);
         assert!(!span.is_recorded() && span.traceparent().is_empty());
     }

@@ -1,5 +1,4 @@
-//! The seam as a simulation uses it: a process of its own, because hooks are installed once and for ever. One
-//! test function, so that nothing runs beside it.
+//! Tests the simulation hooks. Hooks are process-wide and permanent, so this is a separate program with one test.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::{Mutex, OnceLock};
@@ -7,7 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use palyra_platform::{self as platform, AbortHandle, Hooks, Instant, IoVerdict, TaskEnded};
+use palyra_platform::{self as platform, AbortHandle, Hooks, Instant, IoOutcome, TaskEnded};
 
 #[derive(Default)]
 struct World {
@@ -57,16 +56,16 @@ impl Hooks for World {
     fn fill_random(&self, tag: Option<u64>, buf: &mut [u8]) {
         buf.fill(tag.unwrap_or(0) as u8);
     }
-    fn io_point(&self, _tag: Option<u64>, name: &'static str) -> Option<BoxFuture<'static, IoVerdict>> {
+    fn io_point(&self, _tag: Option<u64>, name: &'static str) -> Option<BoxFuture<'static, IoOutcome>> {
         if name == "test.straight" {
             return None;
         }
         let passage = async move {
             platform::sleep(Duration::from_millis(10)).await;
             if name == "test.crash" {
-                IoVerdict::Crash
+                IoOutcome::Crash
             } else {
-                IoVerdict::Continue
+                IoOutcome::Continue
             }
         };
         Some(passage.boxed())
@@ -82,12 +81,12 @@ impl Hooks for World {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_simulation_holds_tasks_clocks_randomness_and_death() {
+async fn hooks_control_tasks_clocks_randomness_and_aborts() {
     let world: &'static World = Box::leak(Box::default());
     platform::install(world);
     assert!(platform::simulated());
 
-    // Clocks and randomness are those of the tag; the pool and the I/O thread are the same single queue.
+    // Clocks and randomness depend on the tag. Blocking work and I/O threads run on the caller's thread.
     let caller = std::thread::current().id();
     platform::scope(5, async {
         assert_eq!((platform::wall_ms(), platform::boot_ms()), (1_005, 2_005));
@@ -102,7 +101,7 @@ async fn a_simulation_holds_tasks_clocks_randomness_and_death() {
     .await;
     assert_eq!(world.tasks_of(5), ["wal"]);
 
-    // A replica whose clock is too fast waits for less time than it believes, and does not notice.
+    // A replica with a fast clock sleeps for less real time, but measures the full duration.
     let before = Instant::now();
     platform::scope(4, async {
         let began = platform::now();
@@ -119,7 +118,7 @@ async fn a_simulation_holds_tasks_clocks_randomness_and_death() {
     .await;
     assert_eq!(Instant::now() - before, Duration::from_secs(6));
 
-    // A crash at an I/O point kills the replica's other tasks too, and nobody else's.
+    // A crash at an I/O point also kills the replica's other tasks, but not other replicas' tasks.
     let stranger = platform::scope_sync(2, || platform::spawn(platform::io_point("test.pass")));
     let sibling = platform::scope_sync(1, || platform::spawn(std::future::pending::<()>()));
     let crashing = platform::scope_sync(1, || platform::spawn(platform::io_point("test.crash")));

@@ -1,11 +1,10 @@
-//! What a panic in a vital task does to the process. The test runs its own binary again as the victim, because the
-//! victim dies.
+//! Tests that a panic in a vital task aborts the process. The test runs its own binary as a child that aborts.
 #![allow(clippy::unwrap_used)]
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
-/// Tells the binary that it is the victim.
+/// The environment variable that tells the child process to panic.
 const VICTIM: &str = "PALYRA_PLATFORM_VICTIM";
 
 #[tokio::test]
@@ -17,13 +16,13 @@ async fn victim() {
         tokio::task::yield_now().await;
         panic!("an index that is not there");
     }));
-    // An ordinary task's panic would be told here, and the process would go on.
+    // An ordinary task's panic would be returned here, and the process would continue.
     let ended: Result<(), _> = core.await;
     println!("survived: {ended:?}");
 }
 
 #[test]
-fn a_panic_in_a_vital_task_ends_the_process_and_says_why() {
+fn panic_in_vital_task_aborts_process_with_message() {
     let victim = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "victim", "--nocapture", "--test-threads=1"])
         .env(VICTIM, "1")
@@ -38,6 +37,6 @@ fn a_panic_in_a_vital_task_ends_the_process_and_says_why() {
 }
 
 #[tokio::test]
-async fn a_vital_task_that_ends_well_gives_its_value() {
+async fn vital_task_returns_its_value() {
     assert_eq!(palyra_platform::vital("the core", async { 7 }).await, 7);
 }

@@ -1,7 +1,7 @@
-//! Cedar behind a small API without generics, so that no optimised crate instantiates Cedar's code.
+//! Parses and evaluates Cedar [`Policy`] text. The API has no generics, so no optimised crate instantiates Cedar code.
 //!
-//! What never lives here: the state, and versions of policies. Invariants: a rule that fails to evaluate denies the
-//! request, where Cedar alone would skip the rule; no text overflows the stack.
+//! This crate knows nothing about the state or policy versions. Invariants: a rule that fails to evaluate denies the
+//! request, whereas Cedar alone would skip the rule; no policy text can overflow the stack.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -21,17 +21,17 @@ use miette::Diagnostic;
 
 /// The schema that policies are validated against, in Cedar's schema syntax.
 pub const SCHEMA: &str = include_str!("palyra.cedarschema");
-/// Bytes of a policy. The size also bounds how deep the parser's tree can be.
+/// Maximum size of a policy in bytes. This also bounds the depth of the parse tree.
 pub const TEXT_MAX: usize = 64 * 1024;
-/// Rules of a policy; each request is evaluated against all of them.
+/// Maximum number of rules in a policy. Each request is evaluated against all of them.
 const RULES_MAX: usize = 256;
-/// Depth of an expression, in which each `&&` or `||` of a chain counts.
+/// Maximum depth of an expression. Each `&&` or `||` in a chain adds one level.
 const DEPTH_MAX: usize = 64;
-/// Bytes of a rule's name, which goes into refusals and the journal.
+/// Maximum bytes in a rule's name, which appears in errors and the journal.
 const NAME_MAX: usize = 63;
-/// Characters of one message of Cedar's, which may quote the policy. An error has to fit into a gRPC trailer.
+/// Maximum characters of a Cedar message, which may quote the policy. An error must fit into a gRPC trailer.
 const MESSAGE_MAX: usize = 300;
-/// Cedar recurses, with large frames when it is not optimised. Only the pages that are touched cost memory.
+/// Stack size for Cedar, which recurses with large frames when unoptimised. Only touched pages use memory.
 const STACK: usize = 64 * 1024 * 1024;
 
 static VALIDATOR: LazyLock<Validator> =
@@ -62,7 +62,7 @@ impl Action {
     }
 }
 
-/// Everything that a decision depends on beside the policy.
+/// All inputs to a policy decision, other than the policy itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     /// The operator's name.
@@ -85,7 +85,7 @@ pub struct Request<'a> {
     pub labels: &'a BTreeMap<String, String>,
 }
 
-/// A policy's answer to a request. The default denies.
+/// The result of evaluating a policy for a request. The default denies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
     /// Whether the request is allowed.

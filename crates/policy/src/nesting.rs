@@ -1,9 +1,9 @@
-//! Limits on nesting that are checked before Cedar parses.
+//! Limits the nesting of a policy's text before Cedar parses it.
 //!
 //! Cedar checks depth only after it has built a tree, and drops that tree recursively. It also expands `e is T in x`
 //! and `e has a.b` into several copies of `e`, so nesting those takes exponential time at a small depth.
 
-/// Open brackets at a time; policies that people read stay far below.
+/// Maximum bracket nesting depth. Readable policies stay far below it.
 const BRACKETS_MAX: usize = 32;
 
 /// The text between a pair of brackets.
@@ -11,7 +11,7 @@ const BRACKETS_MAX: usize = 32;
 struct Group {
     /// The group has an `is` or a `has`, at any depth.
     has_test: bool,
-    /// The operand that is being read has one.
+    /// The current operand has an `is` or a `has`.
     operand_has_test: bool,
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn check(text: &str) -> Result<(), (usize, String)> {
     Ok(())
 }
 
-/// A comment, a string, a word, or else one byte.
+/// Returns the first token of `rest`: a comment, a string, a word, or else one byte.
 fn first_token(rest: &[u8]) -> &[u8] {
     let length = match rest {
         [b'/', b'/', ..] => rest.iter().position(|byte| matches!(byte, b'\n' | b'\r')),

@@ -1,4 +1,4 @@
-//! Decisions, messages and limits.
+//! Tests policy decisions, error messages and limits.
 
 use super::*;
 
@@ -57,7 +57,7 @@ fn rules_see_principal_capability_and_node() {
 }
 
 #[test]
-fn a_forbid_wins_and_so_does_one_that_fails() {
+fn matching_or_failing_forbid_rule_denies_request() {
     let forbid =
         |condition| format!("{ALL} @id(\"no\") forbid (principal, action, resource) when {{ {condition} }};");
     assert_eq!(decide(&forbid("1 > 2"), "").reason(), "rule policy0 permits it");
@@ -70,7 +70,7 @@ fn a_forbid_wins_and_so_does_one_that_fails() {
 }
 
 #[test]
-fn mistakes_and_excess_are_refused_with_their_cause() {
+fn invalid_or_oversized_policy_is_rejected_with_cause() {
     let nested =
         |open: &str, close: &str, depth| when(&format!("{}true{}", open.repeat(depth), close.repeat(depth)));
     for (text, cause) in [
@@ -111,8 +111,8 @@ fn long_chains_and_brackets_in_strings_and_comments_are_accepted() {
 }
 
 #[test]
-fn the_examples_of_the_manual_are_valid() {
-    let manual = std::fs::read_to_string("../../docs/policy.md").unwrap();
+fn policy_examples_in_docs_are_valid() {
+    let manual = std::fs::read_to_string("../../docs/guides/policy.md").unwrap();
     let examples: Vec<&str> = manual
         .split("```")
         .filter_map(|part| part.strip_prefix("cedar\n"))

@@ -1,31 +1,31 @@
-//! Why a side closes a connection: the application error code of CONNECTION_CLOSE, and of streams that are given up.
+//! [`Close`] lists the application error codes for CONNECTION_CLOSE and for abandoned streams.
 //!
-//! Invariant: a number is never used again for something else. The reason phrase beside it is for people.
+//! Invariant: a code is never reused with another meaning. The reason phrase sent with it is only for people.
 
 use quinn::VarInt;
 
-/// Why a connection ends.
+/// The reason for closing a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Close {
-    /// The side that closes has no more to do.
+    /// A normal close: the closing side has finished.
     Done,
     /// There are too many connections; fault E1065.
     Busy,
-    /// A newer connection of the same identity took its place.
+    /// A newer connection with the same identity replaced this one.
     Replaced,
     /// The peer broke the protocol.
     Protocol,
     /// The device, the operator or the certificate is revoked.
     Revoked,
-    /// The certificate is over.
+    /// The certificate has expired.
     Expired,
     /// The replica is about to stop.
     Draining,
     /// The replica has not heard from a quorum for too long.
     Stale,
-    /// Nothing was heard for too long.
+    /// The peer was silent for too long.
     Silent,
-    /// The peer does not read.
+    /// The peer reads too slowly.
     SlowReader,
     /// A newer session of the same device took over.
     Superseded,
@@ -59,7 +59,7 @@ impl Close {
         }
     }
 
-    /// From the number on the wire.
+    /// Converts a numeric close code from the wire.
     #[must_use]
     pub fn of_code(code: VarInt) -> Close {
         let code = code.into_inner();
@@ -69,14 +69,14 @@ impl Close {
         named.map_or(Close::Other(code), |(_, close, _)| *close)
     }
 
-    /// From the word that a session's goodbye has.
+    /// Converts the reason string of a session's goodbye message. An unknown reason becomes `Done`.
     #[must_use]
     pub fn of_word(word: &str) -> Close {
         let named = Self::NAMED.iter().find(|(_, _, name)| *name == word);
         named.map_or(Close::Done, |(_, close, _)| *close)
     }
 
-    /// The word for it.
+    /// The reason's name, as the protocol spells it.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         let named = Self::NAMED.iter().find(|(_, close, _)| *close == self);
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_and_words_read_back() {
+    fn close_codes_and_names_round_trip() {
         for (code, close, word) in Close::NAMED {
             assert_eq!(close.code(), VarInt::from_u32(code));
             assert_eq!(Close::of_code(VarInt::from_u32(code)), close);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_protocol_lists_them_all() {
+    fn protocol_doc_lists_every_close_code() {
         let page = include_str!("../../../docs/protocol/quic.md");
         let listed = page.lines().filter(|line| line.starts_with("| 0x")).count();
         assert_eq!(listed, Close::NAMED.len());

@@ -1,4 +1,4 @@
-//! What can be wrong with a call before anybody looks at what it asks: typed, with a code and a next step.
+//! [`Fault`] lists the protocol-level errors of a QUIC call, each with an error code and a next step.
 
 use std::fmt;
 
@@ -6,24 +6,24 @@ use palyra_proto::common::v1::ErrorDetail;
 
 use crate::VERSION;
 
-/// A refusal of the framing. Closed: each has a page in `docs/errors`.
+/// An error in a call's framing or limits. Each variant has a page in `docs/errors`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
     /// A frame whose length is over the limit.
     FrameTooLong {
-        /// Its length.
+        /// The frame's length in bytes.
         bytes: usize,
-        /// The limit.
+        /// The maximum frame length in bytes.
         limit: usize,
     },
-    /// Bytes that are no frame, or a frame that has no place there.
+    /// An invalid or unexpected frame.
     Malformed {
-        /// What is wrong with them.
+        /// A description of the problem.
         cause: &'static str,
     },
-    /// A call that this side does not know.
+    /// The call names an unknown method.
     UnknownMethod {
-        /// Its name, cut.
+        /// The method's name, truncated.
         method: String,
     },
     /// A version of the protocol that this side does not speak.
@@ -31,24 +31,24 @@ pub enum Fault {
         /// The version that was asked for.
         asked: u32,
     },
-    /// More calls on one connection than it may have.
+    /// The connection has too many concurrent calls.
     TooManyStreams {
-        /// The limit.
+        /// The maximum number of concurrent calls.
         limit: usize,
     },
-    /// More connections than there may be.
+    /// A connection limit was reached.
     TooManyConnections {
-        /// Of whom.
+        /// The scope of the limit, such as "this source".
         of: &'static str,
     },
     /// A message that is over the limit, in one frame or in several.
     MessageTooLong {
-        /// The limit.
+        /// The maximum message length in bytes.
         limit: usize,
     },
-    /// The caller's deadline passed, or the call did not get on.
+    /// The caller's deadline passed, or the call stalled.
     Overdue {
-        /// What was waited for.
+        /// The thing that did not arrive in time, such as "the request".
         what: &'static str,
     },
 }
@@ -69,7 +69,7 @@ impl Fault {
         }
     }
 
-    /// What kind of trouble it is, as `ErrorDetail.class` spells it.
+    /// The error's class, as `ErrorDetail.class` spells it.
     #[must_use]
     pub fn class(&self) -> &'static str {
         match self {
@@ -80,18 +80,18 @@ impl Fault {
         }
     }
 
-    /// What to do now.
+    /// The suggested next step for the user.
     #[must_use]
     pub fn next(&self) -> &'static str {
         match self {
             Fault::FrameTooLong { .. } => "split the message into parts, see docs/protocol/quic.md",
             Fault::Malformed { .. } => {
-                "send frames as docs/protocol/quic.md has them, of this release's proto files"
+                "send frames as docs/protocol/quic.md describes, using this release's proto files"
             }
             Fault::UnknownMethod { .. } | Fault::WrongVersion { .. } => {
                 "compare `palyra version` with the replica's in `palyra cluster status`, or use gRPC"
             }
-            Fault::TooManyStreams { .. } => "wait for a call to end before the next is begun",
+            Fault::TooManyStreams { .. } => "wait for a call to finish before starting another",
             Fault::TooManyConnections { .. } => {
                 "use gRPC, or another replica; quic.connections, .per_source and .per_identity in palyrad.toml are the \
                  limits"
@@ -110,7 +110,7 @@ impl Fault {
         )
     }
 
-    /// The machine-readable form, as replica `served_by` answers it.
+    /// Converts the fault to the `ErrorDetail` that replica `served_by` returns.
     #[must_use]
     pub fn detail(&self, served_by: u64) -> ErrorDetail {
         ErrorDetail {
@@ -118,7 +118,7 @@ impl Fault {
             message: self.to_string(),
             next: self.next().to_owned(),
             retryable: self.is_retryable(),
-            // A call that was given up may have been done.
+            // A call that timed out may still have taken effect.
             unknown: matches!(self, Fault::Overdue { .. }),
             served_by,
             class: self.class().to_owned(),
@@ -137,16 +137,16 @@ impl fmt::Display for Fault {
             Fault::UnknownMethod { method } => write!(f, "there is no call {method:?}"),
             Fault::WrongVersion { asked } => write!(
                 f,
-                "version {asked} of the node protocol is not spoken here: it is {VERSION}"
+                "version {asked} of the node protocol is not supported; use version {VERSION}"
             ),
             Fault::TooManyStreams { limit } => {
                 write!(
                     f,
-                    "{limit} calls are under way on this connection, which is all it may have"
+                    "{limit} calls are in progress on this connection, which is the limit"
                 )
             }
             Fault::TooManyConnections { of } => {
-                write!(f, "{of} has as many QUIC connections as it may have")
+                write!(f, "{of} has reached its limit of QUIC connections")
             }
             Fault::MessageTooLong { limit } => {
                 write!(
@@ -154,7 +154,7 @@ impl fmt::Display for Fault {
                     "the message is too long: the limit of this call is {limit} bytes"
                 )
             }
-            Fault::Overdue { what } => write!(f, "{what} did not come in time"),
+            Fault::Overdue { what } => write!(f, "{what} did not arrive in time"),
         }
     }
 }
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_fault_says_what_why_and_what_next() {
+    fn every_fault_has_unique_code_message_and_next_step() {
         let all = [
             Fault::FrameTooLong { bytes: 9, limit: 8 },
             Fault::Malformed { cause: "no frame" },

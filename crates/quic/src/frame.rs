@@ -1,7 +1,7 @@
-//! The bytes of a stream: a length of four bytes, big endian, and a `Frame` of that length, again and again.
+//! Stream framing: each `Frame` message is preceded by its length as four big-endian bytes.
 //!
-//! Invariants: a length over the limit is refused as soon as its four bytes are there; a message in parts is refused as
-//! soon as it is over its own limit; [`Reader::next`] may be cancelled at any point and loses nothing.
+//! Invariants: an oversized frame is rejected as soon as its length arrives; a multi-part message is rejected as soon
+//! as it exceeds its limit; [`Reader::next`] is cancel safe.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use palyra_proto::quic::v1 as wire;
@@ -11,23 +11,23 @@ use quinn::{ConnectionError, ReadError, RecvStream, SendStream, WriteError};
 
 use crate::{DEFAULT_MAX_FRAME_BYTES, Fault};
 
-/// The bytes of a length.
+/// The size of the length prefix in bytes.
 const LENGTH: usize = 4;
-/// What `Frame` adds to the bytes that it carries: a tag and a length.
+/// An upper bound on the bytes that `Frame` adds to its payload for the tag and length.
 const WRAPPING: usize = 16;
-/// The most that is taken from the transport at once.
+/// Maximum bytes read from the transport at once.
 const CHUNK: usize = 64 * 1024;
-/// A buffer that grew beyond this is let go of once it is empty.
+/// A buffer that grew beyond this size is freed once it is empty.
 const KEPT: usize = 64 * 1024;
 
-/// Why a stream gives or takes no more frames.
+/// The error returned when a stream can no longer be read or written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Broken {
-    /// What came is not understood, or too much.
+    /// The peer sent invalid or oversized data.
     Fault(Fault),
-    /// The other side gave this stream up.
+    /// The peer reset or stopped the stream.
     Stream,
-    /// The connection is gone.
+    /// The connection was lost or closed.
     Connection(ConnectionError),
 }
 
@@ -37,7 +37,7 @@ impl From<Fault> for Broken {
     }
 }
 
-/// One frame's bytes, length first.
+/// Encodes a frame with its length prefix.
 fn encode(kind: Kind) -> Bytes {
     let frame = wire::Frame { kind: Some(kind) };
     let length = frame.encoded_len();
@@ -68,7 +68,7 @@ fn decode(buffer: &mut BytesMut, limit: usize) -> Result<Option<Kind>, Fault> {
     }
     buffer.advance(LENGTH);
     let frame = wire::Frame::decode(buffer.split_to(length).freeze()).map_err(|_| Fault::Malformed {
-        cause: "a frame is no protobuf message of type palyra.quic.v1.Frame",
+        cause: "a frame is not a protobuf message of type palyra.quic.v1.Frame",
     })?;
     if buffer.is_empty() && buffer.capacity() > KEPT {
         *buffer = BytesMut::new();
@@ -86,7 +86,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Writes to a stream.
+    /// Wraps a QUIC send stream.
     #[must_use]
     pub fn new(stream: SendStream) -> Writer {
         Writer { stream }
@@ -100,18 +100,18 @@ impl Writer {
         })
     }
 
-    /// Begins a call.
+    /// Writes the header that starts a call.
     ///
     /// # Errors
-    /// A stream that takes no more; so with each method here.
+    /// The stream or connection is closed.
     pub async fn header(&mut self, header: wire::Header) -> Result<(), Broken> {
         self.frame(Kind::Header(header)).await
     }
 
-    /// Writes a message, in parts when it is longer than a frame may be.
+    /// Writes a message, split into parts if it does not fit in one frame.
     ///
     /// # Errors
-    /// As with each method here.
+    /// The stream or connection is closed.
     pub async fn message(&mut self, message: &impl Message) -> Result<(), Broken> {
         let mut bytes = Bytes::from(message.encode_to_vec());
         while bytes.len() > DEFAULT_MAX_FRAME_BYTES - WRAPPING {
@@ -121,30 +121,30 @@ impl Writer {
         self.frame(Kind::Message(bytes)).await
     }
 
-    /// Writes the last frame of an answer, and ends this half.
+    /// Writes the final status of a response, and closes the sending half.
     ///
     /// # Errors
-    /// As with each method here.
+    /// The stream or connection is closed.
     pub async fn status(&mut self, status: wire::Status) -> Result<(), Broken> {
         self.frame(Kind::Status(status)).await?;
         self.finish();
         Ok(())
     }
 
-    /// Ends this half: nothing follows what was written.
+    /// Closes the sending half after the data already written.
     pub fn finish(&mut self) {
-        // Ended already: what is asked for.
+        // An error only means that the stream is already closed.
         let _ = self.stream.finish();
     }
 
-    /// Completes when the other side has acknowledged all that was written, after [`Writer::finish`], or is gone.
+    /// After [`Writer::finish`], waits until the peer has acknowledged all data or has disconnected.
     pub async fn delivered(&mut self) {
         let _ = self.stream.stopped().await;
     }
 
-    /// Completes when the other side wants no more of this stream, or the connection is gone.
+    /// Waits until the peer stops the stream or the connection is lost.
     pub async fn unwanted(&mut self) {
-        // A stream that was read to its end is no unwanted one.
+        // `Ok(None)` means that the peer received the whole stream and did not stop it, so never complete.
         if let Ok(None) = self.stream.stopped().await {
             std::future::pending::<()>().await;
         }
@@ -160,14 +160,14 @@ pub struct Reader {
     limit: usize,
 }
 
-/// What a stream brings, with the parts of a message put together.
+/// An item read from a stream. Multi-part messages are already reassembled.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Item {
-    /// A call begins.
+    /// The header that starts a call.
     Header(wire::Header),
     /// A whole message.
     Message(Bytes),
-    /// The call's end.
+    /// The status that ends a call.
     Status(wire::Status),
 }
 
@@ -188,10 +188,10 @@ impl Reader {
         self.limit = limit;
     }
 
-    /// The next item; nothing once the other side has ended its half. Safe to cancel.
+    /// Returns the next item, or `None` after the peer has closed its half. Cancel safe.
     ///
     /// # Errors
-    /// A fault in what came, or a stream that is gone. Nothing more can be read then.
+    /// The data is invalid or the stream is broken. Nothing more can be read then.
     pub async fn next(&mut self) -> Result<Option<Item>, Broken> {
         loop {
             while let Some(kind) = decode(&mut self.buffer, self.limit)? {
@@ -240,7 +240,7 @@ impl Reader {
                 Ok(Some(Item::Message(whole.freeze())))
             }
             Kind::Header(_) | Kind::Status(_) if !self.parts.is_empty() => Err(Fault::Malformed {
-                cause: "another frame stands between the parts of a message",
+                cause: "another frame came between the parts of a message",
             }),
             Kind::Header(header) => Ok(Some(Item::Header(header))),
             Kind::Status(status) => Ok(Some(Item::Status(status))),
@@ -249,7 +249,7 @@ impl Reader {
 
     /// Tells the other side that nothing more of this stream is wanted.
     pub fn stop(&mut self) {
-        // Ended already: what is asked for.
+        // An error only means that the stream is already closed.
         let _ = self.stream.stop(crate::close::Close::Done.code());
     }
 }
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_reads_back_whatever_pieces_it_comes_in() {
+    fn frame_decodes_when_received_byte_by_byte() {
         let header = Kind::Header(wire::Header {
             version: 1,
             method: "node.health".to_owned(),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_over_the_limit_is_refused_before_a_byte_of_it_came() {
+    fn oversized_frame_is_rejected_from_its_length_prefix() {
         let limit = DEFAULT_MAX_FRAME_BYTES;
         let over = u32::try_from(limit + 1).unwrap().to_be_bytes();
         assert_eq!(
@@ -305,7 +305,7 @@ mod tests {
         );
         let longest = u32::try_from(limit).unwrap().to_be_bytes();
         assert_eq!(taken(&longest), Ok(None));
-        // A call of small messages does not wait for a long frame.
+        // With a small message limit, a long frame is rejected without waiting for its body.
         let refused = decode(&mut BytesMut::from(&longest[..]), 100);
         assert_eq!(refused, Err(Fault::MessageTooLong { limit: 100 }));
     }
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_part_of_ours_fills_a_frame_and_no_more() {
+    fn largest_message_part_fits_in_one_frame() {
         let bytes = encode(Kind::Part(Bytes::from(vec![
             0;
             DEFAULT_MAX_FRAME_BYTES - WRAPPING

@@ -1,12 +1,11 @@
-//! What both ends of a QUIC connection share: frames, limits, faults, and why connections close.
+//! The parts of the QUIC node protocol that client and server share.
 //!
-//! What lives here: [`frame`], the bytes of a stream; [`Fault`], the typed errors of the framing; [`close`], the
-//! application codes of a connection's end; [`settings`], the transport's windows and timers;
-//! [`reset`], how a connection of a killed process ends. What never does: calls
-//! and what they mean (the server's `nodeplane`), sockets, and TLS (`palyra-pki`). Invariants: a reader holds at most
-//! one frame and one message, whatever it is sent; a frame's length is judged before its bytes are waited for.
+//! [`frame`] has the stream framing, [`Fault`] its errors, [`close`] the close codes, [`settings`] the transport's
+//! windows and timers, and [`reset`] the stateless reset keys. The server's `nodeplane` implements the calls, and
+//! `palyra-pki` the TLS. Invariants: a reader buffers at most one frame and one message; a frame's length is checked
+//! before waiting for its body.
 //!
-//! `docs/protocol/quic.md` is the protocol for other languages; the constants here are its numbers.
+//! `docs/protocol/quic.md` specifies the protocol for other languages, with the same constants.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod close;
@@ -21,21 +20,21 @@ pub use frame::{Broken, Reader, Writer};
 /// The version of the protocol that a call's header names.
 pub const VERSION: u32 = 1;
 
-/// The longest frame that either side sends or takes, in bytes, without the four of its length.
+/// The maximum frame size in bytes, excluding the four-byte length prefix.
 pub const DEFAULT_MAX_FRAME_BYTES: usize = 512 * 1024;
 
-/// The names of the calls, as a header has them.
+/// The method names used in call headers.
 pub mod method {
-    /// Whether the replica serves nodes.
+    /// Asks whether the replica is serving nodes.
     pub const HEALTH: &str = "node.health";
-    /// What the node is and can.
+    /// Registers a node's description and capabilities.
     pub const REGISTER: &str = "node.register";
-    /// Heartbeats, dispatches, acknowledgements and results.
+    /// Opens the node's session, which carries heartbeats, jobs, acknowledgements and results.
     pub const SESSION: &str = "node.session";
-    /// A new certificate.
+    /// Renews the node's certificate.
     pub const RENEW: &str = "node.renew";
-    /// A result outside of a session.
+    /// Reports a job's result outside a session.
     pub const REPORT: &str = "node.report";
-    /// The feed, as far as it is the node's.
+    /// Streams the journal events that concern the node.
     pub const STREAM_EVENTS: &str = "node.stream_events";
 }

@@ -1,8 +1,7 @@
-//! What a replica that was killed and started again needs to end the connections of the process before it.
+//! Lets a restarted replica reset the QUIC connections of its previous process.
 //!
-//! A peer of such a connection hears nothing and waits for its idle timeout, unless its next packet is answered with a
-//! stateless reset. That takes the connection ids and reset tokens of the process before: both come from one secret, so
-//! that they outlive a process. Invariant: neither tells anything of the secret.
+//! Without a stateless reset, those peers would wait for their idle timeout. A reset needs the previous process's
+//! connection ids and reset tokens, so both are derived from a persistent secret. Neither reveals that secret.
 
 use std::sync::Arc;
 
@@ -10,7 +9,7 @@ use aws_lc_rs::hmac;
 use quinn::EndpointConfig;
 use quinn_proto::HashedConnectionIdGenerator;
 
-/// The settings of an endpoint that recognizes the connections of every other one with this secret.
+/// Returns settings with which an endpoint recognises the connections of any endpoint that has the same secret.
 #[must_use]
 pub fn endpoint(secret: &[u8]) -> EndpointConfig {
     let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);

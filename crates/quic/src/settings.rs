@@ -1,21 +1,21 @@
-//! The transport's windows and timers, the same on both sides but for what is asked for here.
+//! QUIC flow-control windows and timers, shared by client and server.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{IdleTimeout, TransportConfig, VarInt};
 
-/// Bytes that may be under way on one stream: a frame of the full length.
+/// The flow-control window of one stream, large enough for a maximum-size frame.
 const STREAM_WINDOW: u32 = 640 * 1024;
-/// Bytes that a connection takes before anybody has read them, over all streams.
+/// The receive window of a connection: unread bytes across all its streams.
 const WINDOW: u32 = 2 * 1024 * 1024;
-/// Bytes that a connection holds until the other side has acknowledged them.
+/// The maximum unacknowledged bytes that a connection buffers for sending.
 const SEND_WINDOW: u64 = 2 * 1024 * 1024;
-/// Handshake bytes that arrived out of order.
+/// The buffer size for handshake bytes that arrive out of order.
 const CRYPTO_BUFFER: usize = 16 * 1024;
 
-/// The settings of a connection whose peer may open `streams` calls, that ends after `idle` without a sign of the other
-/// side, and that gives one itself every `keepalive`.
+/// Returns transport settings that allow `streams` concurrent calls from the peer, close the connection after `idle`
+/// without traffic, and send a keepalive every `keepalive`.
 #[must_use]
 pub fn transport(streams: u32, idle: Duration, keepalive: Duration) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
@@ -26,7 +26,7 @@ pub fn transport(streams: u32, idle: Duration, keepalive: Duration) -> Arc<Trans
         .receive_window(VarInt::from_u32(WINDOW))
         .send_window(SEND_WINDOW)
         .crypto_buffer_size(CRYPTO_BUFFER)
-        // Nothing here uses datagrams of QUIC.
+        // Disable QUIC datagrams, which are unused.
         .datagram_receive_buffer_size(None)
         .keep_alive_interval(Some(keepalive));
     let idle_ms = u32::try_from(idle.as_millis()).unwrap_or(u32::MAX);

@@ -1,7 +1,7 @@
-//! The text that a row of the journal is found by.
+//! Builds the searchable text ([`Document`]) of a journal row.
 //!
-//! Invariant: a [`Document`] depends only on the present state. It changes in two ways, both of which the index
-//! follows: the state forgets the output, or the device gets another name.
+//! Invariant: a document depends only on the current state. It changes only when the state drops the row's output or
+//! the device is renamed, and the index tracks both.
 
 use palyra_state::journal::audience;
 use palyra_state::{Id, Read, Row, dispatch, identity, runs, tables, tasks};
@@ -9,16 +9,16 @@ use serde_json::Value;
 
 use crate::text::plain;
 
-/// Bytes of a result, or of a tape's entry, that are indexed. A result may have 512 KiB.
+/// Only this many bytes of a result or tape entry are indexed. A result may have 512 KiB.
 const BEGINNING: usize = 16 * 1024;
 
-/// The words of one row.
+/// The searchable text of one journal row.
 pub(crate) struct Document {
-    /// What every operator may read.
+    /// Text that every operator may read.
     pub(crate) shown: String,
-    /// What is hidden from viewers.
+    /// Text that operators with the viewer role may not read.
     pub(crate) hidden: String,
-    /// The device whose name is among the words, and that name; the name is empty when the state has none.
+    /// The id and name of the row's device. The name is empty if the state has none.
     pub(crate) device: Option<(Id, String)>,
 }
 
@@ -58,8 +58,8 @@ pub(crate) fn has_output(state: &dyn Read, row: &Row) -> bool {
     })
 }
 
-/// The beginning of the result, the last lines and the error of the job or run that a row ends, as long as the state
-/// has them.
+/// For a row that finishes a job or run, returns the start of its result, its last log lines and its error, if the
+/// state still has them.
 pub(crate) fn output(state: &dyn Read, row: &Row) -> String {
     let (result, tail, error) = match (row.action.as_str(), Id::parse(&row.subject)) {
         ("dispatch.finished", Some(id)) => (

@@ -1,11 +1,11 @@
-//! The database: following the journal within a size limit, and finding rows, newest first.
+//! [`Index`] keeps a size-limited SQLite index in step with the journal, and searches it newest first.
 //!
-//! Each indexed row has a *place*, whose id is its rowid in the full-text table. A place is *stale* when its row was
-//! trimmed or the state has forgotten its output. A sweep frees stale places in the background, and a search checks
-//! each hit, so that answers do not depend on how far the sweep has come or on when the index was built.
+//! Each indexed row has a record in the `places` table, whose id is its rowid in the full-text table. A record is
+//! *stale* if its row was trimmed or the state dropped its output. A background sweep refreshes stale records and a
+//! search checks each hit, so results do not depend on the sweep's progress or on when the index was built.
 //!
-//! FTS5 frees the pages of deleted rows only when it happens to merge them. So an index that reaches its limit is
-//! emptied and built again from a *floor*, which leaves out the older half.
+//! FTS5 frees the pages of deleted rows only when it merges them. So an index that reaches its limit is emptied and
+//! rebuilt from a later cursor, the *floor*, which leaves out the older half.
 
 use std::path::Path;
 
@@ -44,41 +44,41 @@ const BEFORE: &str = "
 const SWEEP: &str = "SELECT entry, ordinal, id, has_output FROM places WHERE id > ?1 ORDER BY id LIMIT ?2";
 const RENAMED: &str =
     "SELECT entry, ordinal, id, has_output FROM renamed CROSS JOIN places USING (id) LIMIT ?1";
-/// Rows of one transaction, for which a search may have to wait.
+/// Maximum rows per transaction. A search may have to wait for one transaction.
 const BATCH_ROWS: u32 = 2_000;
-/// Bytes of text of one transaction.
+/// Maximum bytes of text per transaction.
 const BATCH_BYTES: u64 = 1 << 20;
-/// What a place costs beside its text, in bytes.
-const PLACE_BYTES: usize = 64;
+/// The estimated overhead of one indexed row in bytes, in addition to its text.
+const RECORD_BYTES: usize = 64;
 
 /// An open index.
 #[derive(Debug)]
 pub struct Index {
     db: Connection,
     max_bytes: u64,
-    /// The last place that the sweep has checked; 0 between two rounds.
+    /// The id of the last record that the sweep checked, or 0 between rounds.
     swept: i64,
     /// The journal's newest row when the last round began.
     round_began: Cursor,
 }
 
-/// A row that matches.
+/// A journal row that matches a query.
 #[derive(Clone, Debug)]
 pub struct Hit {
-    /// The row, as the asker may see it.
+    /// The row, redacted for the caller's role.
     pub row: Row,
     /// The line of a program's output that matches; empty when none does.
     pub excerpt: String,
 }
 
-struct Place {
+struct IndexedRecord {
     id: i64,
     at: Cursor,
     /// Whether the state had the row's output when it was indexed.
     has_output: bool,
 }
 
-impl Place {
+impl IndexedRecord {
     fn is_stale(&self, state: &dyn Read) -> bool {
         if !self.has_output {
             return !tables::JOURNAL.has(state, (self.at.index, self.at.ordinal));
@@ -94,22 +94,26 @@ fn cursor_of(found: &rusqlite::Row<'_>) -> Result<Cursor> {
     })
 }
 
-fn places(db: &Connection, query: &str, values: impl rusqlite::Params) -> Result<Vec<Place>> {
-    let place = |found: &rusqlite::Row<'_>| {
-        Ok(Place {
+fn indexed_records(
+    db: &Connection,
+    query: &str,
+    values: impl rusqlite::Params,
+) -> Result<Vec<IndexedRecord>> {
+    let record = |found: &rusqlite::Row<'_>| {
+        Ok(IndexedRecord {
             at: cursor_of(found)?,
             id: found.get(2)?,
             has_output: found.get(3)?,
         })
     };
-    db.prepare(query)?.query_map(values, place)?.collect()
+    db.prepare(query)?.query_map(values, record)?.collect()
 }
 
 fn row_at(state: &dyn Read, at: Cursor) -> Option<Row> {
     tables::JOURNAL.get(state, (at.index, at.ordinal))
 }
 
-/// The id of the last place before a cursor.
+/// Returns the id of the last indexed record before a cursor.
 fn id_before(db: &Connection, at: Cursor) -> Result<Option<i64>> {
     db.query_row(
         BEFORE,
@@ -132,11 +136,11 @@ impl Batch<'_> {
         self.bytes >= BATCH_BYTES.min(self.max_bytes / 64)
     }
 
-    /// Indexes a row, at a new place or at the one that it had.
+    /// Indexes a row, under its previous `id` if it has one.
     fn add(&mut self, id: Option<i64>, row: &Row) -> Result<()> {
         let words = document::of(self.state, row);
-        let bytes = (words.shown.len() + words.hidden.len() + PLACE_BYTES) as i64;
-        let place = params![
+        let bytes = (words.shown.len() + words.hidden.len() + RECORD_BYTES) as i64;
+        let record = params![
             id,
             row.index as i64,
             row.ordinal,
@@ -144,7 +148,7 @@ impl Batch<'_> {
             bytes
         ];
         self.db
-            .execute("INSERT INTO places VALUES (?1, ?2, ?3, ?4, ?5)", place)?;
+            .execute("INSERT INTO places VALUES (?1, ?2, ?3, ?4, ?5)", record)?;
         let id = self.db.last_insert_rowid();
         if let Some((device, name)) = &words.device {
             self.note_name(*device, name)?;
@@ -155,7 +159,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Queues the places of a device that were indexed under another name. Every change of a name has a row.
+    /// If a device was renamed, queues its records for reindexing. Every rename writes a journal row.
     fn note_name(&self, device: Id, name: &str) -> Result<()> {
         let device = device.to_string();
         let known = self
@@ -173,13 +177,13 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Indexes a place again from the present state, or frees it if its row is gone.
-    fn refresh(&mut self, place: &Place) -> Result<()> {
+    /// Reindexes a record from the current state, or deletes it if its row was trimmed.
+    fn refresh(&mut self, record: &IndexedRecord) -> Result<()> {
         for table in ["words", "places", "renamed"] {
             self.db
-                .execute(&format!("DELETE FROM {table} WHERE rowid = ?1"), [place.id])?;
+                .execute(&format!("DELETE FROM {table} WHERE rowid = ?1"), [record.id])?;
         }
-        row_at(self.state, place.at).map_or(Ok(()), |row| self.add(Some(place.id), &row))
+        row_at(self.state, record.at).map_or(Ok(()), |row| self.add(Some(record.id), &row))
     }
 
     fn commit(self) -> Result<()> {
@@ -191,16 +195,16 @@ impl Batch<'_> {
     }
 }
 
-/// The name of the file. Another schema, other documents or another limit need another name, and so another index.
+/// Returns the index's file name. Change it whenever the schema or the documents change, to force a rebuild.
 fn file_name(max_bytes: u64) -> String {
     format!("index-2-{max_bytes}.db")
 }
 
 impl Index {
-    /// Opens or makes the index in `dir`, whose files stay below `max_bytes` in all.
+    /// Opens or creates the index in `dir`. Its files stay below `max_bytes` in total.
     ///
     /// # Errors
-    /// SQLite's, as with all methods here. The caller then deletes the folder.
+    /// Any SQLite error, as for all methods here. The caller should then delete the directory.
     pub fn open(dir: &Path, max_bytes: u64) -> Result<Index> {
         let db = Connection::open(dir.join(file_name(max_bytes)))?;
         db.execute_batch(SCHEMA)?;
@@ -246,7 +250,7 @@ impl Index {
             .query_row("SELECT floor_entry, floor_ordinal FROM build", [], cursor_of)
     }
 
-    /// The time before which the size limit has left rows of `state` out; `None` when it has left none out.
+    /// Returns the time before which the size limit excluded journal rows, or `None` if it excluded none.
     pub fn truncated_before(&self, state: &dyn Read) -> Result<Option<u64>> {
         let floor = self.floor()?;
         let is_truncated = floor != Cursor::default() && palyra_state::meta(state).journal_first <= floor;
@@ -268,8 +272,8 @@ impl Index {
         db.commit()
     }
 
-    /// Restarts an index that is near its limit, with half as much text. The rest of the limit is room for one batch, a
-    /// merge and the write-ahead log.
+    /// If the index is near its limit, restarts it with the newer half of its text. The rest of the limit is reserved
+    /// for one batch, a merge and the write-ahead log.
     fn make_room(&self) -> Result<()> {
         let number = |query: &str| self.db.query_row(query, [], |found| found.get::<_, i64>(0));
         let used =
@@ -281,8 +285,8 @@ impl Index {
         let mut newest_first = self
             .db
             .prepare("SELECT entry, ordinal, bytes FROM places ORDER BY id DESC")?;
-        for place in newest_first.query_map([], |found| Ok((cursor_of(found)?, found.get::<_, i64>(2)?)))? {
-            let (at, bytes) = place?;
+        for record in newest_first.query_map([], |found| Ok((cursor_of(found)?, found.get::<_, i64>(2)?)))? {
+            let (at, bytes) = record?;
             room -= bytes;
             if room < 0 {
                 floor = at;
@@ -292,11 +296,11 @@ impl Index {
         self.restart(floor)
     }
 
-    /// Does one batch of work. Says whether the index has caught up with `state`.
+    /// Indexes one batch of rows. Returns true if the index has caught up with `state`.
     pub fn follow(&mut self, state: &dyn Read) -> Result<bool> {
         let newest = palyra_state::meta(state).journal_last;
         if self.stored_head()?.is_some() && self.head(state)?.is_none() {
-            // Another journal, or the index is so far behind that its newest row was trimmed.
+            // The index belongs to another journal, or is so far behind that its newest row was trimmed.
             self.restart(Cursor::default())?;
         }
         self.make_room()?;
@@ -315,34 +319,34 @@ impl Index {
                 params![at.index as i64, at.ordinal, hash],
             )?;
         }
-        for place in places(&batch.db, RENAMED, [BATCH_ROWS])? {
+        for record in indexed_records(&batch.db, RENAMED, [BATCH_ROWS])? {
             if !batch.is_full() {
-                batch.refresh(&place)?;
+                batch.refresh(&record)?;
             }
         }
         batch.commit()?;
         self.sweep(state, newest)?;
-        Ok(at >= newest && places(&self.db, RENAMED, [1])?.is_empty())
+        Ok(at >= newest && indexed_records(&self.db, RENAMED, [1])?.is_empty())
     }
 
-    /// Frees the stale places of one batch. A round begins only if the journal has changed since the last one began.
+    /// Refreshes one batch of stale records. A new round starts only if the journal changed since the last one.
     fn sweep(&mut self, state: &dyn Read, newest: Cursor) -> Result<()> {
         if self.swept == 0 && std::mem::replace(&mut self.round_began, newest) == newest {
             return Ok(());
         }
         let (checked, mut batch) = (
-            places(&self.db, SWEEP, params![self.swept, BATCH_ROWS])?,
+            indexed_records(&self.db, SWEEP, params![self.swept, BATCH_ROWS])?,
             self.batch(state)?,
         );
-        for place in checked.iter().filter(|place| place.is_stale(state)) {
-            batch.refresh(place)?;
+        for record in checked.iter().filter(|record| record.is_stale(state)) {
+            batch.refresh(record)?;
         }
         batch.commit()?;
         self.swept = checked.get(BATCH_ROWS as usize - 1).map_or(0, |last| last.id);
         Ok(())
     }
 
-    /// The newest `limit` rows before a cursor that match.
+    /// Returns the newest `limit` matching rows before the cursor `before`.
     pub fn find(
         &self,
         state: &dyn Read,
@@ -355,17 +359,17 @@ impl Index {
             .map_or(Ok(Some(i64::MAX)), |at| id_before(&self.db, at))?
             .unwrap_or(0);
         let found = loop {
-            let found = places(
+            let found = indexed_records(
                 &self.db,
                 FIND,
                 params![query.expression(is_viewer), newest, limit],
             )?;
-            let stale: Vec<&Place> = found.iter().filter(|place| place.is_stale(state)).collect();
+            let stale: Vec<&IndexedRecord> = found.iter().filter(|record| record.is_stale(state)).collect();
             if stale.is_empty() {
                 break found;
             }
             let mut batch = self.batch(state)?;
-            stale.into_iter().try_for_each(|place| batch.refresh(place))?;
+            stale.into_iter().try_for_each(|record| batch.refresh(record))?;
             batch.commit()?;
         };
         let hit = |row: Row| {
@@ -385,7 +389,7 @@ impl Index {
         };
         Ok(found
             .iter()
-            .filter_map(|place| row_at(state, place.at))
+            .filter_map(|record| row_at(state, record.at))
             .map(hit)
             .collect())
     }

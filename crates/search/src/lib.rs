@@ -1,7 +1,7 @@
-//! The full-text index of one replica: SQLite FTS5 over the journal and the output of jobs and runs.
+//! A replica's full-text [`Index`]: SQLite FTS5 over the journal and the output of jobs and runs.
 //!
-//! The index holds words and cursors, and may be deleted at any time. Invariants: a hit is read from the state; a
-//! viewer's words are matched only against what a viewer sees; what a user types is never FTS5 syntax.
+//! The index holds only words and cursors, and may be deleted at any time. Invariants: each hit is read from the state;
+//! a viewer's query matches only text that viewers may read; user input is never interpreted as FTS5 syntax.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod document;

@@ -1,23 +1,23 @@
-//! What a user types: words, "phrases in quotes", and beginnings with a `*`.
+//! Parses a search [`Query`]: words, "quoted phrases", and prefixes that end in `*`.
 
-/// Bytes of a query.
+/// Maximum length of a query in bytes.
 const TEXT_MAX: usize = 512;
-/// Words and phrases of a query.
+/// Maximum number of words and phrases in a query.
 const TERMS_MAX: usize = 16;
-/// Characters before a `*`. A shorter beginning matches most ids, whose lists would all be merged in memory.
+/// Minimum characters before a `*`. A shorter prefix matches most ids, and merging them would use too much memory.
 const PREFIX_MIN: usize = 3;
-/// Characters of an excerpt, and how many of them precede the word.
+/// The length of an excerpt in characters, and how many of them precede the match.
 const EXCERPT: (usize, usize) = (160, 40);
 
-/// Terms that must all occur.
+/// A parsed search query. A row matches if it contains all the terms.
 #[derive(Clone, Debug)]
 pub struct Query(Vec<String>);
 
 impl Query {
-    /// Reads a query.
+    /// Parses a query.
     ///
     /// # Errors
-    /// The cause.
+    /// A message that says why the query is invalid.
     pub fn parse(text: &str) -> Result<Query, String> {
         let text = text.replace(char::is_control, " ").replace("\"*", "*\"");
         let mut terms = Vec::new();
@@ -46,7 +46,7 @@ impl Query {
         }
     }
 
-    /// The expression for FTS5. No term holds a quote.
+    /// Builds the FTS5 match expression. Quoting is safe because no term contains a quote.
     pub(crate) fn expression(&self, is_viewer: bool) -> String {
         let quoted = |term: &String| format!("\"{term}\"{}", if term.ends_with('*') { "*" } else { "" });
         let all = self.0.iter().map(quoted).collect::<Vec<_>>().join(" AND ");
@@ -57,7 +57,7 @@ impl Query {
         }
     }
 
-    /// The part of the first line of `output` that has a term; empty when none has.
+    /// Returns the text around the first match in `output`, or an empty string if there is none.
     pub(crate) fn excerpt(&self, output: &str) -> String {
         let terms: Vec<_> = self
             .0
@@ -76,7 +76,7 @@ impl Query {
                     .collect(),
             )
         };
-        // The words of a phrase may have other signs between them in the output.
+        // Fall back to a phrase's first word, because punctuation may separate its words in the output.
         let first_words: Vec<_> = terms
             .iter()
             .filter_map(|term| term.split(' ').next())

@@ -1,4 +1,4 @@
-//! The index against journals that are written by hand.
+//! Tests the index against hand-built journals.
 
 use std::time::Instant;
 
@@ -88,7 +88,7 @@ impl Fixture {
 }
 
 #[test]
-fn words_phrases_and_beginnings_are_found_newest_first() {
+fn words_phrases_and_prefixes_are_found_newest_first() {
     let mut it = Fixture::new();
     for reason in ["disk full in Plzeň", "full disk on web-1", "stolen OR lost"] {
         it.say("node.cordoned", "reason", reason);
@@ -110,7 +110,7 @@ fn words_phrases_and_beginnings_are_found_newest_first() {
 }
 
 #[test]
-fn no_query_shows_a_viewer_what_is_hidden_or_is_taken_for_syntax() {
+fn viewer_query_cannot_match_hidden_text_or_inject_syntax() {
     let mut it = Fixture::new();
     it.say("pairing.attempt", "source", "secret");
     assert_eq!(it.find("pairing secret"), [1]);
@@ -148,7 +148,7 @@ fn output_is_found_without_its_escapes() {
 }
 
 #[test]
-fn trimmed_rows_and_those_of_another_journal_are_forgotten() {
+fn trimmed_rows_and_rows_of_replaced_journal_are_not_found() {
     let mut it = Fixture::new();
     for _ in 0..2 {
         it.say("node.cordoned", "reason", "early");
@@ -165,7 +165,7 @@ fn trimmed_rows_and_those_of_another_journal_are_forgotten() {
 }
 
 #[test]
-fn only_the_beginning_of_a_result_is_found_and_only_while_the_state_has_it() {
+fn only_start_of_result_is_indexed_and_only_while_retained() {
     let mut it = Fixture::new();
     // More rows than one step of the sweep checks.
     for _ in 0..4_000 {
@@ -179,7 +179,7 @@ fn only_the_beginning_of_a_result_is_found_and_only_while_the_state_has_it() {
 }
 
 #[test]
-fn an_old_index_and_a_new_one_find_the_same_rows_by_a_devices_name() {
+fn updated_and_rebuilt_indexes_agree_after_device_rename() {
     use palyra_state::identity::{Ban, Device};
     let (mut it, id) = (Fixture::new(), Id::from_bytes([7; 16]));
     let device = |name: &str| Device {
@@ -212,7 +212,7 @@ fn an_old_index_and_a_new_one_find_the_same_rows_by_a_devices_name() {
 }
 
 #[test]
-fn the_files_stay_below_the_limit_and_the_index_says_what_it_left_out() {
+fn index_stays_below_size_limit_and_reports_truncation() {
     const LIMIT: u64 = 8 << 20;
     let mut it = Fixture::with_limit(LIMIT);
     let word = |job: u32, number: u32| Digest::of(&(job * 1_000 + number).to_be_bytes()).to_string();
@@ -232,7 +232,7 @@ fn the_files_stay_below_the_limit_and_the_index_says_what_it_left_out() {
 
 /// Prints the figures of docs/search.md. PALYRA_SEARCH_ROWS sets the size.
 #[test]
-fn every_row_of_many_is_found() {
+fn queries_find_rows_in_large_index() {
     let (mut it, rows) = (
         Fixture::new(),
         std::env::var("PALYRA_SEARCH_ROWS").map_or(5_000, |rows| rows.parse().unwrap()),

@@ -4,7 +4,7 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
-/// How often escapes are undone: a JSON logger may log a line of JSON that holds a quoted string.
+/// How many levels of escaping are undone. A JSON logger may log a JSON line that contains a quoted string.
 const DEPTH: usize = 3;
 const ESC: char = '\x1b';
 
@@ -40,7 +40,7 @@ fn unescape(mut rest: &str) -> String {
     text + rest
 }
 
-/// The character that the text after a backslash stands for, and how many bytes of it do so.
+/// Decodes the escape that follows a backslash. Returns the character and the number of bytes consumed.
 fn escape(text: &str) -> Option<(char, usize)> {
     let number = |from: usize, to: usize, radix| u32::from_str_radix(text.get(from..to)?, radix).ok();
     let (code, length) = match text.chars().next()? {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn no_input_panics_leaves_an_escape_character_or_hides_the_next_line() {
+    fn cleaning_never_panics_keeps_escape_or_swallows_next_line() {
         let pieces = [
             "\\", "u", "{", "}", "d800", "x", "1b", "\x1b", "[", "]", "(", "ü", "0", "+",
         ];

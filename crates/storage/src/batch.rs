@@ -1,15 +1,14 @@
-//! A batch: operations that happen together or not at all.
+//! A [`Batch`] is a list of operations that an engine applies atomically.
 //!
-//! Never here: an engine's own form of a batch. Both engines walk [`Batch::ops`], so they cannot differ in
-//! what a batch says.
+//! Both engines iterate over [`Batch::ops`], so they interpret a batch in the same way.
 
 use bytes::Bytes;
 
 use crate::engine::Family;
 use crate::error::{EngineError, Result};
 
-/// The largest batch that an engine takes, keys and values. Far above what any caller needs (snapshots are
-/// installed in batches of 4 MiB) and far below what would make a memtable or one log record a problem.
+/// The maximum bytes of keys and values in one batch. Callers stay well below it, and it is small enough not to strain
+/// a memtable or a write-ahead log record.
 pub const MAX_BATCH_BYTES: usize = 64 * 1024 * 1024;
 
 /// One operation of a batch.
@@ -17,32 +16,32 @@ pub const MAX_BATCH_BYTES: usize = 64 * 1024 * 1024;
 pub enum Op {
     /// Sets a key.
     Put {
-        /// Where.
+        /// The column family to write to.
         family: Family,
         /// The key.
         key: Bytes,
-        /// Its new value.
+        /// The new value.
         value: Bytes,
     },
     /// Removes a key, if it is there.
     Delete {
-        /// Where.
+        /// The column family to delete from.
         family: Family,
         /// The key.
         key: Bytes,
     },
     /// Removes all keys `from <= key < to`.
     DeleteRange {
-        /// Where.
+        /// The column family to delete from.
         family: Family,
         /// The first key.
         from: Bytes,
-        /// The first key that stays; above `from`.
+        /// The exclusive end of the range; greater than `from`.
         to: Bytes,
     },
 }
 
-/// Operations in the order in which they apply.
+/// A list of operations that are applied atomically and in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     ops: Vec<Op>,
@@ -102,7 +101,7 @@ impl Batch {
         self.ops.len()
     }
 
-    /// Whether there is nothing to do.
+    /// Whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
@@ -128,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_counts_its_bytes_and_drops_empty_ranges() {
+    fn batch_counts_bytes_and_ignores_empty_ranges() {
         let mut batch = Batch::new();
         batch
             .put(Family::Log, &b"k"[..], &b"value"[..])

@@ -1,7 +1,6 @@
-//! The contract between a replica and its disk.
+//! The [`Engine`] and [`Snapshot`] traits define what a replica needs from its storage.
 //!
-//! Never here: an implementation. Everything is synchronous: whoever calls decides which thread waits for the
-//! disk.
+//! All methods are synchronous, so the caller decides which thread blocks on the disk.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -17,7 +16,7 @@ use crate::error::{EngineError, Result};
 pub enum Family {
     /// The replicated log: appended at one end, purged at the other.
     Log,
-    /// A few small records about the log and the state: the vote, the committed index, who we are.
+    /// A few small records about the log and the state: the vote, the committed index, the replica's identity.
     Meta,
     /// The applied state: random reads, random writes.
     State,
@@ -37,33 +36,32 @@ impl Family {
     }
 }
 
-/// What a scan calls with each key and value; `Break` ends the scan. It may use the engine.
+/// The callback that a scan calls with each key and value. `Break` stops the scan. It may call the engine.
 pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// A view that does not change while others write, over all families at one moment.
+/// An immutable view of all families at one point in time.
 ///
-/// It keeps what it shows on disk, and the folder open, for as long as it lives: let go of it.
+/// Drop it promptly: it keeps old data on disk and the data directory open.
 pub trait Snapshot: Send + Sync {
-    /// The value under `key`, if there is one.
+    /// Returns the value of `key`, if it exists.
     ///
     /// # Errors
-    /// `Io` and `Corrupt` from the disk, `Poisoned` after an earlier failure. So do all methods here.
+    /// `Io` or `Corrupt` from the disk, or `Poisoned` after an earlier failure. The scan methods fail likewise.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// Visits the keys `from <= key < to` in ascending byte order until `visit` breaks. An empty or reversed
     /// range visits nothing; there is no bound that means "to the end" (see [`prefix_end`]).
     fn scan(&self, family: Family, from: &[u8], to: &[u8], visit: Visit<'_>) -> Result<()>;
 
-    /// The same keys in descending order: starts below `to`, ends at `from`.
+    /// Like [`Snapshot::scan`], in descending order: starts below `to` and ends at `from`.
     fn scan_rev(&self, family: Family, from: &[u8], to: &[u8], visit: Visit<'_>) -> Result<()>;
 }
 
-/// One data folder, opened by one process. It reads as a snapshot of this moment: each `get` sees all that
-/// was written before it, each scan all that was written before the scan began.
+/// A key-value store in one data directory, opened by one process. Each `get` sees all earlier writes, and each scan
+/// sees all writes made before the scan started.
 pub trait Engine: Snapshot {
-    /// Applies `batch` atomically, after all earlier batches. Visible to readers on return, **not durable**:
-    /// a power loss takes it back, together with every later batch. Its operations apply in order, so a later
-    /// one wins.
+    /// Applies `batch` atomically, after all earlier batches. The batch is then visible but **not durable**: a power
+    /// loss may lose it and every later batch. Its operations apply in order.
     ///
     /// # Errors
     /// `TooLarge` changes nothing. `Io`, `Full` and `Corrupt` poison the engine.
@@ -72,20 +70,19 @@ pub trait Engine: Snapshot {
     /// Returns once everything written before the call is durable.
     ///
     /// # Errors
-    /// `Io` and `Full` poison the engine: the caller must end the process, and must never call this again
-    /// instead.
+    /// `Io` and `Full` poison the engine. The caller must exit the process and must not retry.
     fn sync(&self) -> Result<()>;
 
-    /// Pins the present. Cheap; does not copy.
+    /// Takes a snapshot of the current data. Cheap, because it copies nothing.
     ///
     /// # Errors
     /// `Poisoned` after an earlier failure.
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>>;
 
-    /// Writes a copy of the present to the new folder `dir`, which opens like any data folder.
+    /// Copies the current data to the new directory `dir`, which can be opened like any data directory.
     ///
     /// # Errors
-    /// `Io` and `Full`, after which the engine goes on. An engine without files has no such copy.
+    /// `Io` and `Full`, which do not poison the engine. An engine without files always returns `Io`.
     fn checkpoint(&self, dir: &Path) -> Result<()> {
         Err(EngineError::Io {
             folder: dir.to_owned(),
@@ -94,11 +91,10 @@ pub trait Engine: Snapshot {
         })
     }
 
-    /// Gives back disk space of `from..to` at once instead of some day. A hint that may do nothing.
+    /// Frees the disk space of `from..to` now, without waiting for compaction. This is a hint and may do nothing.
     ///
-    /// The caller has deleted that range by a batch that has been **synced**: the space is freed ahead of the
-    /// write-ahead log, so a deletion that a power loss takes back would leave a hole. No snapshot may need
-    /// the range any more.
+    /// The caller must have deleted the range in a **synced** batch. Freeing bypasses the write-ahead log, so a
+    /// deletion lost in a power failure would leave a gap. No snapshot may still need the range.
     ///
     /// # Errors
     /// `Io`, `Full` and `Corrupt` poison the engine.
@@ -122,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_where_the_next_one_begins() {
+    fn prefix_end_returns_first_key_after_prefix() {
         assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!(prefix_end(b"\xff"), None);

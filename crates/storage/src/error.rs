@@ -1,42 +1,41 @@
-//! What can go wrong with a disk, said so that the reader knows which folder, why, and what to do next.
+//! [`EngineError`] describes storage failures. Its messages name the directory, the cause and the next step.
 //!
-//! Never here: retrying. No error of this crate goes away by calling again in the same process, except
-//! [`EngineError::TooLarge`], which changes nothing.
+//! Retrying in the same process fixes none of them. Only after [`EngineError::TooLarge`] is nothing affected.
 
 #[cfg(feature = "rocks")]
 use std::path::Path;
 use std::path::PathBuf;
 
-/// The result of everything that touches an engine.
+/// The result type of engine operations.
 pub type Result<T, E = EngineError> = std::result::Result<T, E>;
 
-/// Why an engine refused or failed.
+/// The error returned by a storage engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
     /// The operating system failed a read, a write or a sync.
     #[error(
-        "{}: {during} failed: {cause}; check the disk (`dmesg`, `smartctl -a`) and the folder's \
+        "{}: {during} failed: {cause}; check the disk (`dmesg`, `smartctl -a`) and the directory's \
          permissions, then start this replica again",
         .folder.display()
     )]
     Io {
-        /// The data folder.
+        /// The data directory.
         folder: PathBuf,
-        /// What was being done.
+        /// The operation that failed.
         during: &'static str,
-        /// What the operating system said.
+        /// The operating system's error message.
         cause: String,
     },
-    /// The folder's content contradicts itself. Serving it could un-acknowledge what was acknowledged.
+    /// The data is corrupt. Using it could lose acknowledged writes.
     #[error(
-        "{}: the data is damaged: {cause}; do not repair it by hand: keep the folder aside, remove \
-         this replica from the cluster, and let it join again with an empty folder (`palyrad join`)",
+        "{}: the data is damaged: {cause}; do not repair it by hand: move the directory aside, remove \
+         this replica from the cluster, and let it join again with an empty directory (`palyrad join`)",
         .folder.display()
     )]
     Corrupt {
-        /// The data folder.
+        /// The data directory.
         folder: PathBuf,
-        /// What was found.
+        /// A description of the corruption.
         cause: String,
     },
     /// No space is left on the device.
@@ -46,66 +45,66 @@ pub enum EngineError {
         .folder.display(), .folder.display()
     )]
     Full {
-        /// The data folder.
+        /// The data directory.
         folder: PathBuf,
-        /// What was being done.
+        /// The operation that failed.
         during: &'static str,
     },
-    /// An earlier write or sync failed; this process must not use the folder any more.
+    /// An earlier write or sync failed, so this process must not use the directory any more.
     #[error("{}: closed after an earlier failure ({cause}); restart this replica", .folder.display())]
     Poisoned {
-        /// The data folder.
+        /// The data directory.
         folder: PathBuf,
         /// The first failure.
         cause: String,
     },
-    /// Another process has the folder open.
+    /// Another process has the data directory open.
     #[error(
-        "{}: another process has this folder open; a replica needs a folder of its own: stop the other one \
+        "{}: another process has this directory open; each replica needs its own: stop the other one \
          (`fuser {}/FORMAT` names it), or give this one another data_dir",
         .folder.display(), .folder.display()
     )]
     Locked {
-        /// The data folder.
+        /// The data directory.
         folder: PathBuf,
     },
-    /// The folder's file system gives no locks, without which two processes could write to it.
+    /// The file system does not support locks, so two processes could write to the directory.
     #[error(
         "{}: the file system has no locks ({cause}); mount it with locks (NFS: version 4, or with the lock service), \
          or use a disk of this machine",
         .folder.display()
     )]
     NoLocks {
-        /// The data folder.
+        /// The data directory.
         folder: PathBuf,
-        /// What the operating system said.
+        /// The operating system's error message.
         cause: String,
     },
-    /// The folder was written by a later release.
+    /// A newer release wrote the data directory.
     #[error(
         "{}: the data has format {found}, this release knows formats up to {known}; start the \
          release that wrote it, or a later one",
         .folder.display()
     )]
     Future {
-        /// The data folder.
+        /// The data directory.
         folder: PathBuf,
-        /// The folder's format.
+        /// The directory's format version.
         found: u64,
         /// The newest format that this release reads and writes.
         known: u64,
     },
-    /// The batch is beyond [`crate::MAX_BATCH_BYTES`]. Nothing was written and the engine goes on.
+    /// The batch exceeds [`crate::MAX_BATCH_BYTES`]. Nothing was written and the engine is still usable.
     #[error("a batch of {bytes} bytes is over the limit of {limit} bytes; split it")]
     TooLarge {
         /// The size of the batch, keys and values.
         bytes: usize,
-        /// The limit.
+        /// The maximum batch size in bytes.
         limit: usize,
     },
 }
 
-/// What the operating system says of a folder that somebody has to put right first.
+/// Operating system errors that persist until an operator fixes the directory.
 const LASTING: [&str; 5] = [
     "Permission denied",
     "Operation not permitted",
@@ -115,8 +114,7 @@ const LASTING: [&str; 5] = [
 ];
 
 impl EngineError {
-    /// Whether a later process may fare better although nobody changes the configuration or the data: there is space
-    /// again, the disk answers, the other process has ended.
+    /// Whether the error may be temporary, so that a restart can succeed with the same configuration and data.
     pub fn may_pass(&self) -> bool {
         match self {
             EngineError::Full { .. } | EngineError::Locked { .. } | EngineError::Poisoned { .. } => true,
@@ -131,7 +129,7 @@ impl EngineError {
 
 #[cfg(feature = "rocks")]
 impl EngineError {
-    /// Tells a full disk from other failures of the operating system.
+    /// Converts an I/O error, distinguishing a full disk from other failures.
     pub(crate) fn from_io(folder: &Path, during: &'static str, error: &std::io::Error) -> Self {
         let folder = folder.to_owned();
         match error.kind() {

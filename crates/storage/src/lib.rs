@@ -1,17 +1,16 @@
-//! The disk under a replica: ordered, atomic batches over one write-ahead log.
+//! A replica's key-value storage: ordered, atomic batches over one write-ahead log.
 //!
-//! Lives here: the [`Engine`] trait, [`RocksEngine`] (production, the only user of `rocksdb`) and its twin
-//! [`MemEngine`] (tests and the simulation), which loses what was not synced when told that the power went.
-//! Never here: what the bytes mean. This crate knows neither Raft nor any record of ours.
+//! The [`Engine`] trait has two implementations. [`RocksEngine`] is for production and is the only user of `rocksdb`.
+//! [`MemEngine`] is for tests and the simulation, and can simulate a power loss. Keys and values are opaque here.
 //!
-//! Invariants, of both engines and held by the same scripts (`tests/conformance.rs`):
-//! 1. A batch is all there or not there at all, also across families, also after a crash.
-//! 2. Batches survive in order: what a crash leaves is a prefix of what was written.
-//! 3. That prefix holds at least all that was written before the last [`Engine::sync`] that returned `Ok`.
-//! 4. A process that dies loses nothing that [`Engine::write`] returned `Ok` for; a machine that dies may.
-//! 5. After one failed write or sync the engine is poisoned and answers nothing any more: what the disk holds
-//!    is unknown until it is read again by a new process, and a second fsync that succeeds proves nothing.
-//! 6. What an engine shows when it has been opened is durable: a replica may acknowledge what it finds.
+//! Both engines guarantee the following, and `tests/conformance.rs` runs the same scripts on both:
+//! 1. A batch is atomic, across families and across crashes.
+//! 2. A crash leaves a prefix of the written batches.
+//! 3. That prefix includes everything written before the last successful [`Engine::sync`].
+//! 4. A process crash loses no successful [`Engine::write`]; a power loss may.
+//! 5. A failed write or sync poisons the engine, and all later calls fail. The disk's contents are unknown until a new
+//!    process reads them, and a retried fsync that succeeds proves nothing.
+//! 6. All data visible after opening is durable, so a replica may acknowledge it.
 
 mod batch;
 mod engine;

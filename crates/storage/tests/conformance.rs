@@ -44,7 +44,7 @@ fn family() -> impl Strategy<Value = Family> {
     prop::sample::select(Family::ALL.to_vec())
 }
 
-/// Up to three bytes from the edges and the middle of the byte order; the empty key is a key.
+/// Generates keys of up to three bytes, including the extreme byte values and the empty key.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(vec![0_u8, 1, b'a', b'b', 0xff]), 0..4)
 }
@@ -142,7 +142,7 @@ fn scanned(
     entries
 }
 
-/// Everything, both ways, and each key by itself.
+/// Asserts that `view` matches the model, using forward scans, reverse scans and point reads.
 fn assert_shows(view: &dyn Snapshot, model: &Model) {
     for family in Family::ALL {
         for reverse in [false, true] {
@@ -219,7 +219,7 @@ impl Subject {
         }
     }
 
-    /// As the contract asks: delete, sync, let go of the snapshots, and only then give the space back.
+    /// Follows the contract of `Engine::reclaim`: delete, sync, drop the snapshots, and only then reclaim.
     fn reclaim(&mut self, engine: &dyn Engine, family: Family, from: &[u8], to: &[u8]) {
         let mut purge = Batch::new();
         purge.delete_range(family, from.to_vec(), to.to_vec());
@@ -250,7 +250,7 @@ fn memory() -> Subject {
 }
 
 fn runner(cases: u32) -> TestRunner {
-    // A fixed seed: a failure here is a failure everywhere.
+    // Use a fixed seed, so that failures reproduce on every machine.
     let config = ProptestConfig {
         cases,
         failure_persistence: None,
@@ -260,7 +260,7 @@ fn runner(cases: u32) -> TestRunner {
 }
 
 #[test]
-fn both_engines_do_what_a_map_does() {
+fn both_engines_match_model_on_random_scripts() {
     let scripts = prop::collection::vec(step(), 1..80);
     let run = |script: Vec<Step>| {
         let dir = tempfile::tempdir().unwrap();
@@ -279,7 +279,7 @@ fn both_engines_do_what_a_map_does() {
 }
 
 #[test]
-fn the_twin_does_what_a_map_does_for_longer() {
+fn memory_engine_matches_model_on_long_scripts() {
     let scripts = prop::collection::vec(step(), 1..200);
     let run = |script: Vec<Step>| {
         let mut subject = memory();
@@ -292,7 +292,7 @@ fn the_twin_does_what_a_map_does_for_longer() {
 }
 
 #[test]
-fn a_batch_over_the_limit_changes_nothing() {
+fn oversized_batch_is_rejected_without_effect() {
     let dir = tempfile::tempdir().unwrap();
     for mut subject in [rocks(dir.path()), memory()] {
         let engine = subject.engine.take().unwrap();
@@ -313,7 +313,7 @@ fn a_batch_over_the_limit_changes_nothing() {
 }
 
 #[test]
-fn the_twin_survives_a_power_loss_with_a_prefix_that_holds_all_synced_batches() {
+fn memory_engine_keeps_synced_prefix_after_power_loss() {
     let scripts = (prop::collection::vec(step(), 1..60), any::<prop::sample::Index>());
     let run = |(script, keep): (Vec<Step>, prop::sample::Index)| {
         let disk = Disk::new("twin");

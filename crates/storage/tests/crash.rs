@@ -1,8 +1,7 @@
-//! `kill -9` at every write of a real process, over a real data folder.
+//! Kills a real process with SIGKILL after each of its writes, and checks its data directory.
 //!
-//! The test runs its own binary again as the victim. The victim writes numbered batches, syncs now and then,
-//! and says each step on its standard output; the test kills it after the n-th step, opens the folder, and
-//! compares. Nothing here waits for time to pass.
+//! The test runs its own binary as a child, the victim. The victim writes numbered batches, syncs occasionally, and
+//! prints each step. The test kills it after the n-th step, opens the directory and compares. No test sleeps.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod script;
@@ -14,7 +13,7 @@ use std::process::{Command, Stdio};
 use palyra_storage::{Engine, Options, RocksEngine};
 use script::{batch, survived};
 
-/// Tells the binary that it is the victim, and in which folder.
+/// The environment variable that makes the binary act as the victim, and names its data directory.
 const VICTIM: &str = "PALYRA_STORAGE_VICTIM";
 const STEPS: u64 = 10_000;
 const SYNC_EVERY: u64 = 3;
@@ -25,7 +24,7 @@ fn victim() {
         return;
     };
     let engine = RocksEngine::open(Path::new(&dir), Options::default()).unwrap();
-    // Unbuffered and past the test harness's capture: what the parent reads has happened.
+    // Write unbuffered and bypass the test harness's capture, so that the parent sees each step at once.
     let mut out = std::fs::File::options().append(true).open("/dev/stdout").unwrap();
     for number in survived(&engine) + 1..=STEPS {
         engine.write(batch(number)).unwrap();
@@ -37,8 +36,7 @@ fn victim() {
     }
 }
 
-/// Runs a victim on `dir` until it has said `steps` lines; returns the last batch that it had written by
-/// then.
+/// Runs a victim on `dir` and kills it after `steps` lines of output. Returns the last batch that it reported.
 fn kill_after(dir: &Path, steps: usize) -> u64 {
     let mut victim = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "victim", "--nocapture", "--test-threads=1"])
@@ -56,7 +54,7 @@ fn kill_after(dir: &Path, steps: usize) -> u64 {
     {
         acked = line.rsplit(' ').next().unwrap().parse().unwrap();
     }
-    // SIGKILL, in the middle of whatever it is doing by now.
+    // SIGKILL interrupts the victim at whatever step it has reached by now.
     victim.kill().unwrap();
     victim.wait().unwrap();
     assert!(acked > 0, "the victim said nothing");
@@ -64,7 +62,7 @@ fn kill_after(dir: &Path, steps: usize) -> u64 {
 }
 
 #[test]
-fn a_process_killed_at_any_step_leaves_all_that_it_wrote() {
+fn killed_process_loses_no_acknowledged_write() {
     for steps in 1..=40 {
         let dir = tempfile::tempdir().unwrap();
         let acked = kill_after(dir.path(), steps);
@@ -78,7 +76,7 @@ fn a_process_killed_at_any_step_leaves_all_that_it_wrote() {
 }
 
 #[test]
-fn a_folder_survives_one_kill_after_another() {
+fn data_directory_survives_repeated_kills() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = 0;
     for round in 0..25 {

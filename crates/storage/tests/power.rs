@@ -1,6 +1,5 @@
-//! Power loss, on a real data folder: what had not been synced is cut off a copy of it, or left torn, or
-//! turned into garbage, and the copy must show everything that was acknowledged, and a clean prefix of the
-//! rest. The twin in memory goes through the same script, and loses its power in its own way.
+//! Simulates power loss by truncating, tearing or corrupting the unsynced part of a copied data directory. The copy
+//! must show every synced batch and a clean prefix of the rest. The in-memory engine runs the same script.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod script;
@@ -28,7 +27,7 @@ fn length(file: &Path) -> u64 {
     fs::metadata(file).unwrap().len()
 }
 
-/// Copies the folder of a running engine, as a disk would have it: nothing is flushed for the purpose.
+/// Copies a running engine's directory without flushing anything first.
 fn copy(from: &Path) -> tempfile::TempDir {
     let to = tempfile::tempdir().unwrap();
     for entry in fs::read_dir(from).unwrap() {
@@ -45,7 +44,7 @@ fn edit_log(dir: &Path, edit: impl FnOnce(&mut Vec<u8>)) {
     fs::write(log, bytes).unwrap();
 }
 
-/// A small generator, so that garbage is the same garbage in every run.
+/// Generates deterministic pseudo-random bytes.
 fn garbage(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let next = || {
@@ -58,7 +57,7 @@ fn garbage(seed: u64, len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn everything_synced_survives_and_the_rest_is_a_prefix() {
+fn power_loss_keeps_synced_batches_and_prefix_of_rest() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let (mut synced, mut synced_length) = (0, 0);
@@ -78,7 +77,7 @@ fn everything_synced_survives_and_the_rest_is_a_prefix() {
             "all of the rest was lost after batch {number}"
         );
 
-        // The disk was in the middle of the rest: one byte less than all of it, so a record is torn.
+        // Tear the last record by removing its final byte.
         if written_length > synced_length {
             let torn = copy(dir.path());
             edit_log(torn.path(), |log| log.truncate(written_length as usize - 1));
@@ -92,7 +91,7 @@ fn everything_synced_survives_and_the_rest_is_a_prefix() {
 }
 
 #[test]
-fn the_twin_survives_the_same_losses() {
+fn memory_engine_survives_same_kills_and_power_losses() {
     for count in 1..=45 {
         let unsynced = count % 4;
         for keep in 0..=unsynced {
@@ -107,7 +106,7 @@ fn the_twin_survives_the_same_losses() {
             disk.kill();
             let engine = MemEngine::open(&disk).unwrap();
             assert_eq!(survived(&engine), count, "killed after batch {count}");
-            // What a start found is durable; what comes after it is not.
+            // Data found at startup is durable; later unsynced writes are not.
             for number in count + 1..=count + unsynced {
                 engine.write(batch(number)).unwrap();
             }
@@ -119,7 +118,7 @@ fn the_twin_survives_the_same_losses() {
 }
 
 #[test]
-fn space_that_was_never_written_is_the_end_of_the_log() {
+fn trailing_zeros_are_treated_as_end_of_wal() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     for number in 1..=10 {
@@ -134,7 +133,7 @@ fn space_that_was_never_written_is_the_end_of_the_log() {
 }
 
 #[test]
-fn garbage_after_the_last_sync_is_refused_or_ignored_and_never_believed() {
+fn garbage_after_last_sync_is_rejected_or_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     for number in 1..=10 {
@@ -163,7 +162,7 @@ fn garbage_after_the_last_sync_is_refused_or_ignored_and_never_believed() {
 }
 
 #[test]
-fn damage_in_the_middle_of_the_log_is_refused_and_the_error_says_where() {
+fn corruption_inside_wal_is_rejected_and_error_names_file() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     for number in 1..=60 {
@@ -186,21 +185,20 @@ fn damage_in_the_middle_of_the_log_is_refused_and_the_error_says_where() {
         });
     }
     refused("a zeroed sector", &|log| log[whole / 2..whole / 2 + 512].fill(0));
-    // The type byte of the first fragment, turned into a recycled log's: RocksDB alone takes this for an
-    // empty log.
+    // Change the first fragment's type to that of a recycled log. RocksDB alone would see an empty log.
     refused("a recycled type", &|log| log[6] = 5);
-    // Its length: RocksDB alone takes this for a torn last record while the log is shorter than a block.
+    // Corrupt the first fragment's length. In a log shorter than a block, RocksDB alone would see a torn record.
     refused("a length beyond the log", &|log| log[5] = 0xff);
 }
 
 #[test]
-fn what_a_start_shows_is_durable() {
+fn data_visible_after_open_is_durable() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     for number in 1..=10 {
         engine.write(batch(number)).unwrap();
     }
-    // The process ends without a sync, and the next one answers for what it found.
+    // Close without a sync. The next open must make the data that it finds durable.
     drop(engine);
     let engine = open(dir.path()).unwrap();
     assert_eq!(survived(&engine), 10);

@@ -1,7 +1,7 @@
-//! The fields of a message that a response has no place for, such as reasoning and its signatures.
+//! Carries message fields that the Responses API has no equivalent for, such as reasoning and its signatures.
 //!
-//! Providers need them back in the next turn, and nothing is stored here. So they travel to the client and back in the
-//! `encrypted_content` of a reasoning item. They are only encoded: a client of chats sees the same fields.
+//! Providers need these fields in the next turn, and Palyra stores nothing between calls. So they go to the client and
+//! back in a reasoning item's `encrypted_content`. They are encoded, not encrypted: chat clients see the same fields.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::{Map, Value, json};

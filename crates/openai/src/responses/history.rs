@@ -1,7 +1,7 @@
-//! The `input` of a response as the messages of a chat.
+//! Converts the `input` of a Responses request to chat messages.
 //!
-//! A chat has stricter rules than a list of items: one system message at the start, one assistant's message for each
-//! turn, and only text in the result of a tool.
+//! A chat has stricter rules than a list of items: one system message at the start, one assistant message per turn, and
+//! only text in a tool's result.
 
 use serde_json::{Map, Value, json};
 
@@ -34,7 +34,7 @@ pub(super) fn messages(instructions: &Value, input: &Value) -> Result<Vec<Value>
         calls,
         ..
     } = history;
-    // Reasoning without an answer, as in a response that was cut, is no message.
+    // Drop assistant messages that have only reasoning, such as those from a truncated response.
     messages
         .retain(|it| it["role"] != "assistant" || !(it["content"].is_null() && it["tool_calls"].is_null()));
     for call in messages
@@ -55,7 +55,7 @@ pub(super) fn messages(instructions: &Value, input: &Value) -> Result<Vec<Value>
         messages.insert(0, json!({"role": "system", "content": content}));
     }
     if messages.is_empty() {
-        return Err(ApiError::invalid("`input` is a text or a list, and not empty"));
+        return Err(ApiError::invalid("`input` must be a non-empty string or list"));
     }
     Ok(messages)
 }
@@ -176,7 +176,7 @@ impl History {
             carried::restore(self.turn(), &message);
             self.calls.extend(calls);
         } else if is_blank(&item["encrypted_content"]) {
-            // The client has kept only what it can show.
+            // The client dropped the encrypted content, so restore the visible reasoning text.
             let shown = if is_blank(&item["content"]) {
                 "summary"
             } else {
@@ -195,7 +195,7 @@ fn joined(parts: &[Value], separator: &str) -> String {
     texts.join(separator)
 }
 
-/// Content as the parts of a chat's message.
+/// Converts Responses content to chat message parts.
 fn parts(content: &Value) -> Result<Vec<Value>, ApiError> {
     let part = |part: &Value| {
         Ok(match text(&part["type"]) {

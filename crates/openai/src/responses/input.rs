@@ -1,4 +1,4 @@
-//! A request for a response as one for a chat.
+//! Translates a Responses request to a chat completion request.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::{ApiError, take};
 
 /// Fields that need state on the server.
 const STATEFUL: [&str; 4] = ["previous_response_id", "conversation", "background", "prompt"];
-/// Fields that mean nothing to a chat, or something else.
+/// Fields to drop, because chat completions lack them or give them another meaning.
 const DROPPED: [&str; 7] = [
     "store",
     "include",
@@ -18,7 +18,7 @@ const DROPPED: [&str; 7] = [
     "stream_options",
 ];
 
-/// Rewrites an object, and returns the settings that the response repeats.
+/// Rewrites a Responses request as a chat request, and returns the settings to echo in the response.
 pub(crate) fn into_chat(body: &mut Value) -> Result<Value, ApiError> {
     if let Some(name) = STATEFUL
         .iter()
@@ -75,7 +75,7 @@ pub(crate) fn into_chat(body: &mut Value) -> Result<Value, ApiError> {
     Ok(settings)
 }
 
-/// A chat has the fields of this type one level down.
+/// If `flat` has type `kind`, nests its fields under that key, as chat completions require.
 fn nested(mut flat: Value, kind: &str) -> Value {
     if flat["type"] != kind {
         return flat;

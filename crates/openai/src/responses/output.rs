@@ -1,4 +1,4 @@
-//! The deltas of a chat as the items and events of a response.
+//! Translates chat completion deltas to the items and events of the Responses API.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::{carried, tools};
 use crate::message::reasoning_of;
 use crate::{Ending, Request, items, take, text};
 
-/// What an item of the output is made of.
+/// The part of a chat message that an output item comes from.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Source {
     Reasoning,
@@ -24,7 +24,7 @@ enum Source {
 pub(crate) struct Response {
     body: Value,
     call_id: String,
-    /// The item for a call of each tool, by the name that the provider knows.
+    /// The output item template for each tool, keyed by the name sent to the provider.
     tools: BTreeMap<String, Value>,
     /// The source of each item in `output`.
     sources: Vec<Source>,
@@ -42,7 +42,7 @@ pub(crate) fn event(kind: &str, mut fields: Value, sequence: u64) -> String {
     format!("event: {kind}\ndata: {fields}\n\n")
 }
 
-/// The names in the events of an item that has text.
+/// The event and field names for one kind of text item.
 struct TextEvents {
     /// The item's list of parts.
     list: &'static str,
@@ -96,7 +96,7 @@ impl TextEvents {
     }
 }
 
-/// A chat has the fields of an annotation one level down.
+/// Converts a chat annotation, whose fields are nested under its type, to the flat Responses form.
 fn flattened(annotation: &Value) -> Value {
     let kind = text(&annotation["type"]);
     let mut flat = Some(&annotation[kind])
@@ -160,7 +160,7 @@ impl Response {
         item
     }
 
-    /// The index of the item for `source`. A new item is announced; that of a tool call is made from `call`.
+    /// Returns the index of the output item for `source`, creating it and emitting its event if it is new.
     fn place(&mut self, source: Source, call: &Value) -> usize {
         if let Some(known) = self.sources.iter().position(|known| *known == source) {
             return known;
@@ -200,7 +200,7 @@ impl Response {
         );
     }
 
-    /// The events for a repaired delta.
+    /// Returns the events for a normalised chat delta.
     pub(crate) fn add(&mut self, delta: &Value) -> String {
         if self.sequence == 0 {
             for kind in ["created", "in_progress"] {
@@ -282,7 +282,7 @@ impl Response {
         );
     }
 
-    /// The last events and the response, for the whole completion.
+    /// Returns the final events and the response object for a finished completion.
     pub(crate) fn end(&mut self, completion: &Value) -> (String, Value) {
         let choice = &completion["choices"][0];
         let reason = crate::finish_reason(completion);

@@ -1,11 +1,11 @@
-//! The tools of a response as functions of a chat. A chat has no namespaces, and no custom tools with free text.
+//! Translates Responses tools to chat functions. Chats have no namespaces and no custom tools with free-text input.
 
 use serde_json::{Value, json};
 
 use super::unsupported;
 use crate::{ApiError, items, take, text};
 
-/// Bytes of a function's name that providers accept.
+/// The longest function name that providers accept, in bytes.
 const NAME_MAX: usize = 64;
 
 /// Each tool with its namespace, which is null for a tool outside of one.

@@ -1,4 +1,4 @@
-//! A provider's errors keep their cause and their meaning, and lose the key.
+//! Tests that provider errors keep their cause and class, and that API keys are redacted.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -73,7 +73,7 @@ fn errors_are_classified_by_their_own_code_and_keep_their_cause() {
 }
 
 #[test]
-fn the_fields_of_an_error_pass_without_the_key() {
+fn error_fields_are_forwarded_with_key_redacted() {
     let inner = json!({"code": "Policy", "seen": [format!("Bearer {KEY}")]});
     let error = json!({
         "message": format!("bad {}", &KEY[3..]), "code": "content_filter", "param": "prompt", "innererror": inner,
@@ -90,7 +90,7 @@ fn the_fields_of_an_error_pass_without_the_key() {
 }
 
 #[test]
-fn a_pause_is_read_in_every_form() {
+fn retry_delay_is_parsed_in_every_format() {
     let (now, later) = ("Thu, 01 Jan 1970 00:01:00 GMT", "Thu, 01 Jan 1970 00:01:30 GMT");
     for (headers, expected) in [
         (vec![("retry-after", "30")], Some(30)),
@@ -116,7 +116,7 @@ fn a_pause_is_read_in_every_form() {
 }
 
 #[test]
-fn a_broken_stream_of_a_response_ends_with_numbered_error_and_failed_events() {
+fn broken_responses_stream_ends_with_error_and_failed_events() {
     let asked = request("responses", json!({"input": "hi", "stream": true}));
     let first = CallModelResponse {
         status: 200,

@@ -1,4 +1,4 @@
-//! The joined message is the one that the provider would have sent whole.
+//! Tests that joining deltas gives the message that the provider would have sent without streaming.
 
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ fn message(deltas: Value) -> Value {
 }
 
 #[test]
-fn content_in_parts_and_strings_is_one_text() {
+fn content_parts_and_strings_join_into_one_text() {
     let thinking = json!({"type": "thinking", "thinking": [{"type": "text", "text": "Six sevens."}]});
     let (image, other) = (
         json!({"type": "image_url", "image_url": {"url": "u"}}),
@@ -66,7 +66,7 @@ fn repeated_labels_are_not_concatenated() {
 }
 
 #[test]
-fn a_call_without_arguments_gets_an_empty_object() {
+fn tool_call_without_arguments_gets_empty_object() {
     let call = json!({"tool_calls": [{"index": 0, "id": "c", "function": {"name": "now", "arguments": ""}}]});
     assert_eq!(
         message(json!([call]))["tool_calls"][0]["function"]["arguments"],
@@ -186,7 +186,7 @@ fn random_message(random: &mut Random) -> (Value, Vec<Value>) {
 }
 
 #[test]
-fn any_split_into_deltas_events_and_bytes_joins_to_the_same_message() {
+fn randomly_split_stream_joins_to_original_message() {
     for seed in 1..=300u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let (whole, deltas) = random_message(&mut random);

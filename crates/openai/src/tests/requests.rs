@@ -1,4 +1,4 @@
-//! What a provider gets of a request, and what a request and its answer are estimated at.
+//! Tests the request bodies sent to providers, and token estimates.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::{delta, relayed, request};
 use crate::{Dialect, ProviderError, Request, front, tokens, tokens_of_chunk};
 
 #[test]
-fn settings_change_the_body() {
+fn dialect_settings_change_request_body() {
     let turn = json!({"role": "assistant", "content": "a", "reasoning": "r"});
     let body = json!({"model": "m", "messages": [turn], "stream": true, "stream_options": {}, "seed": 1, "n": 2,
         "max_completion_tokens": 50});
@@ -23,7 +23,7 @@ fn settings_change_the_body() {
 }
 
 #[test]
-fn a_dialect_avoids_each_refused_field_once() {
+fn dialect_adapts_once_per_rejected_field() {
     let reasoning = json!({"type": "reasoning", "summary": [{"text": "hm"}]});
     let input = json!([reasoning, {"role": "assistant", "content": "a"}]);
     let asked = request(
@@ -106,7 +106,7 @@ fn commas_in_strings_are_not_counted_as_values() {
 }
 
 #[test]
-fn a_clients_credentials_are_never_forwarded() {
+fn client_credentials_are_never_forwarded() {
     let names = [
         "Authorization",
         "x-api-key",

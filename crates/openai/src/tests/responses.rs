@@ -1,4 +1,4 @@
-//! Responses as chats, and back.
+//! Tests the translation between the Responses API and chat completions.
 
 use serde_json::{Value, json};
 
@@ -103,7 +103,7 @@ fn text_refusals_citations_and_images_become_their_own_parts() {
 }
 
 #[test]
-fn only_a_known_good_ending_completes_a_response() {
+fn response_completes_only_with_known_normal_finish_reason() {
     for (reason, status) in [
         ("STOP", "completed"),
         ("model_length", "incomplete"),
@@ -143,7 +143,7 @@ fn an_answer_without_a_confirmed_end_is_not_complete() {
 }
 
 #[test]
-fn a_history_follows_the_rules_of_a_chat() {
+fn translated_history_follows_chat_message_rules() {
     let call = |id| json!({"type": "function_call", "call_id": id, "name": "f", "arguments": ""});
     let image = json!([{"type": "input_image", "image_url": "u"}]);
     let input = json!([
@@ -195,7 +195,7 @@ fn custom_and_namespaced_tools_are_functions_for_the_provider() {
 }
 
 #[test]
-fn references_to_stored_items_name_the_way_out() {
+fn item_reference_error_suggests_store_false() {
     for item in [
         json!({"type": "item_reference", "id": "msg_1"}),
         json!({"id": "msg_1"}),

@@ -1,4 +1,4 @@
-//! What people type, and what it is read as; refusals show the right form.
+//! Tests address parsing and the corrections that errors suggest.
 
 use super::*;
 use crate::Entropy;
@@ -10,7 +10,7 @@ fn text(text: &str) -> String {
 }
 
 #[test]
-fn what_people_type_is_taken() {
+fn common_address_spellings_are_accepted() {
     for (typed, meant) in [
         ("r1.example:7441", "r1.example:7441"),
         ("r1.example", "r1.example:7442"),
@@ -40,7 +40,7 @@ fn what_people_type_is_taken() {
 }
 
 #[test]
-fn a_refusal_shows_what_to_write() {
+fn address_error_suggests_correct_form() {
     for (typed, right) in [
         ("", "r1.example:7442"),
         ("r1:", "r1:7442"),
@@ -66,7 +66,7 @@ fn a_refusal_shows_what_to_write() {
 }
 
 #[test]
-fn a_host_has_no_port() {
+fn host_parser_rejects_ports() {
     for (typed, meant) in [
         ("[::]", "::"),
         ("::", "::"),
@@ -139,7 +139,7 @@ impl Draw {
 }
 
 #[test]
-fn every_spelling_is_the_same_address() {
+fn random_spellings_parse_to_same_address() {
     let mut draw = Draw(Seeded::new(21));
     for _ in 0..20_000 {
         let port = match draw.below(2) {
@@ -157,13 +157,13 @@ fn every_spelling_is_the_same_address() {
         assert_eq!(read.port(), port, "{one:?}");
         let printed = read.to_string();
         assert_eq!(printed.parse(), Ok(read), "{one:?}");
-        // Also by releases that take nothing else in a ticket.
+        // The printed form must also pass the strict ticket check that older releases use.
         check_endpoint(&printed).unwrap();
     }
 }
 
 #[test]
-fn whatever_is_taken_has_one_spelling() {
+fn any_accepted_input_round_trips_through_display() {
     let parts = [
         "::", ":", "1", "7441", "[", "]", "%", "eth0", ".", "/", "@", "r1", "://", "%25", " ", "0", "ü",
         "ffff", "-",

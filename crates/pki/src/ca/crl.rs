@@ -1,7 +1,6 @@
-//! Signed lists of revoked certificates (RFC 5280), for consumers outside of the cluster: replicas themselves ask the
-//! registry.
+//! Certificate revocation lists (RFC 5280) for external consumers. Replicas check the registry instead.
 //!
-//! Invariant: an authority lists what it has issued itself, and nothing else.
+//! Invariant: a CA lists only certificates that it issued itself.
 
 use rcgen::{
     CertificateRevocationListParams, Issuer, KeyIdMethod, RevocationReason, RevokedCertParams, SerialNumber,
@@ -10,41 +9,41 @@ use rustls_pki_types::CertificateDer;
 
 use super::{CaError, Signer, encoding, moment};
 
-/// Why a certificate is on the list.
+/// The revocation reason in a CRL entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RevokedFor {
-    /// The device or operator is shut out.
+    /// The device or operator was revoked.
     PrivilegeWithdrawn,
-    /// The replica is gone, and its authority with it.
+    /// The replica was removed, together with its intermediate CA.
     Cessation,
 }
 
-/// One certificate of a list.
+/// One entry of a certificate revocation list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revoked {
-    /// Its serial number, big endian.
+    /// The certificate's serial number, big endian.
     pub serial: Vec<u8>,
-    /// When it was revoked.
+    /// The revocation time, in Unix milliseconds.
     pub revoked_at_ms: u64,
-    /// Why.
+    /// The revocation reason.
     pub reason: RevokedFor,
 }
 
-/// A list, before it is signed.
+/// An unsigned certificate revocation list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Crl {
-    /// Rises with each list of the same issuer.
+    /// The CRL number, which increases with each list from the same issuer.
     pub number: u64,
-    /// Good from.
+    /// The time at which the list is issued, in Unix milliseconds.
     pub this_update_ms: u64,
-    /// A newer one is out by then.
+    /// The time by which the next list will be issued, in Unix milliseconds.
     pub next_update_ms: u64,
-    /// What it lists.
+    /// The revoked certificates.
     pub revoked: Vec<Revoked>,
 }
 
 impl Signer {
-    /// The signed list, DER.
+    /// Signs a revocation list and returns it as DER.
     pub(super) fn sign_crl(&self, crl: &Crl) -> Result<Vec<u8>, CaError> {
         let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(self.der.as_slice()), &*self.key)
             .map_err(encoding)?;
@@ -62,7 +61,7 @@ impl Signer {
     }
 }
 
-/// DER wants a number to be as short as it can be, and positive.
+/// Encodes a number as a minimal, positive DER integer.
 fn number_bytes(number: u64) -> Vec<u8> {
     let mut bytes: Vec<u8> = number
         .to_be_bytes()

@@ -1,4 +1,4 @@
-//! What the authority promises: names from the arguments, keys from the request, ends within the issuer's.
+//! Tests certificate issuance: names come from the arguments, keys from the request, and expiry is capped.
 
 use super::*;
 use crate::testing::{CLUSTER, DEVICE, NOW, Seeded, cluster};
@@ -9,7 +9,7 @@ fn node(domain: &TrustDomain) -> SpiffeId {
 }
 
 #[test]
-fn a_leaf_says_what_the_arguments_said() {
+fn leaf_has_requested_identity_and_validity() {
     let mut rng = Seeded::new(9);
     let cluster = cluster(1);
     let key = KeyPair::generate(&mut rng).unwrap();
@@ -48,7 +48,7 @@ fn a_leaf_says_what_the_arguments_said() {
 }
 
 #[test]
-fn nothing_but_the_key_is_taken_from_the_request() {
+fn only_public_key_is_taken_from_signing_request() {
     let mut rng = Seeded::new(10);
     let cluster = cluster(1);
     let key = KeyPair::generate(&mut rng).unwrap();
@@ -106,7 +106,7 @@ fn a_leaf_does_not_outlive_its_issuer() {
 }
 
 #[test]
-fn wrong_requests_are_refused() {
+fn invalid_issue_requests_are_rejected() {
     let mut rng = Seeded::new(12);
     let cluster = cluster(1);
     let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
@@ -156,7 +156,7 @@ fn wrong_requests_are_refused() {
 }
 
 #[test]
-fn replicas_get_the_names_they_listen_on() {
+fn replica_certificate_lists_its_listen_hosts() {
     let names = HostNames::from_hosts([
         "0.0.0.0",
         "127.0.0.1",
@@ -194,7 +194,7 @@ fn replicas_get_the_names_they_listen_on() {
 }
 
 #[test]
-fn signers_are_checked_when_opened() {
+fn loading_ca_checks_key_and_ca_flag() {
     let mut rng = Seeded::new(14);
     let cluster = cluster(1);
     let other = KeyPair::generate(&mut rng).unwrap();
@@ -226,7 +226,7 @@ fn signers_are_checked_when_opened() {
 }
 
 #[test]
-fn an_authority_under_two_roots_makes_chains_that_either_trusts() {
+fn cross_signed_intermediate_verifies_under_either_root() {
     use crate::chain::{Usage, verify_chain};
     use crate::credential::to_rustls;
     let cluster = cluster(1);
@@ -260,10 +260,10 @@ fn an_authority_under_two_roots_makes_chains_that_either_trusts() {
     check(&both, &new_root).unwrap();
     check(&old_chain, &old_root).unwrap();
     check(&old_chain, &new_root).unwrap_err();
-    // Whoever knows the authority under its new root completes an old chain.
+    // A verifier that has the cross-signed intermediate CA can complete an old chain.
     let knowing = new_root.clone().with_authorities(vec![again.der.clone()]);
     check(&old_chain, &knowing).unwrap();
-    // A known authority is no root.
+    // A known intermediate CA is not trusted without its root.
     let stranger =
         Root::create_next("01JD7Z8QK3M5N7P9R1S3T5V7X9", 3, &cluster.domain, NOW, &mut rng).unwrap();
     let roots = vec![stranger.der().to_vec()];
@@ -272,7 +272,7 @@ fn an_authority_under_two_roots_makes_chains_that_either_trusts() {
 }
 
 #[test]
-fn a_list_of_revoked_certificates_is_signed_and_read_back() {
+fn signed_crl_verifies_and_lists_revoked_serials() {
     use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
     let cluster = cluster(1);
     let crl = Crl {
@@ -303,7 +303,7 @@ fn a_list_of_revoked_certificates_is_signed_and_read_back() {
     assert!(cluster.authority.sign_crl(&empty).is_ok());
 }
 
-/// A leaf for an operator of that name.
+/// Issues a leaf certificate for the operator `name`.
 fn leaf(authority: &Authority, domain: &TrustDomain, name: &str, rng: &mut Seeded) -> IssuedCert {
     let csr = KeyPair::generate(rng).unwrap().make_csr().unwrap();
     let id = SpiffeId::new(domain.clone(), Role::Operator, name).unwrap();
@@ -313,9 +313,9 @@ fn leaf(authority: &Authority, domain: &TrustDomain, name: &str, rng: &mut Seede
         .unwrap()
 }
 
-/// rustls takes the first list that has the name of a certificate's issuer.
+/// rustls uses the first CRL whose issuer name matches, so intermediate CAs need distinct names.
 #[test]
-fn rustls_finds_the_list_of_each_authority() {
+fn rustls_finds_crl_of_each_intermediate_ca() {
     use rustls::server::WebPkiClientVerifier;
     use rustls::{CertificateError, Error, RootCertStore};
     use rustls_pki_types::UnixTime;
@@ -375,7 +375,7 @@ fn rustls_finds_the_list_of_each_authority() {
 }
 
 #[test]
-fn an_authority_that_is_signed_again_keeps_its_name() {
+fn resigned_intermediate_ca_keeps_subject_and_key() {
     let cluster = cluster(1);
     let mut rng = Seeded::new(79);
     let key = KeyPair::generate(&mut rng).unwrap();

@@ -1,4 +1,4 @@
-//! Which chains are ours: issuer, time, usage, names and role, one wrong at a time.
+//! Tests chain verification with one defect at a time: issuer, time, usage, name or role.
 
 use super::*;
 use crate::ca::{AUTHORITY_VALIDITY_MS, BACKDATE_MS, HostNames, NODE_VALIDITY_MS};
@@ -31,7 +31,7 @@ fn check(chain: &[CertificateDer<'_>], cluster: &Cluster, now: u64) -> Result<Pe
 }
 
 #[test]
-fn a_chain_of_the_cluster_is_accepted() {
+fn cluster_chain_is_accepted_only_while_valid() {
     let cluster = cluster(1);
     let chain = leaf(&cluster, &node());
     assert_eq!(check(&chain, &cluster, NOW).unwrap().id.id(), DEVICE);
@@ -61,7 +61,7 @@ fn a_chain_of_the_cluster_is_accepted() {
 }
 
 #[test]
-fn another_cluster_is_a_stranger_even_under_the_same_names() {
+fn other_cluster_with_same_names_is_rejected() {
     let (ours, theirs) = (cluster(1), cluster(2));
     assert_eq!(ours.domain, theirs.domain);
     let refused = check(&leaf(&theirs, &node()), &ours, NOW).unwrap_err();
@@ -69,7 +69,7 @@ fn another_cluster_is_a_stranger_even_under_the_same_names() {
         cluster_id: CLUSTER.to_owned(),
     };
     assert_eq!(refused, unknown);
-    // Their leaf under our authority's certificate: the names match, the signature doesn't.
+    // The other cluster's leaf with our intermediate CA: the names match, but the signature does not.
     let mut mixed = leaf(&theirs, &node());
     mixed[1] = CertificateDer::from(ours.authority.der().to_vec());
     let refused = check(&mixed, &ours, NOW).unwrap_err();
@@ -112,10 +112,10 @@ fn role_usage_and_length_are_checked() {
 }
 
 #[test]
-fn an_authority_cannot_make_authorities_nor_act_as_a_leaf() {
+fn intermediate_ca_cannot_issue_cas_or_act_as_leaf() {
     let mut rng = Seeded::new(5);
     let cluster = cluster(1);
-    // An authority made by an authority: by hand, as this crate has no way to ask for it.
+    // Build a CA signed by an intermediate CA by hand, because this crate cannot issue one.
     let key = KeyPair::generate(&mut rng).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
@@ -137,7 +137,7 @@ fn an_authority_cannot_make_authorities_nor_act_as_a_leaf() {
     assert!(check(&[ours], &cluster, NOW).is_err(), "an authority is no leaf");
 }
 
-/// A leaf that this crate would not issue, over the authority's own key.
+/// Signs a leaf with arbitrary names and usages, bypassing this crate's checks.
 fn crafted(
     cluster: &Cluster,
     uris: &[&str],
@@ -159,7 +159,7 @@ fn crafted(
 }
 
 #[test]
-fn one_name_and_the_right_usage_or_nobody() {
+fn leaf_needs_exactly_one_uri_name_and_matching_usage() {
     use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
     let cluster = cluster(1);
     let node = node();
@@ -186,7 +186,7 @@ fn one_name_and_the_right_usage_or_nobody() {
 }
 
 #[test]
-fn an_issuer_that_is_over_takes_its_leaves_with_it() {
+fn chain_is_rejected_after_issuer_expires() {
     let cluster = cluster(1);
     let mut rng = Seeded::new(79);
     let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
@@ -219,7 +219,7 @@ fn a_name_of_another_trust_domain_is_refused() {
 }
 
 #[test]
-fn a_pin_finds_its_root_and_nothing_else() {
+fn pinned_verification_accepts_only_pinned_root() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let mut rng = Seeded::new(7);
     let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
@@ -241,7 +241,7 @@ fn a_pin_finds_its_root_and_nothing_else() {
         verify_pinned(&chain[..1], &ours.root.pin(), CLUSTER, NOW),
         Err(ChainError::PinMismatch)
     );
-    // A stranger's leaf with our root appended to it.
+    // Another cluster's leaf with our root appended to the chain.
     let mut stranger = leaf(&theirs, "replica/1");
     stranger[2] = chain[1].clone();
     assert!(verify_pinned(&stranger, &ours.root.pin(), CLUSTER, NOW).is_err());
@@ -253,7 +253,7 @@ fn a_pin_finds_its_root_and_nothing_else() {
 }
 
 #[test]
-fn bundles_are_checked_and_named_by_their_content() {
+fn trust_bundle_is_validated_and_digest_depends_on_roots() {
     let (ours, theirs) = (cluster(1), cluster(2));
     let roots = vec![ours.root.der().to_vec(), theirs.root.der().to_vec()];
     let both = TrustBundle::new(CLUSTER, ours.domain.clone(), roots).unwrap();

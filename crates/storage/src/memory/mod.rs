@@ -1,13 +1,11 @@
-//! [`MemEngine`], the twin of the production engine that keeps its data in memory, and [`Disk`], the disk
-//! that outlives it and on which a test pulls the plug.
+//! [`MemEngine`] is an in-memory engine for tests. Its [`Disk`] survives simulated crashes and power losses.
 //!
-//! Never here: threads, clocks or chance. What survives a power loss is decided by the caller, from its own
-//! seed.
+//! It uses no threads, clocks or randomness. The caller decides, from its own seed, what survives a power loss.
 //!
-//! What is modelled: the page cache (a killed process loses nothing), a power loss (the synced batches and a
-//! prefix of the others survive), failing writes and syncs, a full disk, a damaged block, and a disk that
-//! lies about sync. Opening makes durable what it found, as RocksDB does by flushing what it replays. Not
-//! modelled: time; a caller that wants a slow disk awaits a `palyra_platform::io_point` around its calls.
+//! It models the page cache (a killed process loses nothing), power loss (synced batches and a prefix of the others
+//! survive), failing writes and syncs, a full disk, corrupt blocks, and a disk that ignores sync. Opening makes all
+//! data durable, as RocksDB does by flushing what it replays. It does not model latency; for a slow disk, await a
+//! `palyra_platform::io_point` around the calls.
 
 mod versions;
 
@@ -22,9 +20,9 @@ use crate::engine::{Engine, Family, Snapshot, Visit};
 use crate::error::{EngineError, Result};
 use versions::{Direction, Versions};
 
-/// Entries that a scan takes at first in one turn of the lock: most callers want one or two.
+/// The number of entries that a scan fetches under its first lock. Most callers want only one or two.
 const PAGE_MIN: usize = 4;
-/// Entries that it takes at most.
+/// The maximum number of entries that a scan fetches under one lock.
 const PAGE_MAX: usize = 256;
 
 /// A fault that hits the next operation of its kind, once.
@@ -34,9 +32,9 @@ pub enum Fault {
     WriteFails,
     /// The next write finds the disk full; its batch is lost.
     WriteFindsNoSpace,
-    /// The next sync fails with an I/O error; nothing became durable by it.
+    /// The next sync fails with an I/O error and makes nothing durable.
     SyncFails,
-    /// The next sync finds the disk full; nothing became durable by it.
+    /// The next sync finds the disk full and makes nothing durable.
     SyncFindsNoSpace,
     /// The next `get`, or the next step of a scan, fails with an I/O error.
     ReadFails,
@@ -44,28 +42,28 @@ pub enum Fault {
     ReadFindsCorruption,
 }
 
-/// A disk in memory: what a machine keeps when the process on it ends. Share it by its `Arc`.
+/// An in-memory disk that keeps its data across simulated process restarts. Share it through its `Arc`.
 #[derive(Debug)]
 pub struct Disk {
     name: PathBuf,
-    inside: Mutex<Inside>,
+    state: Mutex<DiskState>,
 }
 
 #[derive(Debug, Default)]
-struct Inside {
-    /// What survives a power loss, by family, as of the last opening.
+struct DiskState {
+    /// The durable data of each family, as of the last time the disk was opened.
     durable: [BTreeMap<Bytes, Bytes>; 3],
-    /// What became durable since, oldest first: nobody looks for it there before the disk is opened again.
+    /// Batches synced since then, oldest first. They are merged into `durable` only when it is needed.
     synced: Vec<Batch>,
-    /// What the page cache holds beyond that, oldest first.
+    /// Unsynced batches in the page cache, oldest first.
     unsynced: VecDeque<Batch>,
     faults: Vec<Fault>,
     sync_lies: bool,
-    /// No write and no sync finds space.
+    /// If set, every write and sync fails because the disk is full.
     full: bool,
-    /// Every read meets a damaged block, for ever.
+    /// If set, every read fails with a corruption error.
     ruined: bool,
-    /// Counts the processes that had the disk open; handles of an earlier one are dead.
+    /// Counts how often the disk was opened. Handles from an earlier open are invalid.
     process: u64,
     open: Option<Open>,
 }
@@ -77,33 +75,32 @@ struct Open {
 }
 
 impl Disk {
-    /// An empty disk. `name` appears in errors where a folder would.
+    /// Creates an empty disk. Errors show `name` as the directory.
     pub fn new(name: impl Into<PathBuf>) -> Arc<Disk> {
         Arc::new(Disk {
             name: name.into(),
-            inside: Mutex::default(),
+            state: Mutex::default(),
         })
     }
 
-    /// Ends the process that has the disk open: its engine and snapshots answer `Poisoned` from here on.
-    /// Everything written is still there for the next one.
+    /// Simulates a process kill: the engine and its snapshots return `Poisoned` from now on. No data is lost.
     pub fn kill(&self) {
         self.lock().open = None;
     }
 
-    /// Ends the process and cuts the power: of the batches that were not synced, the first `keep` survive.
+    /// Simulates a power loss: kills the process and keeps only the first `keep` unsynced batches.
     pub fn power_loss(&self, keep: usize) {
-        let mut inside = self.lock();
-        inside.open = None;
-        inside.unsynced.truncate(keep);
-        inside.settle(usize::MAX);
+        let mut state = self.lock();
+        state.open = None;
+        state.unsynced.truncate(keep);
+        state.settle(usize::MAX);
     }
 
-    /// Another disk with what this one holds now, as a copy of a folder has it.
+    /// Returns a new disk with this disk's current contents, like a copy of a directory.
     pub fn copy(&self) -> Arc<Disk> {
-        let mut inside = self.lock();
-        let mut copied = inside.durable().clone();
-        for op in inside.unsynced.iter().flat_map(Batch::ops) {
+        let mut state = self.lock();
+        let mut copied = state.durable().clone();
+        for op in state.unsynced.iter().flat_map(Batch::ops) {
             settle_op(&mut copied, op);
         }
         let copy = Disk::new(self.name.clone());
@@ -111,18 +108,17 @@ impl Disk {
         copy
     }
 
-    /// The number of batches that a power loss could take back now.
+    /// The number of batches that a power loss could lose now.
     pub fn unsynced(&self) -> usize {
         self.lock().unsynced.len()
     }
 
-    /// Arms a fault. Several may be armed; those of one kind hit one operation each.
+    /// Arms a one-time fault. Several faults of the same kind hit successive operations.
     pub fn inject(&self, fault: Fault) {
         self.lock().faults.push(fault);
     }
 
-    /// While set, syncs answer `Ok` and make nothing durable. The first honest sync after it makes up for
-    /// all.
+    /// While set, syncs return `Ok` but make nothing durable. The next real sync makes everything durable.
     pub fn lie_about_sync(&self, lies: bool) {
         self.lock().sync_lies = lies;
     }
@@ -132,14 +128,14 @@ impl Disk {
         self.lock().full = full;
     }
 
-    /// Damages every block for good: each read from now on says so.
+    /// Corrupts the disk permanently, so that every read fails.
     pub fn ruin(&self) {
         self.lock().ruined = true;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        // No code of ours panics with the lock held; a visitor runs outside of it.
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
+        // Poisoning is harmless: this module never panics under the lock, and scan callbacks run outside it.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn io(&self, during: &'static str) -> EngineError {
@@ -165,14 +161,14 @@ impl Disk {
     }
 }
 
-impl Inside {
+impl DiskState {
     /// Makes the oldest `count` unsynced batches durable.
     fn settle(&mut self, count: usize) {
         let count = count.min(self.unsynced.len());
         self.synced.extend(self.unsynced.drain(..count));
     }
 
-    /// All that is durable.
+    /// Merges the synced batches and returns all durable data.
     fn durable(&mut self) -> &[BTreeMap<Bytes, Bytes>; 3] {
         for batch in self.synced.drain(..) {
             for op in batch.ops() {
@@ -198,7 +194,7 @@ fn settle_op(durable: &mut [BTreeMap<Bytes, Bytes>; 3], op: &Op) {
         }
         Op::DeleteRange { family, from, to } => {
             let map = &mut durable[*family as usize];
-            // Not by parts: joining two maps visits everything that either of them holds.
+            // Remove keys one by one, because splitting and rejoining the map would visit all its entries.
             let keys: Vec<Bytes> = map
                 .range(from.clone()..to.clone())
                 .map(|(key, _)| key.clone())
@@ -210,7 +206,7 @@ fn settle_op(durable: &mut [BTreeMap<Bytes, Bytes>; 3], op: &Op) {
     }
 }
 
-/// An engine over a [`Disk`]. Dropping it is a clean shutdown, which loses nothing either.
+/// An engine backed by an in-memory [`Disk`]. Dropping it is a clean shutdown that loses nothing.
 #[derive(Debug)]
 pub struct MemEngine {
     disk: Arc<Disk>,
@@ -223,29 +219,29 @@ impl MemEngine {
     /// # Errors
     /// `Locked` while another engine has the disk open and was neither dropped nor killed.
     pub fn open(disk: &Arc<Disk>) -> Result<MemEngine> {
-        let mut inside = disk.lock();
-        if inside.open.is_some() {
+        let mut state = disk.lock();
+        if state.open.is_some() {
             return Err(EngineError::Locked {
                 folder: disk.name.clone(),
             });
         }
-        if !inside.sync_lies {
-            inside.settle(usize::MAX);
+        if !state.sync_lies {
+            state.settle(usize::MAX);
         }
-        let mut present = inside.durable().clone();
-        for batch in &inside.unsynced {
+        let mut present = state.durable().clone();
+        for batch in &state.unsynced {
             for op in batch.ops() {
                 settle_op(&mut present, op);
             }
         }
-        inside.process += 1;
-        inside.open = Some(Open {
+        state.process += 1;
+        state.open = Some(Open {
             versions: Versions::new(present),
             poisoned: None,
         });
         Ok(MemEngine {
             disk: disk.clone(),
-            process: inside.process,
+            process: state.process,
         })
     }
 
@@ -266,10 +262,10 @@ impl MemEngine {
 
 impl Disk {
     /// Runs `body` on the open state of `process`, unless that process is dead or poisoned.
-    fn with<T>(&self, process: u64, body: impl FnOnce(&mut Inside, &mut Open) -> Result<T>) -> Result<T> {
-        let mut inside = self.lock();
-        let open = match inside.process == process {
-            true => inside.open.take(),
+    fn with<T>(&self, process: u64, body: impl FnOnce(&mut DiskState, &mut Open) -> Result<T>) -> Result<T> {
+        let mut state = self.lock();
+        let open = match state.process == process {
+            true => state.open.take(),
             false => None,
         };
         let Some(mut open) = open else {
@@ -277,29 +273,29 @@ impl Disk {
         };
         let result = match &open.poisoned {
             Some(cause) => Err(self.poisoned(cause)),
-            None => body(&mut inside, &mut open),
+            None => body(&mut state, &mut open),
         };
-        inside.open = Some(open);
+        state.open = Some(open);
         result
     }
 
-    /// The same for reads, which an armed fault may hit.
+    /// Like `with`, for reads. Applies any armed read fault.
     fn read<T>(&self, process: u64, read: impl FnOnce(&Versions) -> T) -> Result<T> {
-        self.with(process, |inside, open| {
-            if inside.ruined || (!believes_the_disk() && inside.take_fault(Fault::ReadFindsCorruption)) {
+        self.with(process, |state, open| {
+            if state.ruined || (!believes_the_disk() && state.take_fault(Fault::ReadFindsCorruption)) {
                 return Err(EngineError::Corrupt {
                     folder: self.name.clone(),
                     cause: "injected block checksum mismatch".to_owned(),
                 });
             }
-            if inside.take_fault(Fault::ReadFails) {
+            if state.take_fault(Fault::ReadFails) {
                 return Err(self.io("read"));
             }
             Ok(read(&open.versions))
         })
     }
 
-    /// Planted: a damaged block is handed out as it is.
+    /// Mutant: a corrupt block is returned without an error.
     fn damaged(&self, value: Bytes) -> Bytes {
         if !believes_the_disk() || !self.lock().take_fault(Fault::ReadFindsCorruption) {
             return value;
@@ -311,14 +307,14 @@ impl Disk {
         damaged.into()
     }
 
-    /// The same for writes and syncs, whose failure poisons.
+    /// Like `with`, for writes and syncs. A failure poisons the engine.
     fn with_poison<T>(
         &self,
         process: u64,
-        body: impl FnOnce(&mut Inside, &mut Open) -> Result<T>,
+        body: impl FnOnce(&mut DiskState, &mut Open) -> Result<T>,
     ) -> Result<T> {
-        self.with(process, |inside, open| {
-            let result = body(inside, open);
+        self.with(process, |state, open| {
+            let result = body(state, open);
             if let Err(error) = &result {
                 open.poisoned = Some(error.to_string());
             }
@@ -329,9 +325,9 @@ impl Disk {
 
 impl Drop for MemEngine {
     fn drop(&mut self) {
-        let mut inside = self.disk.lock();
-        if inside.process == self.process {
-            inside.open = None;
+        let mut state = self.disk.lock();
+        if state.process == self.process {
+            state.open = None;
         }
     }
 }
@@ -342,29 +338,29 @@ impl Engine for MemEngine {
         if batch.is_empty() {
             return self.disk.with(self.process, |_, _| Ok(()));
         }
-        self.disk.with_poison(self.process, |inside, open| {
-            if inside.take_fault(Fault::WriteFails) {
+        self.disk.with_poison(self.process, |state, open| {
+            if state.take_fault(Fault::WriteFails) {
                 return Err(self.disk.io("write"));
             }
-            if inside.full || inside.take_fault(Fault::WriteFindsNoSpace) {
+            if state.full || state.take_fault(Fault::WriteFindsNoSpace) {
                 return Err(self.disk.full("write"));
             }
             open.versions.apply(&batch);
-            inside.unsynced.push_back(batch);
+            state.unsynced.push_back(batch);
             Ok(())
         })
     }
 
     fn sync(&self) -> Result<()> {
-        self.disk.with_poison(self.process, |inside, _| {
-            if inside.take_fault(Fault::SyncFails) {
+        self.disk.with_poison(self.process, |state, _| {
+            if state.take_fault(Fault::SyncFails) {
                 return Err(self.disk.io("sync"));
             }
-            if inside.full || inside.take_fault(Fault::SyncFindsNoSpace) {
+            if state.full || state.take_fault(Fault::SyncFindsNoSpace) {
                 return Err(self.disk.full("sync"));
             }
-            if !inside.sync_lies {
-                inside.settle(usize::MAX);
+            if !state.sync_lies {
+                state.settle(usize::MAX);
             }
             Ok(())
         })
@@ -392,12 +388,12 @@ impl Snapshot for MemEngine {
     }
 }
 
-/// Planted: nobody compares checksums.
+/// Mutant: checksums are not verified.
 fn believes_the_disk() -> bool {
     palyra_fault::planted("checksums-unread")
 }
 
-/// A pinned moment of one process's view of the disk.
+/// A snapshot of a [`MemEngine`].
 struct Pinned {
     disk: Arc<Disk>,
     process: u64,
@@ -405,7 +401,7 @@ struct Pinned {
 }
 
 impl Pinned {
-    /// Several entries per turn of the lock, and none while `visit` runs, which may use the engine.
+    /// Scans a range page by page. The lock is released while `visit` runs, because it may call the engine.
     fn walk(
         &self,
         family: Family,
@@ -435,9 +431,9 @@ impl Pinned {
 
 impl Drop for Pinned {
     fn drop(&mut self) {
-        let mut inside = self.disk.lock();
-        if inside.process == self.process
-            && let Some(open) = &mut inside.open
+        let mut state = self.disk.lock();
+        if state.process == self.process
+            && let Some(open) = &mut state.open
         {
             open.versions.unpin(self.at);
         }

@@ -1,5 +1,4 @@
-//! What the twin does that the production engine cannot be told to do: losing power at a chosen batch, and
-//! failing on demand. What both do is in `tests/conformance.rs`.
+//! Tests the in-memory engine's simulated power losses and faults. `tests/conformance.rs` covers both engines.
 #![allow(clippy::unwrap_used)]
 
 use std::ops::ControlFlow;
@@ -23,7 +22,7 @@ fn keys(engine: &dyn Engine) -> Vec<String> {
 }
 
 #[test]
-fn a_killed_process_loses_nothing_and_a_power_loss_keeps_a_prefix() {
+fn process_kill_loses_nothing_and_power_loss_keeps_prefix() {
     let disk = Disk::new("d");
     let engine = MemEngine::open(&disk).unwrap();
     put(&engine, "a", "1").unwrap();
@@ -58,7 +57,7 @@ fn a_killed_process_loses_nothing_and_a_power_loss_keeps_a_prefix() {
 }
 
 #[test]
-fn a_disk_that_lies_about_sync_loses_what_it_acknowledged() {
+fn disk_that_ignores_sync_loses_acknowledged_writes() {
     let disk = Disk::new("d");
     let engine = MemEngine::open(&disk).unwrap();
     disk.lie_about_sync(true);
@@ -79,7 +78,7 @@ fn a_disk_that_lies_about_sync_loses_what_it_acknowledged() {
 }
 
 #[test]
-fn a_failed_write_or_sync_poisons_until_the_next_process() {
+fn failed_write_or_sync_poisons_engine_until_reopened() {
     for (fault, full) in [
         (Fault::WriteFails, false),
         (Fault::WriteFindsNoSpace, true),
@@ -105,7 +104,7 @@ fn a_failed_write_or_sync_poisons_until_the_next_process() {
 }
 
 #[test]
-fn a_damaged_block_fails_one_read() {
+fn injected_corruption_fails_exactly_one_read() {
     let disk = Disk::new("d");
     let engine = MemEngine::open(&disk).unwrap();
     put(&engine, "a", "1").unwrap();
@@ -121,7 +120,7 @@ fn a_damaged_block_fails_one_read() {
 }
 
 #[test]
-fn versions_last_as_long_as_the_snapshots_that_read_them() {
+fn old_versions_are_kept_only_while_snapshots_need_them() {
     let disk = Disk::new("d");
     let engine = MemEngine::open(&disk).unwrap();
     let kept = || disk.lock().open.as_ref().unwrap().versions.versions_kept();
@@ -142,7 +141,7 @@ fn versions_last_as_long_as_the_snapshots_that_read_them() {
 }
 
 #[test]
-fn a_visitor_may_use_the_engine() {
+fn scan_callback_can_write_to_engine() {
     let disk = Disk::new("d");
     let engine = MemEngine::open(&disk).unwrap();
     for key in ["a", "b", "c"] {

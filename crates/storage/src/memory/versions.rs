@@ -1,8 +1,7 @@
-//! The maps of an open [`super::MemEngine`], with as many versions of each value as the live snapshots need.
+//! Multi-version maps for an open [`super::MemEngine`]. They keep each old value as long as a snapshot needs it.
 //!
-//! Never here: durability. Invariants: a key's versions have ascending moments; the last one is the present;
-//! an earlier one is kept only while a pinned moment reads it; `crowded` names exactly the keys with more
-//! than that.
+//! A *moment* is a batch number. Invariants: a key's versions are in ascending order and the last is current; an older
+//! version is kept only while a pinned moment reads it; `crowded` lists exactly the keys with several versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,7 +18,7 @@ pub(super) enum Direction {
     Descending,
 }
 
-/// A value, or `None` for "deleted", and the moment from which on it holds.
+/// The number of the batch that wrote a value, and the value (`None` for a deletion).
 type Version = (u64, Option<Bytes>);
 
 #[derive(Debug)]
@@ -27,7 +26,7 @@ pub(super) struct Versions {
     families: [BTreeMap<Bytes, Vec<Version>>; 3],
     /// Counts batches.
     now: u64,
-    /// Pinned moments, each with the number of its holders.
+    /// The batch numbers that snapshots have pinned, each with its reference count.
     pinned: BTreeMap<u64, usize>,
     crowded: BTreeSet<(Family, Bytes)>,
 }
@@ -65,7 +64,7 @@ impl Versions {
     }
 
     fn set(&mut self, family: Family, key: &Bytes, value: Option<Bytes>) {
-        // Nobody looks back: only the present is kept.
+        // Fast path: there are no snapshots, so keep only the current version.
         if self.pinned.is_empty() && self.crowded.is_empty() {
             match value {
                 Some(value) => {
@@ -85,7 +84,7 @@ impl Versions {
         self.prune(family, key);
     }
 
-    /// Drops the versions of `key` that neither the present nor a pinned moment reads.
+    /// Drops the old versions of `key` that no snapshot reads.
     fn prune(&mut self, family: Family, key: &Bytes) {
         let Some(versions) = self.families[family as usize].get_mut(key) else {
             return;
@@ -96,7 +95,7 @@ impl Versions {
                 Some(next) => self.pinned.range(versions[at].0..next.0).next().is_some(),
                 None => true,
             };
-            // A deletion with nothing before it says the same as no version at all.
+            // A deletion with no earlier version is the same as no version at all.
             if needed && !(kept.is_empty() && versions[at].1.is_none()) {
                 kept.push(std::mem::take(&mut versions[at]));
             }
@@ -134,8 +133,7 @@ impl Versions {
         visible(self.families[family as usize].get(key)?, moment).cloned()
     }
 
-    /// The first `wanted` entries at `moment` within `from..to`, beyond `last` in the given direction; fewer only when
-    /// there are no more.
+    /// Returns up to `wanted` entries of `from..to` as of `moment`, continuing after `last` in the given direction.
     pub(super) fn page(
         &self,
         family: Family,
@@ -149,7 +147,7 @@ impl Versions {
             (Direction::Ascending, Some(last)) => (Bound::Excluded(last), to),
             (Direction::Descending, Some(last)) => (Bound::Included(from), last),
         };
-        // An excluded bound that equals the other one is refused by the map.
+        // `BTreeMap::range` panics on reversed bounds, or on equal bounds that are both excluded.
         let empty = last.map_or(from >= to, |last| from > last || last >= to);
         if empty || from >= high {
             return Vec::new();

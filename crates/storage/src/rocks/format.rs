@@ -1,13 +1,12 @@
-//! The file `FORMAT`: what wrote this data folder, in text, readable before the database is opened; and the
-//! lock on it, which says that the folder is in use. RocksDB has a lock of its own, but takes it after we
-//! have to look inside.
+//! The `FORMAT` file records a data directory's format version as text, and is locked while the directory is in use.
 //!
-//! Never here: who the folder belongs to. Cluster and replica ids are records of the replica.
+//! It can be read before the database is opened. RocksDB has its own lock, but takes it only after we have inspected
+//! the directory. The cluster and replica ids are stored by the replica, not here.
 //!
-//! Invariants: `FORMAT` is durable before the database is created; it is written whole or not at all; a
-//! folder that holds data (table files, or a write-ahead log) has both `FORMAT` and `CURRENT`, and one that
-//! lost either is refused, not started afresh: the votes in it would be forgotten.
-// The only place of the crate, with the tests, that touches files by itself.
+//! Invariants: `FORMAT` is written atomically and is durable before the database is created. A directory with table
+//! files or a write-ahead log must have both `FORMAT` and `CURRENT`. If either is missing, opening fails, because
+//! starting empty would forget the replica's votes.
+// This module needs direct file access, which clippy bans by default in this crate.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -17,31 +16,30 @@ use std::path::Path;
 
 use crate::error::{EngineError, Result};
 
-/// The newest format that this release reads and writes. Raised when an older release could misread a folder.
+/// The newest format that this release reads and writes. Raise it if an older release could misread the data.
 pub const FORMAT_VERSION: u64 = 1;
 
 const FILE: &str = "FORMAT";
 const TITLE: &str = "palyra data folder";
 
-/// The right to use a data folder; dropping it gives the folder free.
+/// A lock on a data directory, released on drop.
 #[derive(Debug)]
 pub(super) struct Lock {
     _file: File,
 }
 
-/// Makes sure that `dir` is a data folder that this release may open and that nobody else has open; creates
-/// it when there is none.
+/// Creates the data directory `dir` if necessary, checks its format and locks it exclusively.
 pub(super) fn prepare(dir: &Path) -> Result<Lock> {
-    // Only its owner: the state holds who may do what, and sealed secrets.
+    // Restrict access to the owner, because the state holds permissions and sealed secrets.
     let create = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    create.map_err(|error| EngineError::from_io(dir, "creating the data folder", &error))?;
+    create.map_err(|error| EngineError::from_io(dir, "creating the data directory", &error))?;
     lock(dir, true)
 }
 
-/// Checks and locks an existing data folder. Without `writes`, nothing is written and other readers are admitted.
+/// Checks and locks an existing data directory. Without `writes`, it writes nothing and takes a shared lock.
 pub(super) fn lock(dir: &Path, writes: bool) -> Result<Lock> {
     let io = |during| move |error: std::io::Error| EngineError::from_io(dir, during, &error);
-    let data = holds_data(dir).map_err(io("listing the data folder"))?;
+    let data = holds_data(dir).map_err(io("listing the data directory"))?;
     for needed in [FILE, "CURRENT"] {
         if data && !dir.join(needed).exists() {
             return Err(damaged(
@@ -54,7 +52,7 @@ pub(super) fn lock(dir: &Path, writes: bool) -> Result<Lock> {
         mark(dir)?;
     }
     let read = io("reading the file FORMAT");
-    // For writing too: on NFS, a lock that keeps others out is given on such a file only.
+    // Open for writing too, because NFS grants an exclusive lock only on a writable file.
     let open = File::options().read(true).write(writes).open(dir.join(FILE));
     let mut file = open.map_err(read)?;
     let locked = if writes {
@@ -95,12 +93,12 @@ fn accept(dir: &Path, text: &str) -> Result<()> {
         Some(_) => Ok(()),
         None => Err(damaged(
             dir,
-            "the file `FORMAT` does not say which format the folder has",
+            "the file `FORMAT` does not say which format the directory has",
         )),
     }
 }
 
-/// Says of a folder that this release wrote it.
+/// Writes the `FORMAT` file with this release's format version.
 pub(super) fn mark(dir: &Path) -> Result<()> {
     create_file(dir).map_err(|error| EngineError::from_io(dir, "writing the file FORMAT", &error))
 }

@@ -1,13 +1,11 @@
-//! [`RocksEngine`]: the production engine. One RocksDB, one write-ahead log, one column family per
-//! [`Family`].
+//! [`RocksEngine`] is the production engine: one RocksDB with one write-ahead log and a column family per [`Family`].
 //!
-//! Never here: tuning (`options`), the folder's format and lock (`format`), the check of the log before it is
-//! replayed (`wal`). `docs/decisions/rocksdb.md` says why it is one database and why its log is replayed the
-//! way it is.
+//! `options` has the tuning, `format` the directory's format and lock, and `wal` the check of the log before replay.
+//! `docs/decisions/rocksdb.md` explains the single database and the recovery mode.
 //!
-//! Invariants: every `write` has reached the operating system on return (`manual_wal_flush` is off), so only
-//! a machine can lose it, not a process; what `open` shows is durable, because RocksDB flushes what it
-//! replays to synced table files; nothing is called on the database after a write or a sync failed.
+//! Invariants: every `write` reaches the operating system before it returns (`manual_wal_flush` is off), so a process
+//! crash cannot lose it; all data visible after `open` is durable, because RocksDB flushes what it replays to synced
+//! table files; the database is never called after a failed write or sync.
 
 mod format;
 mod monitor;
@@ -32,27 +30,27 @@ pub use format::FORMAT_VERSION;
 pub use monitor::{Calls, Monitor};
 pub use options::Options;
 
-/// A data folder in RocksDB. The folder stays locked until the engine and all its snapshots are dropped.
+/// An engine backed by RocksDB. Its directory stays locked until the engine and all its snapshots are dropped.
 #[derive(Debug)]
 pub struct RocksEngine {
-    folder: Arc<Folder>,
+    folder: Arc<Database>,
 }
 
-/// The open database and what errors about it need to say.
-struct Folder {
+/// The open database, shared by the engine, its snapshots and its monitors.
+struct Database {
     db: DB,
     path: PathBuf,
-    /// The first failed write or sync.
+    /// The error message of the first failed write or sync.
     poisoned: OnceLock<String>,
     writes: monitor::Counter,
     syncs: monitor::Counter,
-    /// After `db`, so that it is let go of last.
+    /// Declared after `db`, so that the lock is released after the database closes.
     _lock: format::Lock,
 }
 
-impl fmt::Debug for Folder {
+impl fmt::Debug for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Folder")
+        f.debug_struct("Database")
             .field("path", &self.path)
             .field("poisoned", &self.poisoned)
             .finish_non_exhaustive()
@@ -60,12 +58,11 @@ impl fmt::Debug for Folder {
 }
 
 impl RocksEngine {
-    /// Opens `dir`, which is created when it does not exist, and replays its log. What this shows is durable.
+    /// Opens or creates the database in `dir` and replays its log. All data visible afterwards is durable.
     ///
     /// # Errors
-    /// `Locked` by another process or another engine of this one; `Future` when a later release wrote the
-    /// folder; `Corrupt` when its content contradicts itself, which includes a damaged record in the middle
-    /// of the log; `Io` and `Full` from the operating system.
+    /// `Locked` if another process or engine has it open; `Future` if a newer release wrote it; `Corrupt` if its data
+    /// is inconsistent, including a damaged record in the middle of the log; `Io` and `Full` from the operating system.
     pub fn open(dir: &Path, options: Options) -> Result<RocksEngine> {
         RocksEngine::open_with(dir, options, format::prepare(dir)?, || {
             DB::open_cf_descriptors(&options.database(), dir, options.families())
@@ -105,9 +102,9 @@ impl RocksEngine {
         wal::check(dir, || oldest_needed_log(dir, &options))?;
         let db = open().map_err(|error| classify(dir, "opening the database", &error))?;
         let sequence = db.latest_sequence_number();
-        tracing::debug!(folder = %dir.display(), sequence, "data folder opened");
+        tracing::debug!(folder = %dir.display(), sequence, "data directory opened");
         Ok(RocksEngine {
-            folder: Arc::new(Folder {
+            folder: Arc::new(Database {
                 db,
                 path: dir.to_owned(),
                 poisoned: OnceLock::new(),
@@ -118,27 +115,26 @@ impl RocksEngine {
         })
     }
 
-    /// The data folder.
+    /// The path of the data directory.
     pub fn path(&self) -> &Path {
         &self.folder.path
     }
 
-    /// A look at the folder from outside. It keeps the folder open: let go of it before the engine.
+    /// Returns a [`Monitor`] for this engine. It keeps the database open, so drop it before the engine.
     pub fn monitor(&self) -> Monitor {
         Monitor::new(self.folder.clone())
     }
 
-    /// Writes a copy of the present, unsynced batches included, to `dir`, which must not exist. The copy
-    /// shares its table files with the original by hard links while both are on one file system, and opens
-    /// like any data folder.
+    /// Copies the current data, including unsynced batches, to the new directory `dir`. On the same file system, table
+    /// files are shared through hard links. The copy opens like any data directory.
     ///
     /// # Errors
-    /// `Io` and `Full` from the operating system; this engine goes on.
+    /// `Io` and `Full` from the operating system, which do not poison this engine.
     pub fn checkpoint(&self, dir: &Path) -> Result<()> {
         self.folder.usable()?;
         let during = "writing a checkpoint";
         if dir.exists() {
-            let cause = "it exists already; name a folder that does not".to_owned();
+            let cause = "it exists already; choose a new directory".to_owned();
             return Err(EngineError::Io {
                 folder: dir.to_owned(),
                 during,
@@ -148,7 +144,7 @@ impl RocksEngine {
         Checkpoint::new(&self.folder.db)
             .and_then(|checkpoint| checkpoint.create_checkpoint(dir))
             .map_err(|error| classify(dir, during, &error))?;
-        // Last: a copy that is not whole does not open.
+        // Write `FORMAT` last, so that an incomplete copy cannot be opened.
         format::mark(dir)
     }
 
@@ -156,8 +152,8 @@ impl RocksEngine {
         self.folder.usable()?;
         body(&self.folder.db).map_err(|error| {
             let error = classify(&self.folder.path, during, &error);
-            tracing::error!(%error, "the data folder is closed for this process");
-            // Whoever came first has the better message.
+            tracing::error!(%error, "the database has failed; this process will not use it again");
+            // If the engine is already poisoned, keep the first error.
             let _ = self.folder.poisoned.set(error.to_string());
             error
         })
@@ -194,8 +190,8 @@ impl Engine for RocksEngine {
     }
 
     fn sync(&self) -> Result<()> {
-        // Not an empty batch with `sync = true`: this runs outside of the write queue, so the unsynced writes
-        // of the applied state do not line up behind the log's fsync.
+        // Flush the WAL instead of writing an empty batch with `sync = true`. A flush bypasses the write queue, so the
+        // state machine's unsynced writes do not wait for the log's fsync.
         let sync = || self.run("sync", |db| db.flush_wal(true));
         self.folder.syncs.count(sync)
     }
@@ -214,8 +210,7 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         let handle = self.folder.handle(family)?;
-        // RocksDB's end is inclusive, and `to` is a key that the caller keeps: it could be the last one of a
-        // file.
+        // RocksDB's range end is inclusive, but `to` must survive and could be the last key of a file.
         let Some(last) = just_below(to) else { return Ok(()) };
         if last.as_slice() < from {
             return Ok(());
@@ -226,8 +221,8 @@ impl Engine for RocksEngine {
     }
 }
 
-/// A key below `to`, close to it; `None` for the few without one. Keys between the two keep their files, no
-/// more.
+/// Returns a key slightly below `to`, or `None` if `to` is all zeros. Any keys between the two only keep their files
+/// from being freed.
 fn just_below(to: &[u8]) -> Option<Vec<u8>> {
     let mut key = to.to_vec();
     let last = key.iter().rposition(|byte| *byte != 0)?;
@@ -252,7 +247,7 @@ impl Snapshot for RocksEngine {
     }
 }
 
-impl Folder {
+impl Database {
     fn usable(&self) -> Result<()> {
         match self.poisoned.get() {
             Some(cause) => Err(EngineError::Poisoned {
@@ -342,8 +337,8 @@ impl Folder {
     }
 }
 
-/// The number of the first log file that a start replays, as the manifest has it. Opens the database for
-/// reading only, which changes nothing on disk and replays into memory: slow, and rarely asked.
+/// Reads from the manifest the number of the first log file that recovery replays. This opens the database read-only
+/// and replays into memory, which is slow but rarely needed.
 fn oldest_needed_log(dir: &Path, options: &Options) -> Result<u64> {
     let during = "reading the manifest";
     DB::open_cf_descriptors_read_only(&options.database(), dir, options.families(), false)
@@ -352,14 +347,14 @@ fn oldest_needed_log(dir: &Path, options: &Options) -> Result<u64> {
         .map_err(|error| classify(dir, during, &error))
 }
 
-/// What the operating system says when a file system has no locks, as some have that are shared over a network.
+/// Error messages from file systems without lock support, such as some network file systems.
 const NO_LOCKS: [&str; 3] = [
     "No locks available",
     "Operation not supported",
     "Function not implemented",
 ];
 
-/// RocksDB's errors are text; only their kind and a few well-known phrases can be told apart.
+/// Converts a RocksDB error. These are plain text, so only their kind and a few known phrases can be matched.
 fn classify(folder: &Path, during: &'static str, error: &rocksdb::Error) -> EngineError {
     classify_text(folder, during, error.kind(), error.to_string())
 }

@@ -1,23 +1,23 @@
-//! [`Monitor`]: whether an open data folder takes writes, seen from outside.
+//! [`Monitor`] lets a health check detect that the database has stopped accepting writes.
 //!
-//! Never here: a clock, and what to do about it. RocksDB holds back writes without an error, for ever if need be, when
-//! it can't make room for them: a disk may be too full for a compaction and have room for the log still.
+//! RocksDB can stall writes for ever without an error, for example when the disk has room for the log but not for a
+//! compaction. The caller does the timing and decides how to react.
 //!
-//! Invariant: counting never waits for the disk, so it tells of a disk that doesn't answer.
+//! Invariant: reading the counters never waits for the disk, so they also reveal a hung disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rocksdb::properties::{BACKGROUND_ERRORS, IS_WRITE_STOPPED};
 
-use super::Folder;
+use super::Database;
 
-/// Calls of one kind.
+/// Counts of started and finished calls of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Calls {
-    /// How many have begun.
+    /// The number of calls that have started.
     pub begun: u64,
-    /// How many have returned, with whatever result.
+    /// The number of calls that have returned, successfully or not.
     pub ended: u64,
 }
 
@@ -36,7 +36,7 @@ impl Counter {
         result
     }
 
-    /// The ended ones are read first, so there are never more of them.
+    /// Reads `ended` first, so that it never exceeds `begun`.
     fn calls(&self) -> Calls {
         let ended = self.ended.load(Ordering::Acquire);
         let begun = self.begun.load(Ordering::Acquire);
@@ -44,38 +44,38 @@ impl Counter {
     }
 }
 
-/// A look at an open data folder from outside. The folder stays open until this is dropped.
+/// Reports on an engine's write activity. It keeps the database open until it is dropped.
 pub struct Monitor {
-    folder: Arc<Folder>,
+    folder: Arc<Database>,
 }
 
 impl Monitor {
-    pub(super) fn new(folder: Arc<Folder>) -> Monitor {
+    pub(super) fn new(folder: Arc<Database>) -> Monitor {
         Monitor { folder }
     }
 
-    /// Writes since the folder was opened. Returns at once, always.
+    /// Counts the writes since the database was opened. Never blocks.
     pub fn writes(&self) -> Calls {
         self.folder.writes.calls()
     }
 
-    /// Syncs since the folder was opened. Returns at once, always.
+    /// Counts the syncs since the database was opened. Never blocks.
     pub fn syncs(&self) -> Calls {
         self.folder.syncs.calls()
     }
 
-    /// Whether RocksDB lets no write in, until it has flushed or compacted. May wait for a disk that hangs.
+    /// Whether RocksDB has stopped writes until a flush or compaction finishes. May block on a hung disk.
     pub fn is_write_stopped(&self) -> bool {
         self.property(IS_WRITE_STOPPED) > 0
     }
 
-    /// Flushes and compactions that failed since the folder was opened. May wait for a disk that hangs.
+    /// The number of failed flushes and compactions since the database was opened. May block on a hung disk.
     pub fn background_errors(&self) -> u64 {
         self.property(BACKGROUND_ERRORS)
     }
 
     fn property(&self, name: &rocksdb::properties::PropName) -> u64 {
-        // RocksDB knows both names.
+        // Both properties always exist, so the fallback to 0 is not expected.
         self.folder
             .db
             .property_int_value(name)

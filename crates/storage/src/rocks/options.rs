@@ -1,7 +1,6 @@
-//! How RocksDB is tuned: for three replicas on one laptop first, and for a busy server by a few numbers.
+//! RocksDB tuning. The defaults suit three replicas on one laptop, and [`Options`] scales them for a busy server.
 //!
-//! Never here: what decides correctness by a caller's choice. The recovery mode and the tracking of logs are
-//! fixed.
+//! Settings that affect correctness, such as the recovery mode and WAL tracking, are not configurable.
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
@@ -13,18 +12,18 @@ use crate::engine::Family;
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-/// What a deployment may want to change. The defaults suit a small machine.
+/// The configurable RocksDB settings. The defaults suit a small machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Bytes of table blocks, indexes and filters kept in memory, for all families together.
     pub block_cache_bytes: usize,
-    /// Bytes of log entries that gather in memory before they become a table file. Big, because most entries
-    /// are purged before that, and then never written a second time.
+    /// The memtable size for log entries, in bytes. It is large because most entries are purged before a flush, and
+    /// then are never written a second time.
     pub log_buffer_bytes: usize,
-    /// The same for the applied state.
+    /// The memtable size for the applied state, in bytes.
     pub state_buffer_bytes: usize,
-    /// Bytes of write-ahead log before idle families are flushed so that its oldest file can go. Bounds the
-    /// time that a start spends on replaying.
+    /// The write-ahead log size at which idle families are flushed, so that the oldest log file can be deleted. This
+    /// bounds the replay time at startup.
     pub max_wal_bytes: u64,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
@@ -47,20 +46,18 @@ impl Options {
         let mut native = Native::default();
         native.create_if_missing(true);
         native.create_missing_column_families(true);
-        // A torn last record is what a power loss leaves; a damaged one before it is not, and refuses to
-        // open. The default mode would drop everything after the damage in silence, votes and acknowledged
-        // entries included.
+        // Tolerate a torn last record, which a power loss leaves, but fail on earlier damage. The default mode would
+        // silently drop everything after the damage, including votes and acknowledged entries.
         native.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-        // A log file that is gone or shorter than it was when it was synced refuses to open as well.
+        // Also fail to open if a synced log file is missing or truncated.
         native.set_track_and_verify_wals_in_manifest(true);
-        // Recycled log files cannot tell a torn record from an old one, so this stays off with that recovery
-        // mode.
+        // In a recycled log file a torn record looks like an old one, so this recovery mode needs recycling off.
         native.set_recycle_log_file_num(0);
-        // Each write reaches the operating system at once: a process that dies loses nothing.
+        // Pass each write to the operating system at once, so that a process crash loses nothing.
         native.set_manual_wal_flush(false);
         native.set_max_total_wal_size(self.max_wal_bytes);
-        // Two threads write, the log's and the state's. One that waits for the other sleeps, where it would by default
-        // spin on a core that others may need; and inserts that are never concurrent need not be prepared for it.
+        // Only two threads write, for the log and the state. Let a waiting thread sleep instead of spinning on a core,
+        // and skip the overhead of concurrent memtable inserts.
         native.set_enable_write_thread_adaptive_yield(false);
         native.set_allow_concurrent_memtable_write(false);
         native.set_bytes_per_sync(MIB as u64);
@@ -68,7 +65,7 @@ impl Options {
         native.set_max_subcompactions(1);
         native.set_max_open_files(256);
         native.set_paranoid_checks(true);
-        // RocksDB's own diary: enough for the last incident, never enough to fill a disk.
+        // Keep enough of RocksDB's info log to debug the last incident, but not enough to fill a disk.
         native.set_log_level(LogLevel::Warn);
         native.set_keep_log_file_num(4);
         native.set_max_log_file_size(MIB);
@@ -78,14 +75,14 @@ impl Options {
     }
 
     pub(super) fn families(&self) -> Vec<ColumnFamilyDescriptor> {
-        // Few shards: by default there would be 64, each smaller than some blocks that it is for.
+        // Use few shards. The default 64 would each be smaller than some of the blocks that they must hold.
         let mut shards = LruCacheOptions::default();
         shards.set_capacity(self.block_cache_bytes);
         shards.set_num_shard_bits(2);
         let cache = Cache::new_lru_cache_opts(&shards);
         let own =
             Family::ALL.map(|family| ColumnFamilyDescriptor::new(family.name(), self.family(family, &cache)));
-        // RocksDB insists on it; we never write to it.
+        // RocksDB requires a "default" family. We never write to it.
         let default = ColumnFamilyDescriptor::new("default", base(64 * KIB, &cache));
         own.into_iter().chain([default]).collect()
     }
@@ -94,8 +91,7 @@ impl Options {
         match family {
             Family::Log => {
                 let mut native = base(self.log_buffer_bytes, cache);
-                // Entries are short-lived and read once or never: compression and deep levels are wasted on
-                // them.
+                // Log entries are short-lived and read at most once, so compression and deep levels would not pay off.
                 native.set_compression_type(DBCompressionType::None);
                 native.set_num_levels(3);
                 native.set_level_compaction_dynamic_level_bytes(false);
@@ -106,12 +102,12 @@ impl Options {
             Family::Meta => base(MIB, cache),
             Family::State => {
                 let mut native = base(self.state_buffer_bytes, cache);
-                // What is new is soon written again by a compaction; only what stays is worth the time.
+                // Do not compress the top two levels, because compaction soon rewrites them.
                 let mut levels = [DBCompressionType::Lz4; 7];
                 levels[..2].fill(DBCompressionType::None);
                 native.set_compression_per_level(&levels);
-                // Levels are counted from the first that has files, for a small state the last one: without this it
-                // would be the second of the list, and never be compressed.
+                // Levels are counted from the first one with files. A small state has only the last level, which would
+                // count as level 1 and never be compressed without this setting.
                 native.set_bottommost_compression_type(DBCompressionType::Lz4);
                 native
             }
@@ -125,8 +121,8 @@ fn base(write_buffer_bytes: usize, cache: &Cache) -> Native {
     tables.set_block_size(8 * KIB);
     // Indexes and filters count towards the cache, so that memory is bounded however large the state grows.
     tables.set_cache_index_and_filter_blocks(true);
-    // In parts, of which a read takes the one that it needs. Whole ones have half a megabyte for each file, and with a
-    // hundred thousand nodes they push each other out: each read of a key would read them again.
+    // Partition indexes and filters, so that a read loads only the part it needs. Whole ones take half a megabyte per
+    // file; with 100,000 nodes they would evict each other and be reloaded on every read.
     tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     tables.set_partition_filters(true);
     tables.set_metadata_block_size(8 * KIB);

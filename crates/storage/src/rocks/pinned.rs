@@ -1,6 +1,6 @@
-//! The self-owning snapshot: `rocksdb`'s borrows the database, ours keeps it open.
+//! A RocksDB snapshot that owns a reference to its database, whereas the `rocksdb` crate's snapshot borrows it.
 //!
-//! The only `unsafe` of this crate, and nothing else lives here.
+//! This module holds the crate's only `unsafe` code.
 #![allow(unsafe_code)]
 
 use std::sync::Arc;
@@ -8,20 +8,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{DB, ReadOptions, SnapshotWithThreadMode};
 
-use super::Folder;
+use super::Database;
 use crate::engine::{Family, Snapshot, Visit};
 use crate::error::Result;
 
-/// A pinned moment of a data folder.
+/// A snapshot that keeps its database open.
 pub(super) struct Pinned {
-    // Before `folder`: fields drop in the order of their declaration, and the snapshot is released on the
-    // database.
+    // Declared before `folder` so that it drops first, because releasing a snapshot uses the database.
     snapshot: SnapshotWithThreadMode<'static, DB>,
-    folder: Arc<Folder>,
+    folder: Arc<Database>,
 }
 
 impl Pinned {
-    pub(super) fn new(folder: Arc<Folder>) -> Self {
+    pub(super) fn new(folder: Arc<Database>) -> Self {
         // SAFETY: the reference is to the inside of an `Arc`, whose heap place does not move. `self.folder`
         // keeps that place alive for longer than `self.snapshot`, the only holder of the reference (see the
         // field order). `'static` never leaves this module: `options` uses the snapshot under the lifetime of
@@ -33,8 +32,7 @@ impl Pinned {
         }
     }
 
-    /// Read options that show this moment. They must not outlive `self`; both callers use them up in one
-    /// call.
+    /// Returns read options for this snapshot. They must not outlive `self`; each caller consumes them at once.
     fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);

@@ -1,4 +1,4 @@
-//! What only the production engine does: folders, locks, formats, checkpoints, and the errors of a real disk.
+//! Tests specific to RocksDB: directories, locks, formats, checkpoints and real disk errors.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fs;
@@ -17,7 +17,7 @@ fn put(engine: &RocksEngine, key: &[u8], value: &[u8]) {
 }
 
 #[test]
-fn a_folder_has_one_user_and_the_error_names_it() {
+fn open_directory_is_locked_and_error_names_it() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let error = open(dir.path()).unwrap_err();
@@ -39,7 +39,7 @@ fn a_folder_has_one_user_and_the_error_names_it() {
 }
 
 #[test]
-fn a_folder_from_the_future_is_left_alone() {
+fn directory_with_newer_or_unreadable_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path()).unwrap());
     let file = dir.path().join("FORMAT");
@@ -69,12 +69,12 @@ fn a_folder_from_the_future_is_left_alone() {
 }
 
 #[test]
-fn a_folder_that_lost_its_head_is_not_started_afresh() {
+fn directory_without_format_or_current_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     put(&engine, b"k", b"v");
     drop(engine);
-    // First with a log only, then also with the table file that replaying makes of it.
+    // The first round has only a write-ahead log. The second also has the table file that replay created.
     for _ in 0..2 {
         for file in ["CURRENT", "FORMAT"] {
             let (file, aside) = (dir.path().join(file), dir.path().join("aside"));
@@ -96,7 +96,7 @@ fn a_folder_that_lost_its_head_is_not_started_afresh() {
 }
 
 #[test]
-fn no_family_pins_the_write_ahead_log_beyond_its_limit() {
+fn idle_family_does_not_keep_wal_above_its_limit() {
     const LIMIT: u64 = 1024 * 1024;
     let dir = tempfile::tempdir().unwrap();
     let bounded = Options {
@@ -136,7 +136,7 @@ fn no_family_pins_the_write_ahead_log_beyond_its_limit() {
 }
 
 #[test]
-fn a_checkpoint_opens_like_a_data_folder_and_stays_as_it_was() {
+fn checkpoint_can_be_opened_and_ignores_later_writes() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&dir.path().join("live")).unwrap();
     put(&engine, b"k", b"before");
@@ -156,12 +156,12 @@ fn a_checkpoint_opens_like_a_data_folder_and_stays_as_it_was() {
 }
 
 #[test]
-fn after_one_failure_nothing_is_answered() {
+fn failed_write_poisons_all_later_calls() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     put(&engine, b"k", b"v");
     let snapshot = engine.snapshot().unwrap();
-    // The database itself refuses this range; to the engine it is a failure like any other.
+    // RocksDB rejects this reversed range, which the engine treats like any other write failure.
     let failed = engine.run("write", |db| {
         let handle = db.cf_handle("state").unwrap();
         db.delete_range_cf(handle, b"b", b"a")
@@ -177,7 +177,7 @@ fn after_one_failure_nothing_is_answered() {
 }
 
 #[test]
-fn errors_of_the_disk_are_told_apart() {
+fn rocksdb_errors_are_classified_by_kind_and_message() {
     let say = |kind, text: &str| classify_text(Path::new("/d"), "sync", kind, text.to_owned());
     let folder = PathBuf::from("/d");
     let full = "IO error: No space left on device: While appending to file: /d/000004.log";
@@ -211,7 +211,7 @@ fn errors_of_the_disk_are_told_apart() {
 }
 
 #[test]
-fn purged_files_are_gone_and_their_neighbours_are_not() {
+fn reclaim_deletes_only_files_of_purged_range() {
     let dir = tempfile::tempdir().unwrap();
     let small = Options {
         log_buffer_bytes: 64 * 1024,
@@ -256,13 +256,13 @@ fn purged_files_are_gone_and_their_neighbours_are_not() {
 }
 
 #[test]
-fn just_below_is_below() {
+fn just_below_returns_slightly_smaller_key() {
     assert_eq!(just_below(&[1, 0, 0]), Some(vec![0, 255, 255]));
     assert_eq!(just_below(&[0, 5]), Some(vec![0, 4]));
     assert_eq!(just_below(&[0, 0]), None);
 }
 
-/// Small buffers: several log files at once, each held by another family.
+/// Options with small memtables, so that several write-ahead log files exist at once.
 fn small() -> Options {
     Options {
         log_buffer_bytes: 64 * 1024,
@@ -300,7 +300,7 @@ fn log_files(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn logs_of_several_files_and_writers_pass_the_check_and_lose_nothing() {
+fn multi_file_wal_from_concurrent_writers_recovers_completely() {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), small()).unwrap();
     write_from_threads(&engine, 4, 500);
@@ -318,7 +318,7 @@ fn logs_of_several_files_and_writers_pass_the_check_and_lose_nothing() {
 }
 
 #[test]
-fn an_older_log_file_that_lost_its_end_or_is_gone_is_refused() {
+fn truncated_or_missing_older_wal_file_is_rejected() {
     for gone in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(dir.path(), small()).unwrap();
@@ -339,7 +339,7 @@ fn an_older_log_file_that_lost_its_end_or_is_gone_is_refused() {
 }
 
 #[test]
-fn a_log_file_that_is_needed_no_more_and_was_left_behind_does_no_harm() {
+fn leftover_obsolete_wal_file_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), small()).unwrap();
     write_from_threads(&engine, 1, 300);
@@ -368,9 +368,9 @@ fn a_log_file_that_is_needed_no_more_and_was_left_behind_does_no_harm() {
     assert!(engine.get(Family::State, &key).unwrap().is_some());
 }
 
-/// NFS gives a lock that keeps others out on a file that is open for writing only.
+/// NFS grants an exclusive lock only on a file that is open for writing.
 #[test]
-fn the_lock_is_on_a_file_that_is_open_for_writing() {
+fn lock_file_is_opened_for_writing() {
     let dir = tempfile::tempdir().unwrap();
     let _engine = open(dir.path()).unwrap();
     let format = fs::canonicalize(dir.path()).unwrap().join("FORMAT");
@@ -395,7 +395,7 @@ fn state_bytes(engine: &RocksEngine) -> usize {
 }
 
 #[test]
-fn what_stays_in_the_state_is_compressed_and_older_folders_open() {
+fn compacted_state_is_compressed_and_uncompressed_data_still_opens() {
     let dir = tempfile::tempdir().unwrap();
     let fill = |engine: &RocksEngine| {
         for number in 0..512_u64 {
@@ -434,7 +434,7 @@ fn what_stays_in_the_state_is_compressed_and_older_folders_open() {
 }
 
 #[test]
-fn a_database_that_takes_no_writes_is_seen_from_outside() {
+fn monitor_detects_write_stall() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     let monitor = engine.monitor();
@@ -442,7 +442,7 @@ fn a_database_that_takes_no_writes_is_seen_from_outside() {
     assert_eq!(monitor.writes(), Calls { begun: 1, ended: 1 });
     assert!(!monitor.is_write_stopped() && monitor.background_errors() == 0);
 
-    // As with a compaction that finds no room: files pile up at the first level until no write is let in.
+    // Simulate a compaction without disk space: files accumulate at level 0 until RocksDB stops writes.
     let state = engine.folder.handle(Family::State).unwrap();
     let set = |options: &[(&str, &str)]| engine.folder.db.set_options_cf(state, options).unwrap();
     set(&[

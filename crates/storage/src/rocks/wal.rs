@@ -1,18 +1,16 @@
-//! Reads the write-ahead log before RocksDB does, and refuses what RocksDB would drop in silence or hang on.
+//! Validates the write-ahead log before RocksDB replays it, to catch damage that RocksDB would ignore or hang on.
 //!
-//! `TolerateCorruptedTailRecords` means to tolerate a torn last record and nothing else. RocksDB 11.8.1,
-//! given a log with one damaged byte, does three other things, and the first two un-acknowledge synced
-//! batches without a word: a damaged length in the last block passes for a torn record although valid ones
-//! follow; a type byte that turns into that of a recycled log ends the replay there; the same later in the
-//! log makes it loop for ever. It also skips a zeroed stretch that ends where a record begins. This check
-//! closes these holes, at the price of reading the log twice on a start, which `max_wal_bytes` bounds.
+//! `TolerateCorruptedTailRecords` should tolerate only a torn last record. With one damaged byte, RocksDB 11.8.1 has
+//! three other outcomes, and the first two silently lose synced batches: a damaged length in the last block looks like
+//! a torn record although valid ones follow; a type byte changed to a recycled log's type stops the replay there; the
+//! same change later in the log causes an endless loop. RocksDB also skips a zeroed range that ends at a record
+//! boundary. This check costs a second read of the log at startup, which `max_wal_bytes` bounds.
 //!
-//! Never here: repair. Nothing is written, and what is damaged stays for whoever looks into it.
+//! It never repairs or writes anything, so the damage remains for investigation.
 //!
-//! Invariants that it holds the log to: every fragment before the torn end has a right checksum and stands in
-//! a right order; nothing valid follows a torn fragment; sequence numbers have no gap, also from one file to
-//! the next. What it cannot see: damage that makes the very last record look torn, and the loss of the newest
-//! file.
+//! It checks that every fragment before the torn end has a valid checksum and order, that nothing valid follows a torn
+//! fragment, and that sequence numbers have no gap, even between files. It cannot detect damage that makes the last
+//! record look torn, or the loss of the newest file.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fs::{self, File};
@@ -22,17 +20,16 @@ use std::path::{Path, PathBuf};
 use crate::error::{EngineError, Result};
 
 const BLOCK: usize = 32 * 1024;
-/// Checksum (4 bytes), length (2), type (1).
+/// Length of a fragment header: checksum (4 bytes), length (2), type (1).
 const HEADER: usize = 7;
-/// A logical record begins with its first sequence number (8 bytes) and how many it uses (4).
+/// Length of a logical record's header: its first sequence number (8 bytes) and its operation count (4).
 const BATCH_HEAD: usize = 12;
 
-/// Checks all log files of `dir`, oldest first. A folder without any is fine.
+/// Checks all log files in `dir`, oldest first. A directory without log files passes.
 ///
-/// `oldest_needed` says which files still matter (those from that number on). It is asked only when records
-/// are missing between two files, which is damage, unless the older file is a left-over: RocksDB drops files
-/// that it needs no more from several threads, and a process that is killed meanwhile leaves any of them
-/// behind.
+/// `oldest_needed` returns the number of the oldest file that recovery needs. It is called only if records are missing
+/// between two files. Such a gap is damage unless the older file is obsolete: RocksDB deletes obsolete files from
+/// several threads, so a killed process can leave any of them behind.
 pub(super) fn check(dir: &Path, oldest_needed: impl FnOnce() -> Result<u64>) -> Result<()> {
     let mut oldest_needed = Some(oldest_needed);
     let io = |error: io::Error| EngineError::from_io(dir, "reading the write-ahead log", &error);
@@ -40,15 +37,15 @@ pub(super) fn check(dir: &Path, oldest_needed: impl FnOnce() -> Result<u64>) -> 
     let mut previous = 0;
     for (number, path) in files(dir).map_err(io)? {
         let read = |log: &mut Log| log.file(&mut File::open(&path)?);
-        let mut verdict = read(&mut log);
-        if matches!(verdict, Err(Bad::Missing(_)))
+        let mut result = read(&mut log);
+        if matches!(result, Err(Bad::Missing(_)))
             && let Some(ask) = oldest_needed.take()
             && previous < ask()?
         {
             log = Log::default();
-            verdict = read(&mut log);
+            result = read(&mut log);
         }
-        match verdict {
+        match result {
             Ok(()) => previous = number,
             Err(Bad::Io(error)) => return Err(io(error)),
             Err(Bad::Damaged(what) | Bad::Missing(what)) => {
@@ -86,7 +83,7 @@ fn files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 enum Bad {
     Io(io::Error),
     Damaged(String),
-    /// Whole records are missing between the end of the file before and the beginning of this one.
+    /// Records are missing between the end of the previous file and the start of this one.
     Missing(String),
 }
 
@@ -100,13 +97,13 @@ fn damaged<T>(at: u64, what: &str) -> Result<T, Bad> {
     Err(Bad::Damaged(format!("{what} at byte {at}")))
 }
 
-/// What stands at a place of a block.
+/// The result of parsing one fragment of a log block.
 enum Fragment<'a> {
     Whole {
         kind: Kind,
         payload: &'a [u8],
     },
-    /// Longer than what is left.
+    /// The fragment extends beyond the available bytes.
     Short,
     Wrong(&'static str),
 }
@@ -117,7 +114,7 @@ enum Kind {
     First,
     Middle,
     Last,
-    /// About the log itself; part of no record.
+    /// Metadata about the log itself, which belongs to no record.
     Note,
 }
 
@@ -125,7 +122,7 @@ fn fragment(bytes: &[u8]) -> Fragment<'_> {
     let [c0, c1, c2, c3, l0, l1, kind, ..] = *bytes else {
         return Fragment::Short;
     };
-    // The types of recycled logs are missing on purpose: we never recycle.
+    // The fragment types of recycled logs are omitted on purpose, because recycling is disabled.
     let kind = match kind {
         1 => Kind::Full,
         2 => Kind::First,
@@ -138,7 +135,7 @@ fn fragment(bytes: &[u8]) -> Fragment<'_> {
     let Some(payload) = bytes.get(HEADER..HEADER + length) else {
         return Fragment::Short;
     };
-    // RocksDB stores checksums rotated and shifted, so that a checksum over a checksum is none of its own.
+    // RocksDB masks stored checksums by rotating them and adding a constant.
     let checksum = crc32c::crc32c(&bytes[HEADER - 1..HEADER + length])
         .rotate_right(15)
         .wrapping_add(0xa282_ead8);
@@ -148,12 +145,12 @@ fn fragment(bytes: &[u8]) -> Fragment<'_> {
     }
 }
 
-/// What has been read so far, over all files.
+/// The checker's state, carried across all log files.
 #[derive(Default)]
 struct Log {
-    /// The sequence number that the next record may begin with at most.
+    /// The highest sequence number that the next record may start with.
     next: Option<u64>,
-    /// Whether this file has shown a record.
+    /// Whether a record was read from the current file.
     begun: bool,
 }
 
@@ -175,7 +172,7 @@ impl Log {
             let rest = &block[..filled];
             let torn = self.block(rest, start, &mut record)?;
             if let Some(at) = torn {
-                // Zeros up to the end are space that was given out and never written.
+                // Zeros up to the end of the file are preallocated space that was never written.
                 if filled == BLOCK && !only_zeros(file)? {
                     return damaged(start + at as u64, "an unwritten stretch in the middle of the log");
                 }
@@ -188,11 +185,10 @@ impl Log {
         }
     }
 
-    /// Reads one block, which is the last one when it is not full. Answers where the log ends early, if it
-    /// does.
+    /// Checks one block; a partial block is the file's last. Returns the offset at which the log ends early, if any.
     fn block(&mut self, block: &[u8], start: u64, record: &mut Record) -> Result<Option<usize>, Bad> {
         let mut at = 0;
-        // What does not fit a header at the end of a block is padding.
+        // A remainder shorter than a header is padding.
         while block.len() - at >= HEADER {
             let place = start + at as u64;
             match fragment(&block[at..]) {
@@ -242,7 +238,7 @@ impl Log {
 
     fn sequence(&mut self, head: &[u8], place: u64) -> Result<(), Bad> {
         let [s0, s1, s2, s3, s4, s5, s6, s7, c0, c1, c2, c3] = *head else {
-            return damaged(place, "a record without a head");
+            return damaged(place, "a record without a header");
         };
         let first = u64::from_le_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
         let end = first.saturating_add(u64::from(u32::from_le_bytes([c0, c1, c2, c3])));

@@ -1,11 +1,11 @@
-//! The script that the crash tests run: numbered batches from whose remains one can tell what survived.
+//! The workload for crash tests: numbered batches, from which a test can tell which ones survived.
 
 use std::ops::ControlFlow;
 
 use palyra_storage::{Batch, Engine, Family};
 
-/// Batch `number` touches all families: a counter, a log entry, and, now and then, a purge of old entries.
-/// Whatever prefix survives, all three must tell the same number.
+/// Builds batch `number`, which writes to all families and sometimes purges old log entries. After a crash, all three
+/// families must show the same last batch.
 pub(crate) fn batch(number: u64) -> Batch {
     let mut batch = Batch::new();
     batch.put(Family::Meta, "count", number.to_be_bytes().to_vec());
@@ -29,8 +29,7 @@ pub(crate) fn batch(number: u64) -> Batch {
     batch
 }
 
-/// The number of the last batch in the folder, after checking that it is there as a whole, and so is all
-/// before it.
+/// Returns the number of the last surviving batch, after checking that it and all earlier batches are complete.
 pub(crate) fn survived(engine: &dyn Engine) -> u64 {
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().unwrap());
     let count = engine

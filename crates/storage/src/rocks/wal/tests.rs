@@ -1,10 +1,10 @@
-//! The check against real logs, written by RocksDB: whole, torn, and with every byte of them damaged.
+//! Tests the WAL check on real RocksDB logs that are intact, torn or corrupted.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::{Batch, Engine, Family, Options, RocksEngine};
 
-/// A log of `batches` batches as it stands on disk after the process was killed.
+/// Returns the bytes of a write-ahead log with `batches` batches, as a killed process would leave it.
 fn log(batches: u64, value_bytes: usize) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), Options::default()).unwrap();
@@ -23,7 +23,7 @@ fn log(batches: u64, value_bytes: usize) -> Vec<u8> {
     fs::read(&files[0].1).unwrap()
 }
 
-fn verdict(bytes: &[u8]) -> Result<(), String> {
+fn check_log(bytes: &[u8]) -> Result<(), String> {
     match Log::default().file(&mut &bytes[..]) {
         Ok(()) => Ok(()),
         Err(Bad::Damaged(what) | Bad::Missing(what)) => Err(what),
@@ -31,7 +31,7 @@ fn verdict(bytes: &[u8]) -> Result<(), String> {
     }
 }
 
-/// Where each fragment of a whole log begins.
+/// Returns the offset of each fragment in an intact log.
 fn fragments(bytes: &[u8]) -> Vec<usize> {
     let mut starts = Vec::new();
     let mut at = 0;
@@ -48,41 +48,41 @@ fn fragments(bytes: &[u8]) -> Vec<usize> {
 }
 
 #[test]
-fn whole_logs_of_all_sizes_are_accepted() {
-    assert_eq!(verdict(b""), Ok(()));
+fn intact_wal_of_any_size_is_accepted() {
+    assert_eq!(check_log(b""), Ok(()));
     for value_bytes in [0, 10, 1000, BLOCK - 60, BLOCK, 3 * BLOCK + 5] {
         let bytes = log(40, value_bytes);
         assert!(fragments(&bytes).len() >= 40);
-        assert_eq!(verdict(&bytes), Ok(()), "values of {value_bytes} bytes");
+        assert_eq!(check_log(&bytes), Ok(()), "values of {value_bytes} bytes");
     }
 }
 
 #[test]
-fn a_log_cut_anywhere_is_accepted() {
+fn wal_truncated_at_any_offset_is_accepted() {
     let bytes = log(30, 50);
     for length in 0..bytes.len() {
-        assert_eq!(verdict(&bytes[..length]), Ok(()), "cut to {length} bytes");
+        assert_eq!(check_log(&bytes[..length]), Ok(()), "cut to {length} bytes");
     }
-    // Also where records span blocks, and when the rest of the space was given out and never written.
+    // Also test records that span blocks, and trailing preallocated space.
     let bytes = log(20, 5000);
     for length in (0..bytes.len()).step_by(37) {
-        assert_eq!(verdict(&bytes[..length]), Ok(()), "cut to {length} bytes");
+        assert_eq!(check_log(&bytes[..length]), Ok(()), "cut to {length} bytes");
     }
     let end = bytes.len();
     let padded = [&bytes[..], &vec![0; 3 * BLOCK]].concat();
-    assert_eq!(verdict(&padded), Ok(()));
+    assert_eq!(check_log(&padded), Ok(()));
     let again = [&padded[..], &bytes[..end]].concat();
-    assert!(verdict(&again).is_err(), "records after an unwritten stretch");
+    assert!(check_log(&again).is_err(), "records after an unwritten stretch");
 }
 
 #[test]
-fn every_flipped_bit_is_seen_except_a_length_that_makes_the_last_record_look_torn() {
+fn wal_bit_flips_are_detected_except_in_last_record_length() {
     let mut bytes = log(20, 40);
     let last = *fragments(&bytes).last().unwrap();
     for at in 0..bytes.len() {
         for bit in 0..8 {
             bytes[at] ^= 1 << bit;
-            if verdict(&bytes).is_ok() {
+            if check_log(&bytes).is_ok() {
                 assert!(
                     (last + 4..last + 6).contains(&at),
                     "bit {bit} of byte {at} went unnoticed"
@@ -94,7 +94,7 @@ fn every_flipped_bit_is_seen_except_a_length_that_makes_the_last_record_look_tor
 }
 
 #[test]
-fn a_zeroed_stretch_and_a_missing_record_are_seen() {
+fn zeroed_range_and_missing_record_are_detected() {
     let bytes = log(60, 2000);
     let starts = fragments(&bytes);
     for (at, len) in [
@@ -106,15 +106,15 @@ fn a_zeroed_stretch_and_a_missing_record_are_seen() {
     ] {
         let mut zeroed = bytes.clone();
         zeroed[at..at + len].fill(0);
-        assert!(verdict(&zeroed).is_err(), "{len} bytes zeroed at {at}");
+        assert!(check_log(&zeroed).is_err(), "{len} bytes zeroed at {at}");
     }
-    // Two whole records of one size change the log's order without breaking a checksum.
+    // Removing a whole record leaves a gap in the sequence numbers without breaking a checksum.
     let bytes = log(20, 40);
     let starts = fragments(&bytes);
     let missing = [&bytes[..starts[8]], &bytes[starts[9]..]].concat();
     assert!(
-        verdict(&missing).unwrap_err().contains("are missing"),
+        check_log(&missing).unwrap_err().contains("are missing"),
         "{:?}",
-        verdict(&missing)
+        check_log(&missing)
     );
 }
