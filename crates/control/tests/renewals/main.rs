@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use palyra_control::{Control, FromWorker, LeaseName, Outbound, Outgoing, ToWorker};
-use palyra_platform::{self as platform, AbortHandle, Hooks, IoVerdict};
+use palyra_platform::{self as platform, AbortHandle, Hooks, IoOutcome};
 use palyra_state::nodes;
 use palyra_state::runs::{self, LeaseState, StartRun};
 
@@ -76,7 +76,7 @@ impl Hooks for Virtual {
         });
     }
 
-    fn io_point(&self, _tag: Option<u64>, _name: &'static str) -> Option<BoxFuture<'static, IoVerdict>> {
+    fn io_point(&self, _tag: Option<u64>, _name: &'static str) -> Option<BoxFuture<'static, IoOutcome>> {
         None
     }
 

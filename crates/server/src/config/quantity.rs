@@ -194,9 +194,9 @@ mod tests {
         assert!(refused("\"1s\"", "\"2MiB\"", "1").contains("from 1KiB to 1MiB"));
         assert!(refused("\"1s\"", "\"1KiB\"", "11").contains("from 1 to 10"));
         assert!(refused("\"1s\"", "\"1KiB\"", "-1").contains("from 1 to 10"));
-        assert!(refused("\"99999999999999999999s\"", "\"1KiB\"", "1").contains("no duration"));
-        assert!(refused("\"5M\"", "\"1KiB\"", "1").contains("no duration"));
-        assert!(refused("\"5 months\"", "\"1KiB\"", "1").contains("no duration"));
+        assert!(refused("\"99999999999999999999s\"", "\"1KiB\"", "1").contains("not a duration"));
+        assert!(refused("\"5M\"", "\"1KiB\"", "1").contains("not a duration"));
+        assert!(refused("\"5 months\"", "\"1KiB\"", "1").contains("not a duration"));
         assert!(refused("\"1s\"", "\"many\"", "1").contains("no size"));
     }
 }

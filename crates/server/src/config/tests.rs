@@ -179,7 +179,7 @@ fn addresses_are_taken_as_people_write_them() {
         (
             "\"127.0.0.1\"",
             "\"r2:7450\"",
-            "listen.host: \"r2:7450\" is no address",
+            "listen.host: \"r2:7450\" is not a valid address",
         ),
         (
             "[listen]",
