@@ -2,29 +2,28 @@
 //!
 //! `cargo test --workspace --test state attacks -- --nocapture` prints the table as it came out.
 
-use crate::kit;
 use std::collections::BTreeSet;
 
 use crate::kit::attack::{self, Attack, Shown};
-use crate::kit::{World, commands, operator, workers};
+use crate::kit::{self, World, commands, operator};
 use palyra_state::{Actor, Applied, Code, identity, invariants, nodes, workers};
 
 /// A cluster with a policy, and a worker in a session that has not attested.
 fn world() -> World {
     let mut world = World::born();
-    workers::pair(&mut world, "n1");
-    let policy = workers::set_policy(&world, attack::policy());
-    workers::ask(&mut world, policy);
+    kit::workers::pair(&mut world, "n1");
+    let policy = kit::workers::set_policy(&world, attack::policy());
+    kit::workers::ask(&mut world, policy);
     world
 }
 
 fn honest(world: &mut World) -> Shown {
-    let at = workers::situation(world, "n1");
+    let at = kit::workers::situation(world, "n1");
     attack::forge(&at, &attack::key("n1"), &[])
 }
 
 fn show(world: &mut World, shown: Shown) -> Applied {
-    let (node, attest) = (world.node("n1"), workers::attest(world, "n1", shown));
+    let (node, attest) = (world.node("n1"), kit::workers::attest(world, "n1", shown));
     world.run(node, attest)
 }
 
@@ -55,13 +54,13 @@ fn play(world: &mut World, attack: &Attack) -> Applied {
         }
     }
     if stage.open {
-        workers::challenged(world, "n1");
+        kit::workers::challenged(world, "n1");
     }
-    let at = workers::situation(world, "n1");
+    let at = kit::workers::situation(world, "n1");
     let shown = stage
         .kept
         .unwrap_or_else(|| attack::forge(&at, &attack::key("n1"), &attack.steps));
-    let mut attest = workers::attest(world, "n1", shown);
+    let mut attest = kit::workers::attest(world, "n1", shown);
     attest.epoch = stage.epoch.unwrap_or(attest.epoch);
     world.run(stage.node, attest)
 }
@@ -72,11 +71,11 @@ fn circumstances(world: &mut World, stage: &mut Stage, step: &str) {
     match (words.next().unwrap(), words.next().unwrap_or_default()) {
         ("policy", "none") => *world = without_policy(),
         ("policy", _) => {
-            let policy = workers::set_policy(world, attack::policy_after(step).unwrap());
-            workers::ask(world, policy);
+            let policy = kit::workers::set_policy(world, attack::policy_after(step).unwrap());
+            kit::workers::ask(world, policy);
         }
-        ("admitted", _) => assert_eq!(workers::attests(world, "n1", &[]).refusal, None),
-        ("as", name) => stage.node = workers::pair(world, name),
+        ("admitted", _) => assert_eq!(kit::workers::attests(world, "n1", &[]).refusal, None),
+        ("as", name) => stage.node = kit::workers::pair(world, name),
         ("quarantined", how) => {
             quarantine(world, how == "reverify");
             stage.open = how == "reverify";
@@ -93,35 +92,35 @@ fn earlier(world: &mut World, stage: &mut Stage, step: &str) {
     match (word, how) {
         // A worker that was judged once, and that nobody asked again.
         ("challenge", "none") => {
-            workers::attests(world, "n1", &["sdk 9"]);
+            kit::workers::attests(world, "n1", &["sdk 9"]);
             return;
         }
         ("stranger", _) => return,
         _ => {}
     }
-    workers::challenged(world, "n1");
+    kit::workers::challenged(world, "n1");
     stage.kept = Some(honest(world));
     match (word, how) {
         ("challenge", _) => stage.open = true,
         ("refused", _) => {
-            let at = workers::situation(world, "n1");
+            let at = kit::workers::situation(world, "n1");
             let bad = attack::forge(&at, &attack::key("n1"), &["image other"]);
-            assert!(workers::outcome(&show(world, bad)).refusal.is_some());
+            assert!(kit::workers::outcome(&show(world, bad)).refusal.is_some());
         }
         ("replay", _) => {
             let first = stage.kept.clone().unwrap();
-            assert_eq!(workers::outcome(&show(world, first)).refusal, None);
+            assert_eq!(kit::workers::outcome(&show(world, first)).refusal, None);
             stage.open = how == "open";
         }
         ("session", _) => {
-            stage.epoch = (how == "old").then(|| workers::epoch(world, "n1"));
+            stage.epoch = (how == "old").then(|| kit::workers::epoch(world, "n1"));
             let attach = commands::attach(world, "n1", 1, &[]);
             world.accept(stage.node.clone(), attach);
         }
         ("late", _) => world.advance(how.trim_end_matches('s').parse::<u64>().unwrap() * 1_000),
         ("revoked", _) => {
             let revoke = commands::revoke(world, "n1");
-            workers::ask(world, revoke);
+            kit::workers::ask(world, revoke);
         }
         _ => panic!("no such step: {step}"),
     }
@@ -129,13 +128,13 @@ fn earlier(world: &mut World, stage: &mut Stage, step: &str) {
 
 fn without_policy() -> World {
     let mut world = World::born();
-    workers::pair(&mut world, "n1");
+    kit::workers::pair(&mut world, "n1");
     world
 }
 
 fn quarantine(world: &mut World, reverify: bool) {
     let (worker_id, reason) = (world.id("n1"), "looks odd".to_owned());
-    workers::ask(
+    kit::workers::ask(
         world,
         workers::Quarantine {
             worker_id,
@@ -143,9 +142,9 @@ fn quarantine(world: &mut World, reverify: bool) {
         },
     );
     if reverify {
-        workers::ask(world, workers::Reverify { worker_id, reason });
+        kit::workers::ask(world, workers::Reverify { worker_id, reason });
     } else {
-        let (node, open) = (world.node("n1"), workers::challenge(world, "n1"));
+        let (node, open) = (world.node("n1"), kit::workers::challenge(world, "n1"));
         world.refuse("E0803", node, open);
     }
 }
@@ -162,7 +161,7 @@ fn judged(applied: &Applied) -> (String, String, String) {
             (severity, reject.code(), String::new())
         }
         (Ok(_), Some(row)) => {
-            let outcome = workers::outcome(applied);
+            let outcome = kit::workers::outcome(applied);
             let refusal = outcome.refusal.clone().unwrap();
             assert_eq!(
                 row.detail("code"),
@@ -195,7 +194,10 @@ fn every_attack_is_refused_as_the_table_says() {
         let applied = play(&mut world, attack);
         let (severity, code, journal) = judged(&applied);
         // Whatever it reports now, nothing is given to it.
-        let (node, report) = (world.node("n1"), workers::reconcile(&mut world, "n1", Vec::new()));
+        let (node, report) = (
+            world.node("n1"),
+            kit::workers::reconcile(&mut world, "n1", Vec::new()),
+        );
         let reported = world.run(node, report);
         assert!(
             reported.reply.is_ok() || attack.name == "device-was-revoked",
@@ -211,7 +213,7 @@ fn every_attack_is_refused_as_the_table_says() {
             wrong.push(format!("{}: {severity} {code} {journal}", attack.name));
         }
         assert!(
-            !workers::is_admitted(&mut world, "n1"),
+            !kit::workers::is_admitted(&mut world, "n1"),
             "{} leaves the worker admitted",
             attack.name
         );
@@ -261,10 +263,10 @@ fn honest_statements_of_all_levels_pass() {
         (&["issued +20s"], workers::Evidence::Supervisor),
     ] {
         let mut world = world();
-        let outcome = workers::attests(&mut world, "n1", steps);
+        let outcome = kit::workers::attests(&mut world, "n1", steps);
         assert_eq!(outcome.refusal, None, "{steps:?}");
         assert_eq!(outcome.evidence(), evidence);
-        assert!(workers::is_admitted(&mut world, "n1"));
+        assert!(kit::workers::is_admitted(&mut world, "n1"));
     }
 }
 
@@ -274,9 +276,9 @@ fn a_policy_that_wants_less_admits_less() {
     let mut world = world();
     let mut easy = attack::policy_after("policy open-egress").unwrap();
     easy.capabilities[0].min_evidence = workers::Evidence::SelfReported as i32;
-    let set = workers::set_policy(&world, easy);
-    workers::ask(&mut world, set);
-    let outcome = workers::attests(
+    let set = kit::workers::set_policy(&world, easy);
+    kit::workers::ask(&mut world, set);
+    let outcome = kit::workers::attests(
         &mut world,
         "n1",
         &["egress none", "evidence 1", "supervisor none"],
@@ -290,7 +292,7 @@ fn a_policy_that_wants_less_admits_less() {
 fn no_byte_of_a_statement_can_be_changed() {
     let mut fresh = world();
     fresh.checked = false;
-    workers::challenged(&mut fresh, "n1");
+    kit::workers::challenged(&mut fresh, "n1");
     let whole = honest(&mut fresh);
     for at in 0..whole.statement.len() {
         let mut world = fresh.clone();
@@ -300,24 +302,24 @@ fn no_byte_of_a_statement_can_be_changed() {
             statement: changed.into(),
             ..whole.clone()
         };
-        let outcome = workers::outcome(&show(&mut world, shown));
+        let outcome = kit::workers::outcome(&show(&mut world, shown));
         assert!(outcome.refusal.is_some(), "byte {at}");
-        assert!(!workers::is_admitted(&mut world, "n1"));
+        assert!(!kit::workers::is_admitted(&mut world, "n1"));
     }
-    assert_eq!(workers::outcome(&show(&mut fresh, whole)).refusal, None);
+    assert_eq!(kit::workers::outcome(&show(&mut fresh, whole)).refusal, None);
 }
 
 #[test]
 fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
     let mut world = world();
-    workers::attests(&mut world, "n1", &[]);
-    let outcome = workers::attests(&mut world, "n1", &["build other"]);
+    kit::workers::attests(&mut world, "n1", &[]);
+    let outcome = kit::workers::attests(&mut world, "n1", &["build other"]);
     assert!(outcome.quarantined);
     let id = world.id("n1");
     let held = workers::worker(&world.state, id).unwrap();
     assert_eq!(held.quarantine.unwrap().cause, "digest_drift");
     // By itself it comes back by nothing.
-    let (node, open) = (world.node("n1"), workers::challenge(&mut world, "n1"));
+    let (node, open) = (world.node("n1"), kit::workers::challenge(&mut world, "n1"));
     world.refuse("E0803", node.clone(), open);
     let attach = commands::attach(&mut world, "n1", 1, &[]);
     world.accept(node, attach);
@@ -331,7 +333,7 @@ fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
         workers::Lifecycle::Quarantined
     );
     let reason = "rebuilt".to_owned();
-    workers::ask(
+    kit::workers::ask(
         &mut world,
         workers::Reverify {
             worker_id: id,
@@ -340,12 +342,12 @@ fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
     );
     // Failing leaves it, and the request stands.
     assert!(
-        workers::attests(&mut world, "n1", &["build other"])
+        kit::workers::attests(&mut world, "n1", &["build other"])
             .refusal
             .is_some()
     );
     assert!(workers::worker(&world.state, id).unwrap().quarantine.is_some());
-    let lifted = workers::attests(&mut world, "n1", &[]);
+    let lifted = kit::workers::attests(&mut world, "n1", &[]);
     assert_eq!(lifted.refusal, None);
     assert!(workers::worker(&world.state, id).unwrap().quarantine.is_none());
 }
@@ -354,35 +356,39 @@ fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
 #[test]
 fn a_low_fault_leaves_the_older_statement_alone() {
     let mut world = world();
-    workers::attests(&mut world, "n1", &[]);
+    kit::workers::attests(&mut world, "n1", &[]);
     assert!(
-        workers::attests(&mut world, "n1", &["issued +40s"])
+        kit::workers::attests(&mut world, "n1", &["issued +40s"])
             .refusal
             .is_some()
     );
-    assert!(workers::is_admitted(&mut world, "n1"));
-    assert!(workers::attests(&mut world, "n1", &["sdk 9"]).refusal.is_some());
-    assert!(!workers::is_admitted(&mut world, "n1"));
+    assert!(kit::workers::is_admitted(&mut world, "n1"));
+    assert!(
+        kit::workers::attests(&mut world, "n1", &["sdk 9"])
+            .refusal
+            .is_some()
+    );
+    assert!(!kit::workers::is_admitted(&mut world, "n1"));
 }
 
 #[test]
 fn a_new_policy_is_held_against_what_was_accepted() {
     let mut world = world();
     for name in ["n2", "n3"] {
-        workers::pair(&mut world, name);
-        workers::attests(&mut world, name, &[]);
+        kit::workers::pair(&mut world, name);
+        kit::workers::attests(&mut world, name, &[]);
     }
-    workers::attests(&mut world, "n1", &["image image-2"]);
+    kit::workers::attests(&mut world, "n1", &["image image-2"]);
     let mut policy = attack::policy();
     policy.images.push(attack::digest("image-2"));
-    let set = workers::set_policy(&world, policy.clone());
-    workers::ask(&mut world, set);
+    let set = kit::workers::set_policy(&world, policy.clone());
+    kit::workers::ask(&mut world, set);
     assert_eq!(workers::unchecked(&world.state, 10).len(), 2);
     policy.images.remove(0);
     policy.leases_per_worker = 1;
     assert_eq!(workers::unmet(&world.state, world.at, &policy), 2);
-    let set = workers::set_policy(&world, policy);
-    workers::ask(&mut world, set);
+    let set = kit::workers::set_policy(&world, policy);
+    kit::workers::ask(&mut world, set);
     let ids = workers::unchecked(&world.state, 10);
     world.accept(Actor::System, workers::Recheck { ids });
     for name in ["n2", "n3"] {
@@ -402,7 +408,7 @@ fn a_new_policy_is_held_against_what_was_accepted() {
 #[test]
 fn time_takes_a_statement_a_binding_and_a_session() {
     let mut world = world();
-    workers::attests(&mut world, "n1", &["expires +10m"]);
+    kit::workers::attests(&mut world, "n1", &["expires +10m"]);
     let id = world.id("n1");
     assert_eq!(workers::next_due(&world.state), Some(world.at + 600_000));
     world.advance(600_000);
@@ -410,11 +416,11 @@ fn time_takes_a_statement_a_binding_and_a_session() {
     assert_eq!(ids, [id]);
     let applied = world.accept(Actor::System, workers::Lapse { ids });
     assert_eq!(applied.rows[0].action, "worker.statement_expired");
-    assert!(!workers::is_admitted(&mut world, "n1"));
+    assert!(!kit::workers::is_admitted(&mut world, "n1"));
     // The binding of an honest statement ends after twelve hours, and with it what rests on it.
-    let outcome = workers::attests(&mut world, "n1", &["expires +1d"]);
+    let outcome = kit::workers::attests(&mut world, "n1", &["expires +1d"]);
     assert_eq!(outcome.expires_at, world.at + 12 * 3_600_000);
-    let epoch = workers::epoch(&mut world, "n1");
+    let epoch = kit::workers::epoch(&mut world, "n1");
     let detach = commands::detach(&mut world, "n1", epoch);
     world.accept(kit::replica(1), detach);
     world.advance(15_000);
@@ -430,10 +436,10 @@ fn time_takes_a_statement_a_binding_and_a_session() {
 #[test]
 fn a_removed_device_takes_its_worker_along_and_a_quarantine_is_not_reaped() {
     let mut world = world();
-    workers::attests(&mut world, "n1", &[]);
+    kit::workers::attests(&mut world, "n1", &[]);
     quarantine(&mut world, false);
     let (id, node) = (world.id("n1"), world.node("n1"));
-    let epoch = workers::epoch(&mut world, "n1");
+    let epoch = kit::workers::epoch(&mut world, "n1");
     world.accept(
         node,
         nodes::Detach {
@@ -453,6 +459,6 @@ fn a_removed_device_takes_its_worker_along_and_a_quarantine_is_not_reaped() {
         reason: "sold".to_owned(),
         revoke: true,
     };
-    workers::ask(&mut world, remove);
+    kit::workers::ask(&mut world, remove);
     assert!(workers::worker(&world.state, id).is_none());
 }

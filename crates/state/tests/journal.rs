@@ -256,7 +256,10 @@ fn the_manual_lists_every_action_with_its_class() {
     let lines = groups
         .iter()
         .map(|((_, class), actions)| format!("| {} | {} |\n", class.as_str(), actions.join(", ")));
-    let (table, path) = (lines.collect::<String>(), "../../docs/reference/journal-actions.md");
+    let (table, path) = (
+        lines.collect::<String>(),
+        "../../docs/reference/journal-actions.md",
+    );
     let page = std::fs::read_to_string(path).unwrap();
     let (text, _) = page.split_once(HEAD).unwrap();
     crate::expect_file(path, &[text, HEAD, &table].concat());

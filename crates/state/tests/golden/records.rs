@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use palyra_state::{
-    Answer, Checksum, Class, Code, Cursor, Digest, Id, Meta, Reject, Requester, Row, Seen, access, ca,
-    cluster, dispatch, identity, nodes, pairing, tables,
+    Answer, Checksum, Class, Code, Cursor, Digest, Meta, Reject, Requester, Row, Seen, access, ca, cluster,
+    dispatch, identity, nodes, pairing, tables,
 };
-use prost::Message;
 
 use super::certificates;
 use super::replies::replies;
 pub(crate) use crate::kit::samples::{add, id};
-use crate::kit::{self, fingerprint, id_at, key};
+use crate::kit::{fingerprint, key};
 
 pub(crate) fn text(text: &str) -> String {
     text.to_owned()
