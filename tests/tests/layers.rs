@@ -3,6 +3,9 @@
 //! It reads `cargo metadata`, so that an edge between crates cannot appear unnoticed.
 #![allow(clippy::unwrap_used)]
 
+#[path = "layers/modules.rs"]
+mod modules;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
@@ -21,12 +24,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("palyra-platform", &["palyra-fault"]),
     ("palyra-storage", &["palyra-fault", "palyra-platform"]),
     ("palyra-console", &["palyra-proto", "palyra-state"]),
-    ("palyra-egress", &["palyra-fault", "palyra-state", "palyra-pki"]),
+    ("palyra-egress", &["palyra-fault", "palyra-types", "palyra-pki"]),
     ("palyra-backup", &["palyra-pki"]),
     ("palyra-calendar", &["palyra-host"]),
     ("palyra-search", &["palyra-state"]),
     ("palyra-openai", &["palyra-proto"]),
     ("palyra-quic", &["palyra-proto"]),
+    ("palyra-json", &["palyra-proto", "palyra-pki"]),
     (
         "palyra-replica",
         &[
@@ -55,6 +59,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-server",
         &[
+            "palyra-json",
             "palyra-openai",
             "palyra-search",
             "palyra-backup",
@@ -76,11 +81,22 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["palyra-proto", "palyra-pki", "palyra-quic", "palyra-host"],
     ),
     (
+        "palyra-worker",
+        &[
+            "palyra-client",
+            "palyra-types",
+            "palyra-pki",
+            "palyra-proto",
+            "palyra-host",
+        ],
+    ),
+    (
         "palyra-node",
         &[
             "palyra-client",
             "palyra-egress",
-            "palyra-state",
+            "palyra-types",
+            "palyra-worker",
             "palyra-pki",
             "palyra-proto",
             "palyra-host",
@@ -89,11 +105,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "palyra-cli",
         &[
+            "palyra-json",
             "palyra-openai",
             "palyra-calendar",
             "palyra-backup",
             "palyra-client",
             "palyra-node",
+            "palyra-worker",
             "palyra-host",
             "palyra-state",
             "palyra-pki",
@@ -101,8 +119,13 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "palyra-testkit",
+        &["palyra-client", "palyra-types", "palyra-pki", "palyra-proto"],
+    ),
+    (
         "palyra-bench",
         &[
+            "palyra-testkit",
             "palyra-client",
             "palyra-egress",
             "palyra-state",

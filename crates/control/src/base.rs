@@ -1,4 +1,4 @@
-//! The lowest floor: errors, limits, callers, and how requests name things. Nothing here has a state.
+//! The lowest layer: errors, limits, callers, paging, and selectors for ids and names. It holds no state.
 
 pub(crate) mod caller;
 pub mod convert;
@@ -9,4 +9,5 @@ pub(crate) mod pace;
 pub(crate) mod pages;
 pub(crate) mod refusals;
 pub(crate) mod selector;
+pub(crate) mod sync;
 pub(crate) mod viewer;

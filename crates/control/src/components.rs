@@ -1,4 +1,4 @@
-//! What a replica keeps in memory. No component knows the control plane, so each can be read and tested alone.
+//! The in-memory state of a replica. No component depends on `Control`, so each can be read and tested alone.
 
 pub(crate) mod acks;
 pub(crate) mod admission;
@@ -8,14 +8,14 @@ pub(crate) mod denials;
 pub(crate) mod disk;
 pub(crate) mod endpoints;
 pub(crate) mod ends;
+pub(crate) mod enforced_times;
 pub(crate) mod evaluator;
 pub(crate) mod exchange;
 pub(crate) mod keks;
+pub(crate) mod key_store;
 pub(crate) mod leaving;
 pub(crate) mod lists;
 pub(crate) mod liveness;
-pub(crate) mod marks;
-pub(crate) mod model_calls;
 pub(crate) mod outbox;
 pub(crate) mod outputs;
 pub(crate) mod peer_messages;
@@ -25,11 +25,9 @@ pub(crate) mod process;
 pub(crate) mod readers;
 pub(crate) mod registry;
 pub(crate) mod renewals;
-pub(crate) mod searcher;
-pub(crate) mod seat;
 pub(crate) mod token_uses;
-pub(crate) mod vault;
 pub(crate) mod waiters;
 pub(crate) mod work;
 pub(crate) mod worker_messages;
+pub(crate) mod worker_session;
 pub(crate) mod workers;

@@ -1,9 +1,10 @@
-//! `Control`: what every part of the control plane hangs on, and the two roads to the state: proposals and
-//! reads.
+//! [`Control`] owns a replica's components, and offers the two ways to reach the state: proposals and reads.
 //!
-//! What never lives here: domains. Invariants: every proposal carries a request id; an outcome that is not
-//! known is said to be unknown; what a caller reads after its own write contains the write.
+//! Every proposal carries a request id. An unknown outcome is reported as unknown, never as a failure. A caller's reads
+//! after its own write include that write. New domains use the narrower `handle::Handle`.
 
+pub(crate) mod background;
+pub(crate) mod handle;
 mod level;
 mod screen;
 
@@ -27,16 +28,16 @@ use crate::components::backups::BackupWriter;
 use crate::components::connections::Connections;
 use crate::components::denials::Denials;
 use crate::components::disk::DiskReport;
-use crate::components::endpoints::Told;
+use crate::components::endpoints::EndpointCache;
 use crate::components::ends::Ends;
+use crate::components::enforced_times::EnforcedTimes;
 use crate::components::evaluator::Policies;
 use crate::components::exchange::Exchanges;
 use crate::components::keks::HeldKeks;
+use crate::components::key_store::{Authorities, KeyStore};
 use crate::components::leaving::Leaving;
 use crate::components::lists::{Found, Lists, Query};
 use crate::components::liveness::Liveness;
-use crate::components::marks::Marks;
-use crate::components::model_calls::ModelCalls;
 use crate::components::outputs::Outputs;
 use crate::components::polled::Polled;
 use crate::components::pools::Pools;
@@ -44,38 +45,37 @@ use crate::components::process;
 use crate::components::readers::Readers;
 use crate::components::registry::Registry;
 use crate::components::token_uses::TokenUses;
-use crate::components::vault::{Authorities, KeyStore};
 use crate::components::waiters::Waiters;
 use crate::components::work::Work;
 use crate::components::workers::Workers;
 
-/// What a control plane is made with.
+/// The configuration of a [`Control`].
 #[derive(Debug, Clone)]
 pub struct ControlConfig {
-    /// This replica.
+    /// This replica's id.
     pub replica_id: u64,
-    /// The cluster.
+    /// The cluster's id.
     pub cluster_id: Id,
-    /// Its trust domain.
+    /// The cluster's SPIFFE trust domain.
     pub trust_domain: TrustDomain,
     /// Version of this binary, for `cluster status`.
     pub version: String,
-    /// Durations.
+    /// Timeouts and intervals.
     pub timings: Timings,
-    /// Bounds.
+    /// Limits on in-memory resources.
     pub limits: Limits,
 }
 
 /// The keys of this replica.
 #[derive(Debug)]
 pub struct Keys {
-    /// Its own issuing authority.
+    /// This replica's intermediate CA.
     pub authority: Authority,
     /// The cluster's key encryption key.
     pub kek: Kek,
 }
 
-/// The way back from what must not keep a stopped control plane alive.
+/// A weak reference to a [`Control`], for holders that must not keep it alive.
 #[derive(Clone)]
 pub(crate) struct WeakControl(Weak<Inner>);
 
@@ -103,8 +103,8 @@ struct Inner {
     lists: Lists,
     denials: Denials,
     readers: Arc<Readers>,
-    marks: Marks,
-    model_calls: ModelCalls,
+    enforced_times: EnforcedTimes,
+    locals: handle::Locals,
     token_uses: TokenUses,
     outputs: Outputs,
     work: Work,
@@ -113,7 +113,7 @@ struct Inner {
     exchanges: Exchanges,
     polled: Polled,
     pools: Pools,
-    process: process::Slot,
+    process: process::ProcessRef,
     authorities: Authorities,
     minting: Semaphore,
     admission: Admission,
@@ -122,10 +122,10 @@ struct Inner {
     committing: Arc<Semaphore>,
     enforced: watch::Sender<u64>,
     leaving: Leaving,
-    endpoints: Told,
+    endpoint_cache: EndpointCache,
     draining: AtomicBool,
     disk: watch::Sender<DiskReport>,
-    /// The cluster's feature level is at least this.
+    /// A cached lower bound of the cluster's feature level.
     level: AtomicU32,
     stopping: watch::Sender<bool>,
 }
@@ -145,7 +145,7 @@ pub(crate) struct Written {
     pub(crate) receipt: Receipt,
 }
 
-/// That a request was decided, and where. Whatever goes wrong after that, the answer is never that nothing happened.
+/// Proof that a request was committed at a log index. Any later failure must be reported as an unknown outcome.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Receipt {
     index: u64,
@@ -153,7 +153,7 @@ pub(crate) struct Receipt {
 }
 
 impl Receipt {
-    /// What is answered when this replica cannot say what became of the request.
+    /// Returns the error for a failure after the commit.
     fn unknown(self) -> Error {
         Error::Unknown {
             request_id: self.request_id.to_string(),
@@ -161,13 +161,57 @@ impl Receipt {
     }
 }
 
+/// Defines a getter for each listed field of [`Inner`].
+macro_rules! getters {
+    ($($(#[$doc:meta])* $field:ident: $type:ty;)*) => {$(
+        $(#[$doc])*
+        pub(crate) fn $field(&self) -> &$type {
+            &self.inner.$field
+        }
+    )*};
+}
+
 impl Control {
-    /// The components, with no loop running yet.
+    getters! {
+        replica: Replica;
+        /// The intermediate CA that this replica started with.
+        first_authority: Authority;
+        keks: HeldKeks;
+        backup_writer: OnceLock<Box<dyn BackupWriter>>;
+        registry: Registry;
+        connections: Arc<Connections>;
+        denials: Denials;
+        lists: Lists;
+        waiters: Waiters;
+        token_uses: TokenUses;
+        enforced_times: EnforcedTimes;
+        readers: Arc<Readers>;
+        outputs: Outputs;
+        policies: Policies;
+        work: Work;
+        workers: Workers;
+        exchanges: Exchanges;
+        polled: Polled;
+        process: process::ProcessRef;
+        admission: Admission;
+        ends: Ends;
+        liveness: Liveness;
+        /// Each background commit of a session holds one permit, so that shutdown can wait for them.
+        committing: Arc<Semaphore>;
+        authorities: Authorities;
+        minting: Semaphore;
+        /// The log index up to which this replica has enforced the journal on its connections and sessions.
+        enforced: watch::Sender<u64>;
+        endpoint_cache: EndpointCache;
+        leaving: Leaving;
+    }
+
+    /// Creates the components, without starting any background loop.
     pub(crate) fn new(
         config: ControlConfig,
         replica: Replica,
         keys: Keys,
-        vault: Arc<dyn KeyStore>,
+        key_store: Arc<dyn KeyStore>,
     ) -> Control {
         let (limits, timings) = (config.limits, config.timings);
         Control {
@@ -175,15 +219,15 @@ impl Control {
                 config,
                 replica,
                 first_authority: keys.authority,
-                keks: HeldKeks::new(keys.kek, vault.keks()),
+                keks: HeldKeks::new(keys.kek, key_store.keks()),
                 backup_writer: OnceLock::new(),
                 registry: Registry::new(&limits, timings.heartbeat_timeout.min(timings.stall_timeout)),
                 connections: Connections::new(limits.connections),
                 waiters: Waiters::new(limits.waiters),
                 lists: Lists::default(),
                 denials: Denials::default(),
-                marks: Marks::new(),
-                model_calls: ModelCalls::default(),
+                enforced_times: EnforcedTimes::new(),
+                locals: handle::Locals::default(),
                 token_uses: TokenUses::default(),
                 readers: Readers::new(limits.readers, limits.readers_per_identity),
                 outputs: Outputs::default(),
@@ -193,8 +237,8 @@ impl Control {
                 exchanges: Exchanges::new(limits.exchanges, limits.exchanges_per_source),
                 polled: Polled::default(),
                 pools: Pools::new(&limits),
-                process: process::Slot::new(),
-                authorities: Authorities::new(vault),
+                process: process::ProcessRef::new(),
+                authorities: Authorities::new(key_store),
                 minting: Semaphore::new(limits.minting),
                 admission: Admission::new(&limits, timings.attach_wait),
                 ends: Ends::default(),
@@ -202,7 +246,7 @@ impl Control {
                 committing: Arc::new(Semaphore::new(COMMITS as usize)),
                 enforced: watch::Sender::new(0),
                 leaving: Leaving::default(),
-                endpoints: Told::default(),
+                endpoint_cache: EndpointCache::default(),
                 draining: AtomicBool::new(false),
                 disk: watch::Sender::default(),
                 level: AtomicU32::new(0),
@@ -211,7 +255,7 @@ impl Control {
         }
     }
 
-    /// From now on no session begins.
+    /// Stops accepting new sessions.
     pub(crate) fn begin_drain(&self) {
         self.inner.draining.store(true, Ordering::SeqCst);
     }
@@ -225,13 +269,13 @@ impl Control {
         WeakControl(Arc::downgrade(&self.inner))
     }
 
-    /// This replica.
+    /// Returns this replica's id.
     #[must_use]
     pub fn replica_id(&self) -> u64 {
         self.inner.config.replica_id
     }
 
-    /// The cluster.
+    /// Returns the id with which the cluster was bootstrapped.
     #[must_use]
     pub fn cluster_id(&self) -> Id {
         self.inner.config.cluster_id
@@ -243,7 +287,7 @@ impl Control {
         &self.inner.config.trust_domain
     }
 
-    /// The durations in force.
+    /// Returns the configured timeouts and intervals.
     #[must_use]
     pub fn timings(&self) -> &Timings {
         &self.inner.config.timings
@@ -261,7 +305,7 @@ impl Control {
         self.readers().count()
     }
 
-    /// How many nodes wait here for their session to begin.
+    /// Returns the number of nodes whose attach is queued or in progress.
     #[must_use]
     pub fn attaches_waiting(&self) -> usize {
         self.admission().waiting()
@@ -275,126 +319,15 @@ impl Control {
         &self.inner.config.limits
     }
 
-    pub(crate) fn replica(&self) -> &Replica {
-        &self.inner.replica
-    }
-
-    /// The authority that this replica started with.
-    pub(crate) fn first_authority(&self) -> &Authority {
-        &self.inner.first_authority
-    }
-
-    pub(crate) fn keks(&self) -> &HeldKeks {
-        &self.inner.keks
-    }
-
-    pub(crate) fn backup_writer(&self) -> &OnceLock<Box<dyn BackupWriter>> {
-        &self.inner.backup_writer
-    }
-
-    pub(crate) fn registry(&self) -> &Registry {
-        &self.inner.registry
-    }
-
-    pub(crate) fn connections(&self) -> &Arc<Connections> {
-        &self.inner.connections
-    }
-
-    pub(crate) fn denials(&self) -> &Denials {
-        &self.inner.denials
-    }
-
-    pub(crate) fn lists(&self) -> &Lists {
-        &self.inner.lists
-    }
-
-    /// The page of `view` that the query asks for.
+    /// Returns the page of `view` that a list query asks for.
     pub(crate) async fn search(&self, view: &View, query: Query) -> Found {
         self.lists().search(self.replica(), view, query).await
     }
 
-    pub(crate) fn waiters(&self) -> &Waiters {
-        &self.inner.waiters
-    }
-
-    pub(crate) fn token_uses(&self) -> &TokenUses {
-        &self.inner.token_uses
-    }
-
-    pub(crate) fn model_calls(&self) -> &ModelCalls {
-        &self.inner.model_calls
-    }
-
-    pub(crate) fn marks(&self) -> &Marks {
-        &self.inner.marks
-    }
-
-    pub(crate) fn readers(&self) -> &Arc<Readers> {
-        &self.inner.readers
-    }
-
-    pub(crate) fn outputs(&self) -> &Outputs {
-        &self.inner.outputs
-    }
-
-    pub(crate) fn policies(&self) -> &Policies {
-        &self.inner.policies
-    }
-
-    pub(crate) fn work(&self) -> &Work {
-        &self.inner.work
-    }
-
-    pub(crate) fn workers(&self) -> &Workers {
-        &self.inner.workers
-    }
-
-    pub(crate) fn exchanges(&self) -> &Exchanges {
-        &self.inner.exchanges
-    }
-
-    pub(crate) fn polled(&self) -> &Polled {
-        &self.inner.polled
-    }
-
-    pub(crate) fn process(&self) -> &process::Slot {
-        &self.inner.process
-    }
-
-    pub(crate) fn admission(&self) -> &Admission {
-        &self.inner.admission
-    }
-
-    pub(crate) fn ends(&self) -> &Ends {
-        &self.inner.ends
-    }
-
-    pub(crate) fn liveness(&self) -> &Liveness {
-        &self.inner.liveness
-    }
-
-    /// What results hold while they are being committed.
-    pub(crate) fn committing(&self) -> &Arc<Semaphore> {
-        &self.inner.committing
-    }
-
-    pub(crate) fn authorities(&self) -> &Authorities {
-        &self.inner.authorities
-    }
-
-    pub(crate) fn minting(&self) -> &Semaphore {
-        &self.inner.minting
-    }
-
-    /// The log index up to which this replica's connections and sessions follow the journal.
+    /// Returns the log index up to which this replica has enforced the journal on its connections and sessions.
     #[must_use]
     pub fn enforced_index(&self) -> u64 {
         *self.enforced().borrow()
-    }
-
-    /// The log index up to which this replica has carried out what the journal says about connections.
-    pub(crate) fn enforced(&self) -> &watch::Sender<u64> {
-        &self.inner.enforced
     }
 
     pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
@@ -407,11 +340,7 @@ impl Control {
         self.inner.draining.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn told_endpoints(&self) -> &Told {
-        &self.inner.endpoints
-    }
-
-    /// Notes how the disk is, for the cluster's status and for the refusal of new work.
+    /// Stores the latest disk measurement. The cluster status shows it, and a full disk refuses new work.
     pub fn note_disk(&self, disk: DiskReport) {
         self.inner.disk.send_replace(disk);
     }
@@ -420,38 +349,34 @@ impl Control {
         *self.inner.disk.borrow()
     }
 
-    pub(crate) fn leaving(&self) -> &Leaving {
-        &self.inner.leaving
-    }
-
     pub(crate) fn is_stopping(&self) -> bool {
         *self.inner.stopping.borrow()
     }
 
-    /// The time by which expiry is judged here: never before the state's clock, also when a leader whose clock was
-    /// ahead has moved that.
+    /// Returns the log time used for expiry. It is never before the state's clock, which a leader with a fast clock may
+    /// have advanced.
     pub(crate) fn now_ms(&self, view: &dyn Read) -> u64 {
         self.replica().log_ms().max(palyra_state::clock(view))
     }
 
-    /// By the log's time: what is kept for so long is forgotten in the order of ids, and a replica whose wall clock is
-    /// behind would have its own forgotten first.
+    /// Returns a new ULID, stamped with log time. Deduplication records expire in id order, so ids from a slow wall
+    /// clock would expire too early.
     pub(crate) fn fresh_id(&self) -> Id {
         Id::from_bytes(platform::ulid_bytes_at(self.replica().log_ms()))
     }
 
-    /// The actor for what this replica does in its own name.
+    /// Returns the actor for commands that this replica proposes on its own behalf.
     pub(crate) fn as_replica(&self) -> Actor {
         Actor::Replica {
             id: self.replica_id(),
         }
     }
 
-    pub(crate) fn odd_reply(&self, to: &'static str) -> Error {
+    pub(crate) fn unexpected_reply(&self, to: &'static str) -> Error {
         Error::Internal(format!("{to} was answered with another command's reply"))
     }
 
-    /// The request id of a caller: a ULID of its own, or a fresh one when it sent none.
+    /// Parses a caller's request id, or returns a fresh one if the text is empty.
     pub(crate) fn request_id(&self, text: &str) -> Result<Id, Error> {
         if text.is_empty() {
             Ok(self.fresh_id())
@@ -510,13 +435,25 @@ impl Control {
         })
     }
 
-    /// Waits until this replica has applied what was written, so that it can be read here.
+    /// Proposes a command and waits until this replica has applied it, so that a local read sees its effect.
+    pub(crate) async fn write(
+        &self,
+        request_id: Id,
+        actor: Actor,
+        command: impl Into<Command>,
+    ) -> Result<Written, Error> {
+        let written = self.propose(request_id, actor, command).await?;
+        self.applied(written.receipt).await?;
+        Ok(written)
+    }
+
+    /// Waits until this replica has applied a committed write, so that a local read sees it.
     pub(crate) async fn applied(&self, receipt: Receipt) -> Result<(), Error> {
         let arrived = self.arrived(receipt.index).await;
         arrived.map_err(|_| receipt.unknown())
     }
 
-    /// [`Control::check_fresh`] after something was written.
+    /// Like [`Control::check_fresh`], after a write: staleness is reported as an unknown outcome.
     pub(crate) fn fresh_after(&self, receipt: Receipt) -> Result<(), Error> {
         self.check_fresh().map_err(|_| receipt.unknown())
     }
@@ -530,11 +467,10 @@ impl Control {
         Err(self.stale())
     }
 
-    /// A view of the state, as fresh as asked for.
+    /// Returns a view of the state with the requested consistency. Default: linearizable.
     ///
-    /// # Errors
-    /// [`Error::Unavailable`] when a linearizable read finds no leader; [`Error::Stale`] when `min_index`
-    /// does not arrive in time.
+    /// Fails with [`Error::Unavailable`] if a linearizable read finds no leader, and with [`Error::Stale`] if
+    /// `min_index` is not applied in time.
     pub async fn read(&self, options: Option<ReadOptions>) -> Result<(View, ReadInfo), Error> {
         let options = options.unwrap_or_default();
         if options.consistency() != Consistency::Local {
@@ -556,7 +492,7 @@ impl Control {
         }
     }
 
-    /// After it, a view holds everything that was committed before it was called.
+    /// A read barrier: afterwards, a local view includes everything that was committed before this call.
     pub(crate) async fn barrier(&self) -> Result<(), Error> {
         let confirmed = self
             .replica()
@@ -573,15 +509,12 @@ impl Control {
         }
     }
 
-    /// How long ago a quorum stood behind what is applied here; endless before the first contact.
+    /// Returns the time since a quorum last confirmed this replica's state, or `Duration::MAX` if none ever did.
     pub(crate) fn quorum_age(&self) -> Duration {
         self.replica().quorum_age().unwrap_or(Duration::MAX)
     }
 
-    /// What a node or operator of this cluster trusts.
-    ///
-    /// # Errors
-    /// [`Error::Unavailable`] before the cluster is born.
+    /// Returns the root CAs that nodes and operators should trust. Fails with [`Error::Unavailable`] before bootstrap.
     pub fn trust_bundle(&self) -> Result<TrustBundle, Error> {
         let roots = ca::trusted_roots(&self.replica().view());
         if roots.is_empty() {
@@ -593,7 +526,7 @@ impl Control {
     }
 }
 
-/// A wait that a caller asked for, within bounds; 0 asks for `default`.
+/// Returns a caller's requested wait, capped at `most`. A request of 0 means `default`.
 pub(crate) fn bounded_wait(asked_ms: u64, default: Duration, most: Duration) -> Duration {
     let asked = if asked_ms == 0 {
         default

@@ -1,4 +1,4 @@
-//! Who calls, and from where. `admit` decides whether they are let in.
+//! [`Caller`], the authenticated sender of a request, and the types that describe its connection.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -10,47 +10,47 @@ use palyra_state::{Actor, Fingerprint, Id};
 
 use crate::base::error::Error;
 
-/// Who calls.
+/// The sender of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Caller {
     /// A person or tool with an operator's certificate, or with a token.
     Operator {
-        /// Its name.
+        /// The operator's name.
         name: String,
-        /// Its role, as the registry has it; a token may lower it.
+        /// The operator's recorded role, or a lower one if a token restricts it.
         role: Role,
-        /// Of the certificate that was shown, or the token's key.
+        /// The fingerprint of the presented certificate, or the token's key.
         fingerprint: Fingerprint,
     },
     /// A paired node.
     Node {
-        /// Its device id, as in the certificate.
+        /// The device id in the node's certificate.
         device_id: Id,
-        /// The certificate that was shown.
+        /// The fingerprint of the presented certificate.
         fingerprint: Fingerprint,
     },
-    /// Somebody on the enrol listener, who has shown nothing yet.
+    /// An unauthenticated caller on the enrolment listener.
     Enrol(EnrolSource),
     /// Another replica.
     Peer(u64),
 }
 
-/// Where an operator's call comes from. A stream keeps it, because the operator is admitted anew for each answer.
+/// The credential and connection of an operator's call. A stream keeps it, to authorise each response again.
 #[derive(Debug, Clone)]
 pub struct Origin {
-    /// The certificate or token that was shown.
+    /// The identity in the presented certificate or token.
     pub peer: PeerIdentity,
     /// The connection that carries the call; 0 when it is not known.
     pub connection: u64,
 }
 
-/// The answers of a call that has many. The next one is made when the transport has room for it.
+/// The responses of a streaming call. Each is produced only when the transport polls for it.
 pub type Answers<M> = BoxStream<'static, Result<M, Error>>;
 
-/// Where an enrolling machine is, as the enrol listener sees it.
+/// The connection of an enrolling machine, as the enrolment listener sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnrolSource {
-    /// Names the TLS connection, uniquely on this replica; half-done exchanges are bound to it.
+    /// The id of the TLS connection, unique on this replica. Pairing exchanges in progress are bound to it.
     pub connection: u64,
     /// The machine's address, without the port.
     pub address: String,
@@ -58,8 +58,8 @@ pub struct EnrolSource {
     pub end_point: [u8; 32],
 }
 
-/// What counts as one source: an IPv4 address, or the first 64 bits of an IPv6 address, of which one customer has all
-/// others (RFC 6177).
+/// Returns the network that counts as one client: an IPv4 address, or the /64 prefix of an IPv6 address, because one
+/// customer controls a whole prefix (RFC 6177).
 #[must_use]
 pub fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {

@@ -1,4 +1,4 @@
-//! Wire forms of what several domains share: errors, cursors, certificates, durations.
+//! Conversions to and from wire messages that several domains share: errors, cursors, certificates and durations.
 
 pub mod run;
 
@@ -9,7 +9,7 @@ use palyra_state::identity::{Certificate, CertificateStatus};
 
 use crate::base::error::{Class, Error};
 
-/// How a certificate stands at this moment.
+/// Returns a certificate's current status, which is `expired` once its validity has passed.
 pub(crate) fn certificate_status(certificate: &Certificate) -> &'static str {
     let over = certificate.not_after <= palyra_platform::wall_ms();
     match certificate.status() {
@@ -18,12 +18,12 @@ pub(crate) fn certificate_status(certificate: &Certificate) -> &'static str {
     }
 }
 
-/// Certificates in DER, as the wire holds them.
+/// Converts DER certificates to the wire type.
 pub fn chain(chain: Vec<Vec<u8>>) -> Vec<bytes::Bytes> {
     chain.into_iter().map(Into::into).collect()
 }
 
-/// A cursor as the wire has it.
+/// Converts a journal cursor to the wire type.
 pub fn cursor(cursor: Cursor) -> journal::Cursor {
     journal::Cursor {
         index: cursor.index,
@@ -31,10 +31,10 @@ pub fn cursor(cursor: Cursor) -> journal::Cursor {
     }
 }
 
-/// Longest message in a status; a trailer must fit the peer's header limit.
+/// The maximum length of an error message in a gRPC status, whose trailer must fit the peer's header limit.
 pub const MESSAGE_MAX: usize = 2048;
 
-/// The machine-readable form of an error, as replica `served_by` answers it.
+/// Converts an error to its machine-readable form. `served_by` is the responding replica.
 pub fn detail(error: &Error, served_by: u64) -> ErrorDetail {
     let leader_id = match error {
         Error::Unavailable { leader_hint } => leader_hint.unwrap_or(0),
@@ -55,7 +55,7 @@ pub fn detail(error: &Error, served_by: u64) -> ErrorDetail {
     }
 }
 
-/// The wire's list of classes has no word of its own for a certificate that is refused.
+/// The wire has no class `unauthenticated`, so it is reported as `denied`.
 fn wire_class(class: Class) -> &'static str {
     match class {
         Class::Unauthenticated => Class::Denied.as_str(),
@@ -63,7 +63,7 @@ fn wire_class(class: Class) -> &'static str {
     }
 }
 
-/// At most [`MESSAGE_MAX`] bytes of a text.
+/// Truncates a text to at most [`MESSAGE_MAX`] bytes.
 pub fn cut(text: &str) -> String {
     let mut end = text.len().min(MESSAGE_MAX);
     while !text.is_char_boundary(end) {

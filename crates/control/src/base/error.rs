@@ -1,9 +1,8 @@
-//! What can go wrong between a caller and the state: one type, one code each, one next step each.
+//! [`Error`], the error type of the control plane. Each error has a stable code, a [`Class`] and a suggested next step.
 //!
-//! What never lives here: the mapping to gRPC and HTTP (the server's), and the state machine's own refusals,
-//! which pass through as [`Error::Rejected`]. Invariants: each variant says whether the same request may be
-//! sent again as it is; messages hold no secrets; a source that helps only us goes to the log and not to the
-//! caller.
+//! The state machine's rejections pass through as [`Error::Rejected`], and the server maps errors to gRPC and HTTP.
+//! Each variant says whether a retry is safe. Messages contain no secrets, and the cause of an internal error is only
+//! logged.
 
 mod class;
 pub(crate) mod feed;
@@ -22,7 +21,7 @@ use crate::base::error::limit::LimitRefusal;
 use crate::base::error::worker::WorkerRefusal;
 use crate::base::pace::SessionRefusal;
 
-/// Why a request was not done, or is not known to be done.
+/// Why a request failed, or why its outcome is unknown.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Error {
     /// The state machine refused; nothing changed.
@@ -34,84 +33,83 @@ pub enum Error {
         /// The replica that is believed to lead, if any.
         leader_hint: Option<u64>,
     },
-    /// It may or may not have been done. The same request id, sent again to any replica, gives the answer.
+    /// The request may or may not have been applied. A retry with the same request id, on any replica, resolves it.
     Unknown {
         /// The request id to send again.
         request_id: String,
     },
-    /// This replica has not heard from a quorum for too long to answer for the cluster.
+    /// This replica has been out of contact with a quorum for too long to serve the request.
     Stale {
-        /// Milliseconds since it last did.
+        /// Milliseconds since the last contact with a quorum.
         age_ms: u64,
     },
     /// A field of the request is wrong.
     Invalid {
-        /// Which one.
+        /// The name of the field.
         field: &'static str,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         cause: String,
-        /// What would be right.
+        /// How to correct the value.
         next: String,
     },
     /// A queue of this replica is full; nothing changed.
     Busy {
-        /// Which one.
+        /// A description of the items in the full queue.
         what: &'static str,
     },
-    /// A fault of ours. The source is for the log only.
+    /// An internal error. The text is logged, and never shown to the caller.
     Internal(String),
 }
 
-/// A refusal of the control plane, before the state machine was asked. Closed: each has a page in
-/// `docs/errors`.
+/// A refusal by the control plane, before anything was proposed. Each variant has a page in `docs/errors`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
-    /// A certificate of a role that has no business here.
+    /// The certificate has the wrong role for this call.
     WrongRole {
         /// The role in the certificate.
         found: String,
-        /// The role that is welcome.
+        /// The role that the call requires.
         expected: &'static str,
     },
-    /// A certificate whose time has not come.
+    /// The certificate is not valid yet.
     NotYetValid {
-        /// Begin of validity.
+        /// The start of the certificate's validity.
         not_before_ms: u64,
         /// This replica's clock.
         now_ms: u64,
     },
-    /// A request of the HTTP API that shows no token.
+    /// A request to the HTTP API has no token.
     NoToken,
-    /// A certificate of another cluster.
+    /// The certificate belongs to another cluster.
     OtherCluster {
-        /// Its trust domain.
+        /// The certificate's trust domain.
         found: String,
-        /// Ours.
+        /// This cluster's trust domain.
         expected: String,
     },
-    /// A selector that names nothing.
+    /// No record matches the selector.
     NotFound {
-        /// What kind of thing.
+        /// The kind of record.
         kind: &'static str,
-        /// What was asked for.
+        /// The id, prefix or name that the caller gave.
         selector: String,
     },
-    /// A selector that names several things.
+    /// Several records match the selector.
     Ambiguous {
-        /// What kind of thing.
+        /// The kind of record.
         kind: &'static str,
-        /// What was asked for.
+        /// The prefix or name that the caller gave.
         selector: String,
-        /// Some of what it names.
+        /// Some of the matching records.
         matches: Vec<String>,
     },
-    /// A half-done pairing exchange that this replica does not hold for this connection.
+    /// This replica has no such pairing exchange in progress on this connection.
     UnknownExchange,
     /// The proof of a PIN is wrong.
     WrongPin,
     /// The proof of a ticket is wrong.
     WrongTicket,
-    /// A server nonce that was not given to this connection, was used, or is too old.
+    /// The server nonce was not issued to this connection, is already used, or has expired.
     UnknownNonce,
     /// The CSR is not the one that the exchange began with.
     OtherCsr,
@@ -119,18 +117,18 @@ pub enum Refusal {
     WrongFetchToken,
     /// A secret that was shown once cannot be shown again.
     ShownOnce {
-        /// What holds the secret.
+        /// A description of the record that the secret belongs to.
         what: String,
     },
     /// The proof of a join token is wrong.
     WrongJoinProof,
-    /// Removing the replica would leave no room for another failure, or no majority.
+    /// Removing the replica would leave no majority, or no tolerance for another failure.
     WouldLoseMajority {
-        /// The replica.
+        /// The replica to be removed.
         replica_id: u64,
-        /// Voters left.
+        /// The number of voters that would remain.
         voters_left: u64,
-        /// Those of them that answer.
+        /// How many of the remaining voters are alive.
         alive: u64,
     },
     /// This replica's disk has too little room for new work.
@@ -145,33 +143,33 @@ pub enum Refusal {
         /// The replica that tried, and the error.
         cause: String,
     },
-    /// The session is over.
+    /// The session is closed.
     SessionEnded {
-        /// Why, as in its goodbye.
+        /// The reason, as in the session's goodbye.
         code: &'static str,
     },
-    /// A message that has no place in the stream.
+    /// A message violates the session protocol.
     Protocol {
-        /// What was wrong.
+        /// A description of the violation.
         cause: &'static str,
     },
-    /// The authority of this replica cannot sign.
+    /// This replica's intermediate CA cannot sign the certificate.
     Signing {
-        /// Why.
+        /// Why signing failed.
         cause: String,
     },
-    /// The feed is not read on here.
+    /// This replica cannot open or continue the event feed.
     Feed(FeedRefusal),
-    /// A session is not begun, or not as it was meant to be.
+    /// This replica does not accept the session, or session settings differ between replicas.
     Session(SessionRefusal),
-    /// What a worker says is not taken in.
+    /// A worker's message is not accepted.
     Worker(WorkerRefusal),
     /// The caller has reached a limit of this replica.
     Limit(LimitRefusal),
 }
 
 impl Refusal {
-    /// The stable code.
+    /// Returns the stable error code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -203,7 +201,7 @@ impl Refusal {
         }
     }
 
-    /// What kind of trouble it is.
+    /// Returns the error class.
     #[must_use]
     pub fn class(&self) -> Class {
         match self {
@@ -230,7 +228,7 @@ impl Refusal {
         }
     }
 
-    /// Whether the same request may be sent again as it is.
+    /// Whether the same request may be retried unchanged.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -243,7 +241,7 @@ impl Refusal {
         }
     }
 
-    /// What to do now.
+    /// Returns the suggested next step for the user.
     #[must_use]
     pub fn next(&self) -> String {
         match self {
@@ -252,13 +250,13 @@ impl Refusal {
                 "use the credential of this cluster: palyra context show".to_owned()
             }
             Refusal::NoToken => {
-                "make one with palyra token create NAME, and send it as Authorization: Bearer TOKEN".to_owned()
+                "create one with palyra token create NAME, and send it as Authorization: Bearer TOKEN".to_owned()
             }
             Refusal::NotYetValid { .. } => "set the clock that is wrong: compare `date -u` here and \
                 on the replica".to_owned(),
-            Refusal::NotFound { kind, .. } => format!("see what there is: palyra {} ls", verb(kind)),
+            Refusal::NotFound { kind, .. } => format!("list them: palyra {} ls", verb(kind)),
             Refusal::Ambiguous { kind, .. } if matches!(*kind, "device" | "worker") => {
-                "name it by its id; to tell them apart from now on: palyra node rename ID NAME".to_owned()
+                "use its id, or give it a unique name: palyra node rename ID NAME".to_owned()
             }
             Refusal::Ambiguous { .. } => "give more characters of the id".to_owned(),
             Refusal::UnknownExchange | Refusal::UnknownNonce => {
@@ -272,8 +270,8 @@ impl Refusal {
             Refusal::WrongFetchToken => {
                 "begin the pairing again with a new code: palyra pairing code".to_owned()
             }
-            Refusal::ShownOnce { .. } => "revoke it and make another under a new request id".to_owned(),
-            Refusal::WrongJoinProof => "mint another token: palyra cluster join-token --name NAME".to_owned(),
+            Refusal::ShownOnce { .. } => "revoke it and create another with a new request id".to_owned(),
+            Refusal::WrongJoinProof => "create another token: palyra cluster join-token --name NAME".to_owned(),
             Refusal::WouldLoseMajority {
                 voters_left, alive, ..
             } if *alive <= voters_left / 2 => {
@@ -290,7 +288,7 @@ impl Refusal {
             Refusal::BackupTarget { .. } => "correct the target, or add --force to skip the test".to_owned(),
             Refusal::SessionEnded { .. } => "connect again, to any replica".to_owned(),
             Refusal::Protocol { .. } => {
-                "attach first, then send one message at a time; update the agent".to_owned()
+                "attach first, then send one message at a time; upgrade the agent".to_owned()
             }
             Refusal::Signing { .. } => "ask another replica, and see palyra cluster status".to_owned(),
             Refusal::Feed(refusal) => refusal.next(),
@@ -313,11 +311,14 @@ fn verb(kind: &str) -> &str {
 fn without(f: &mut fmt::Formatter<'_>, replica_id: u64, voters_left: u64, alive: u64) -> fmt::Result {
     write!(f, "without replica {replica_id}, ")?;
     if alive <= voters_left / 2 {
-        write!(f, "{alive} of {voters_left} voters answer, which is no majority")
+        write!(
+            f,
+            "{alive} of {voters_left} voters respond, which is not a majority"
+        )
     } else {
         write!(
             f,
-            "{alive} of {voters_left} voters answer, and none may fail then"
+            "{alive} of {voters_left} voters respond, so one more failure would lose the quorum"
         )
     }
 }
@@ -339,10 +340,10 @@ impl fmt::Display for Refusal {
                 apart(*not_before_ms, *now_ms),
                 date(*now_ms)
             ),
-            Refusal::NoToken => f.write_str("the request shows no token"),
+            Refusal::NoToken => f.write_str("the request has no token"),
             Refusal::OtherCluster { found, expected } => write!(
                 f,
-                "the certificate is of trust domain {found}, this is {expected}"
+                "the certificate belongs to trust domain {found}, not to {expected}"
             ),
             Refusal::NotFound { kind, selector } => write!(f, "no {kind} {selector:?}"),
             Refusal::Ambiguous {
@@ -359,9 +360,9 @@ impl fmt::Display for Refusal {
             }
             Refusal::WrongPin => f.write_str("the proof of the PIN is wrong"),
             Refusal::WrongTicket => f.write_str("the proof of the ticket is wrong"),
-            Refusal::UnknownNonce => {
-                f.write_str("the server nonce was not given to this connection, was used, or is too old")
-            }
+            Refusal::UnknownNonce => f.write_str(
+                "the server nonce was not issued to this connection, is already used, or has expired",
+            ),
             Refusal::OtherCsr => {
                 f.write_str("the signing request is not the one that the exchange began with")
             }
@@ -382,7 +383,7 @@ impl fmt::Display for Refusal {
                 f,
                 "the schedule is unchanged because the new target failed a test write {cause}"
             ),
-            Refusal::SessionEnded { code } => write!(f, "the session is over: {code}"),
+            Refusal::SessionEnded { code } => write!(f, "the session is closed: {code}"),
             Refusal::Protocol { cause } => f.write_str(cause),
             Refusal::Signing { cause } => write!(f, "this replica cannot sign the certificate: {cause}"),
             Refusal::Feed(refusal) => refusal.fmt(f),
@@ -394,7 +395,7 @@ impl fmt::Display for Refusal {
 }
 
 impl Error {
-    /// [`Error::Invalid`].
+    /// Builds an [`Error::Invalid`].
     #[must_use]
     pub fn invalid(field: &'static str, cause: impl Into<String>, next: impl Into<String>) -> Error {
         Error::Invalid {
@@ -404,7 +405,13 @@ impl Error {
         }
     }
 
-    /// [`Error::Refused`] because a selector names nothing.
+    /// Builds an [`Error::Invalid`] that quotes the start of `text` and says that it is not `what`.
+    pub(crate) fn bad_value(field: &'static str, text: &str, what: &str, next: impl Into<String>) -> Error {
+        let shown: String = text.chars().take(32).collect();
+        Error::invalid(field, format!("{shown:?} is not {what}"), next)
+    }
+
+    /// Builds a [`Refusal::NotFound`] for a selector that matches no record.
     #[must_use]
     pub fn not_found(kind: &'static str, selector: impl fmt::Display) -> Error {
         Error::Refused(Refusal::NotFound {
@@ -428,8 +435,7 @@ impl Error {
         }
     }
 
-    /// Whether the same request, as it is, may be sent again and may then be done. With [`Error::Unknown`] it
-    /// must carry the same request id.
+    /// Whether retrying the same request may succeed. After [`Error::Unknown`], the retry must use the same request id.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -442,13 +448,13 @@ impl Error {
         }
     }
 
-    /// Whether the request may have been done.
+    /// Whether the request may have been applied despite the error.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         matches!(self, Error::Unknown { .. })
     }
 
-    /// What kind of trouble it is.
+    /// Returns the error class.
     #[must_use]
     pub fn class(&self) -> Class {
         match self {
@@ -463,7 +469,7 @@ impl Error {
         }
     }
 
-    /// What the log says of it: also the source of an internal error, which no caller is told.
+    /// Returns the text for the log. Unlike `Display`, it includes the cause of an internal error.
     #[must_use]
     pub fn for_log(&self) -> String {
         match self {
@@ -472,7 +478,7 @@ impl Error {
         }
     }
 
-    /// What to do now, for people; often a command.
+    /// Returns the suggested next step for the user, often a command.
     #[must_use]
     pub fn next(&self) -> String {
         match self {
@@ -493,7 +499,7 @@ impl Error {
 }
 
 impl fmt::Display for Error {
-    /// The thing and the cause, for people. The source of an internal error is left out.
+    /// Writes the message for the user. The cause of an internal error is left out.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Rejected(reject) => write!(f, "{}", reject.message()),
@@ -505,7 +511,7 @@ impl fmt::Display for Error {
                 f.write_str("the cluster has no leader at the moment")
             }
             Error::Unknown { request_id } => {
-                write!(f, "it is not known whether request {request_id} was done")
+                write!(f, "it is not known whether request {request_id} was applied")
             }
             Error::Stale { age_ms: u64::MAX } => {
                 f.write_str("this replica has not heard from a quorum since it started")

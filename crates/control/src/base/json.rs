@@ -1,16 +1,13 @@
-//! Whether bytes are JSON that every node can parse: valid UTF-8, one value, not nested too deeply.
+//! Validates that bytes are JSON that every node can parse: UTF-8, a single value, and not nested too deeply.
 //!
-//! Invariant: neither check recurses, so no input can exhaust the stack.
+//! The checks do not recurse, so no input can overflow the stack.
 
 use serde::de::IgnoredAny;
 
 use crate::base::error::Error;
 use crate::base::limits::JSON_DEPTH;
 
-/// Checks a payload or result.
-///
-/// # Errors
-/// [`Error::Invalid`] with the place of the first mistake.
+/// Validates a payload or result. Fails with [`Error::Invalid`], which gives the position of the first mistake.
 pub(crate) fn check(field: &'static str, bytes: &[u8]) -> Result<(), Error> {
     let bad = |cause: String| Error::invalid(field, cause, "send one JSON value, at most 64 levels deep");
     let text = std::str::from_utf8(bytes)
@@ -23,7 +20,7 @@ pub(crate) fn check(field: &'static str, bytes: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
-/// The deepest nesting of brackets outside of strings. Meaningful for JSON; finite for anything.
+/// Returns the deepest nesting of brackets outside strings. Safe to call on input that is not JSON.
 fn depth(bytes: &[u8]) -> usize {
     let (mut now, mut deepest, mut in_string, mut escaped) = (0usize, 0usize, false, false);
     for byte in bytes {
@@ -51,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn json_passes_and_what_is_not_is_refused() {
+    fn valid_json_passes_and_invalid_json_is_rejected() {
         for good in [
             "{}",
             "null",

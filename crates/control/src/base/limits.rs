@@ -1,9 +1,7 @@
-//! Every bound and every duration of the control plane in one place, with the relations that must hold
-//! between them.
+//! The limits and timeouts of one replica's control plane: [`Timings`], [`Limits`] and constants.
 //!
-//! What never lives here: limits of the replicated state (`palyra_state::limits`), on which all replicas must
-//! agree. These here are one replica's own; two replicas may differ in them without harm, save for
-//! [`Timings::max_staleness`].
+//! Replicas may differ in these, except for [`Timings::max_staleness`]. Limits that all replicas must agree on are in
+//! `palyra_state::limits`.
 
 use std::time::Duration;
 
@@ -12,28 +10,28 @@ use std::time::Duration;
 pub struct Timings {
     /// How often a node sends a heartbeat.
     pub heartbeat_interval: Duration,
-    /// Silence after which a session is closed.
+    /// How long a node may be silent before its session is closed.
     pub heartbeat_timeout: Duration,
-    /// Time without quorum contact after which this replica serves no node. The same everywhere: revocation
-    /// waits for it.
+    /// How long this replica keeps serving without quorum contact. Revocations wait for this time, so it should be the
+    /// same on all replicas.
     pub max_staleness: Duration,
     /// Time without contact after which the leader detaches a replica's sessions.
     pub replica_lost_after: Duration,
-    /// Longest that one proposal, one linearizable read or one call of another replica may take.
+    /// The timeout of one proposal, linearizable read or call to another replica.
     pub call_timeout: Duration,
     /// How long a session's outbound message may wait for a reader that stalls.
     pub stall_timeout: Duration,
     /// How long a node whose session ended is suspect before it is offline.
     pub suspect_for: Duration,
-    /// How long a node that asks for nothing else may be offline before it is gone; `None`: as long as it takes.
+    /// How long a node may be offline before it counts as gone, unless it sets its own value. `None` means no limit.
     pub lost_after: Option<Duration>,
-    /// Over how long a replica that stops spreads the goodbyes of its sessions.
+    /// The time over which a stopping replica spreads the closing of its sessions.
     pub drain: Duration,
-    /// How long a node may wait for its turn to be attached. Less than the 10 s after which it gives up.
+    /// How long an attach may wait in the queue. Less than the node's own timeout of 10 s.
     pub attach_wait: Duration,
-    /// Life of a node's certificate that this replica signs.
+    /// The lifetime of the node certificates that this replica signs.
     pub node_validity: Duration,
-    /// Life of an operator's certificate when none is asked for.
+    /// The default lifetime of an operator certificate.
     pub operator_validity: Duration,
 }
 
@@ -57,13 +55,10 @@ impl Default for Timings {
 }
 
 impl Timings {
-    /// Says which relation between the durations is broken, if one is.
-    ///
-    /// # Errors
-    /// A sentence for the person who wrote the configuration.
+    /// Validates the durations against each other. The error is a message for the author of the configuration.
     pub fn check(&self) -> Result<(), String> {
         if self.heartbeat_interval.is_zero() {
-            return Err("heartbeat_interval must be longer than nothing".to_owned());
+            return Err("heartbeat_interval must be greater than zero".to_owned());
         }
         if self.heartbeat_timeout < 2 * self.heartbeat_interval {
             return Err(
@@ -76,47 +71,46 @@ impl Timings {
             return Err("max_staleness must be at least a second: elections take as long".to_owned());
         }
         if self.suspect_for.is_zero() {
-            return Err("suspect_for must be longer than nothing, or a moving node is offline".to_owned());
+            return Err("suspect_for must be greater than zero, or a moving node is offline".to_owned());
         }
         Ok(())
     }
 
-    /// [`Timings::lost_after`] as the state has it.
+    /// Returns [`Timings::lost_after`] in the state machine's encoding.
     pub(crate) fn lost_after_ms(&self) -> u64 {
         self.lost_after
             .map_or(palyra_state::limits::NEVER, crate::base::convert::millis)
     }
 }
 
-/// Bounds of what one replica holds in memory.
+/// Limits on what one replica holds in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Sessions.
+    /// The maximum number of node sessions.
     pub sessions: usize,
-    /// Sessions of one device: the live one, and those that ended and are not let go of yet.
+    /// The maximum number of sessions of one device, including closed ones that are not cleaned up yet.
     pub sessions_per_device: usize,
-    /// Accepted connections, of nodes and operators.
+    /// The maximum number of connections of nodes and operators.
     pub connections: usize,
-    /// Messages that wait for one session's reader. Assignments wait as ids, their payloads stay in the
-    /// state.
+    /// The capacity of one session's outbox. Assignments are queued as ids, without their payloads.
     pub outbound: usize,
-    /// Results, registrations and a worker's statements of one session that are being committed at one time.
+    /// The maximum number of concurrent commits for one session: results, registrations and worker messages.
     pub session_commits: usize,
-    /// Calls that wait for a dispatch or a pairing request.
+    /// The maximum number of calls that wait for a record to change, such as a dispatch or a pairing request.
     pub waiters: usize,
-    /// Readers of the feed.
+    /// The maximum number of feed readers.
     pub readers: usize,
-    /// Readers of the feed under one identity.
+    /// The maximum number of feed readers with the same identity.
     pub readers_per_identity: usize,
-    /// Half-done pairing exchanges.
+    /// The maximum number of pairing exchanges in progress.
     pub exchanges: usize,
-    /// Half-done pairing exchanges from one address.
+    /// The maximum number of pairing exchanges in progress from one address.
     pub exchanges_per_source: usize,
-    /// PINs that are being minted at one time; each takes 19 MiB and tens of milliseconds.
+    /// The maximum number of PINs being created at once. Each takes 19 MiB and tens of milliseconds.
     pub minting: usize,
-    /// Attaches that are under way at one time: as many as one write of the log takes in well.
+    /// The maximum number of concurrent attaches: about as many as one log write handles well.
     pub attaches: usize,
-    /// Nodes that wait for their turn to be attached.
+    /// The maximum number of attaches that wait in the queue.
     pub attach_queue: usize,
 }
 
@@ -140,101 +134,100 @@ impl Default for Limits {
     }
 }
 
-/// Lists and searches under way, in all and of one caller. Scans take turns, so a caller's share is also how many of
-/// them others may have to wait for.
+/// The limit on concurrent lists and searches: (total, per caller). Scans are queued, so the second number also bounds
+/// how many scans of one caller others may wait for.
 pub const LISTS: (u64, u64) = (2_048, 128);
-/// Streams of the journal, in all and of one caller: as many as one caller may have of events.
+/// The limit on journal streams: (total, per caller). The second number is the same as for event feeds.
 pub const FOLLOWERS: (u64, u64) = (1_024, 64);
-/// Downloads of a run's files, in all and of one caller. Each holds a piece of 256 KiB.
+/// The limit on downloads of run files: (total, per caller). Each holds a 256 KiB chunk in memory.
 pub const DOWNLOADS: (u64, u64) = (1_024, 256);
-/// Bodies of HTTP requests that are still arriving, in all and of one caller. Each has at most `limits.message` bytes.
+/// The limit on HTTP bodies being received: (total, per caller). Each has at most `limits.message` bytes.
 pub const UPLOADS: (u64, u64) = (1_024, 512);
-/// Live pages of the console, in all and of one caller. Each is rendered at least every five seconds.
+/// The limit on live console pages: (total, per caller). Each is rendered at least every five seconds.
 pub const LIVE_PAGES: (u64, u64) = (256, 64);
-/// Model calls that this replica relays, in all and of one caller.
+/// The limit on model calls that this replica relays: (total, per caller).
 pub const MODEL_CALLS: (u64, u64) = (1_024, 768);
-/// Bytes of their requests and answers, in all and of one caller.
+/// The limit on the bytes of model requests and responses in memory: (total, per caller).
 pub const MODEL_BYTES: (u64, u64) = (1 << 30, 768 << 20);
 /// Longest wait for the end of a dispatch.
 pub const DISPATCH_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Longest wait for the outcome of a pairing, and for messages of a polling node.
 pub const POLL_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Longest wait for something that a program writes.
+/// The longest wait for new output of a program.
 pub const LOGS_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Dispatches whose output this replica holds.
+/// The maximum number of dispatches whose output this replica buffers.
 pub const OUTPUTS: usize = 512;
-/// Lines of one dispatch that are held.
+/// The maximum number of buffered output lines for one dispatch.
 pub const OUTPUT_LINES: usize = 512;
-/// Bytes of one dispatch's lines that are held.
+/// The maximum number of buffered output bytes for one dispatch.
 pub const OUTPUT_BYTES: usize = 64 * 1024;
-/// Longest line; longer ones are cut.
+/// The maximum length of an output line. Longer lines are truncated.
 pub const OUTPUT_LINE_MAX: usize = 1024;
-/// Messages about one dispatch's output that are taken in a second; the node sends five.
+/// The maximum number of output messages per second for one dispatch. A node sends five.
 pub const OUTPUT_BATCHES: usize = 32;
-/// Wait for the enforcement of a revocation when none is asked for.
+/// The default wait for the enforcement of a revocation.
 pub const ENFORCE_WAIT: Duration = Duration::from_secs(10);
 /// Longest wait for the enforcement of a revocation.
 pub const ENFORCE_WAIT_MAX: Duration = Duration::from_secs(120);
-/// How much longer than `max_staleness` after a revocation a silent replica's authority counts as lapsed:
-/// clocks of two machines do not run at the same speed, and a replica that is stale notices within
-/// [`WATCH_PAUSE`].
+/// The margin added to `max_staleness` before a silent replica counts as unable to serve. It covers clock drift, and
+/// the up to [`WATCH_PAUSE`] that a replica needs to notice that it is stale.
 pub const LAPSE_MARGIN: Duration = Duration::from_secs(2);
-/// How long after its removal a replica counts among those that a revocation has to reach: it serves nodes
-/// until it hears of its removal, or is stale.
+/// How long a removed replica still has to confirm revocations. It serves nodes until it learns of its removal or
+/// becomes stale.
 pub const REMOVED_LINGERS: Duration = Duration::from_secs(120);
-/// Longest pause between two looks at the freshness of this replica and at its sessions.
+/// The longest interval between two checks of this replica's staleness and its sessions.
 pub const WATCH_PAUSE: Duration = Duration::from_secs(1);
-/// How often a replica tells the leader what it holds.
+/// How often a replica sends its liveness digest to the leader.
 pub const DIGEST_EVERY: Duration = Duration::from_secs(1);
-/// Devices that wait to be attached and are named in one digest; more, and the leader gives nobody up meanwhile.
-pub const DIGEST_KNOCKING: usize = 1_024;
-/// How long a question for the age of what was last heard may take.
+/// The maximum number of attaching devices listed in a digest. While there are more, the leader marks no node as gone.
+pub const DIGEST_ATTACHING: usize = 1_024;
+/// The timeout for asking another replica when it last saw some nodes.
 pub const SEEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two goodbyes of a replica that stops, as long as all fit into [`Timings::drain`].
+/// The delay between closing two sessions at shutdown, unless that would exceed [`Timings::drain`].
 pub const GOODBYE_PAUSE: Duration = Duration::from_millis(2);
-/// Over how long the nodes that were sent away at one moment come to another replica.
+/// The jitter with which nodes that were sent away together reconnect to another replica.
 pub const MOVE_SPREAD: Duration = Duration::from_millis(250);
-/// Longest pause between two looks for sessions that nobody holds.
+/// The longest interval between two searches for sessions that the state records but this replica does not hold.
 pub const ORPHANS_PAUSE: Duration = Duration::from_secs(2);
 /// How long renewals of leases are gathered before they are committed together.
 pub const RENEW_EVERY: Duration = Duration::from_millis(250);
-/// Renewals that wait; more are asked back.
+/// The maximum number of queued lease renewals. Workers are told to retry any further ones.
 pub const RENEW_WAITING: usize = 65_536;
-/// Challenges that this replica opens at one time by itself.
+/// The maximum number of attestation challenges that this replica opens concurrently on its own initiative.
 pub const CHALLENGES: usize = 64;
-/// How long a connection may stay whose certificate is not accepted: time to ask and to be told why.
+/// How long a connection with a refused certificate stays open, so that the client can learn the reason.
 pub const REFUSED_STAY: Duration = Duration::from_secs(5);
-/// Life of a half-done pairing exchange, and of a server nonce.
+/// The TTL of a pairing exchange in progress, and of a server nonce.
 pub const EXCHANGE_LIFE: Duration = Duration::from_millis(palyra_state::limits::ATTEMPT_TTL);
-/// Deepest nesting of a payload; what parses it on the node recurses.
+/// The maximum nesting depth of a JSON payload, because the node's parser is recursive.
 pub const JSON_DEPTH: usize = 64;
-/// Life of an operator's certificate when none is asked for.
+/// The default lifetime of an operator certificate.
 pub const OPERATOR_VALIDITY: Duration = Duration::from_millis(30 * palyra_state::limits::DAY);
-/// Longest life of an operator's certificate, in milliseconds.
+/// The maximum lifetime of an operator certificate, in milliseconds.
 pub const OPERATOR_TTL_MAX_MS: u64 = 366 * palyra_state::limits::DAY;
-/// Life of a node's certificate.
+/// The default lifetime of a node certificate.
 pub const NODE_VALIDITY: Duration = Duration::from_millis(palyra_pki::ca::NODE_VALIDITY_MS);
-/// Life of a replica's certificate, in milliseconds: as long as its authority's.
+/// The lifetime of a replica certificate, in milliseconds. It equals that of the replica's intermediate CA.
 pub const REPLICA_TTL_MS: u64 = palyra_pki::ca::AUTHORITY_VALIDITY_MS;
 /// Journal rows that one step of a tail reads.
 pub const TAIL_ROWS: usize = 256;
-/// Bytes of rows in one message of the feed, unless a single row has more: it must fit a frame of every transport.
+/// The maximum bytes of rows in one feed message, unless a single row is larger. It fits every transport's frame.
 pub const EVENT_BYTES: usize = 256 * 1024;
-/// Most rows that a tail of the newest begins with; who wants more names a cursor.
+/// The maximum number of past rows that a tail can start with. To read more, give a cursor.
 pub const NEWEST_ROWS: usize = 4_096;
-/// Bytes of one page of a list; a page that would have more ends early. A registration may have 30 KiB.
+/// The maximum size of a list page in bytes. A larger page ends early. One node registration may have 30 KiB.
 pub const PAGE_BYTES: usize = 4 << 20;
-/// Searches that scan at a time; further ones wait, so that apply keeps its share of the processors.
+/// The maximum number of concurrent scans. Further ones wait, so that `apply` keeps its share of the CPU.
 pub const SEARCHES: usize = 2;
-/// Bytes of the directory of devices: 150,000 to 300,000 nodes, by the size of their labels.
+/// The memory budget of the device directory: 150,000 to 300,000 nodes, depending on their labels.
 pub const DIRECTORY_BYTES: usize = 64 << 20;
-/// Bytes of the text of a search.
+/// The maximum length of a search text, in bytes.
 pub const QUERY_TEXT: usize = 256;
-/// Bytes of a label selector: enough to name all labels that a node can have.
+/// The maximum length of a label selector, in bytes: enough for all labels that a node can have.
 pub const QUERY_SELECTOR: usize = 16 << 10;
-/// States that a query may name.
+/// The maximum number of values, such as states, in one filter of a query.
 pub const QUERY_VALUES: usize = 64;
-/// Proposals of one action on a selection that are under way at a time; they share the syncs of the log.
+/// The maximum number of concurrent proposals of one bulk action. They share the log's fsyncs.
 pub const BULK_PROPOSALS: usize = 64;
 
 const _: () = {
@@ -243,7 +236,7 @@ const _: () = {
     assert!(WATCH_PAUSE.as_millis() < LAPSE_MARGIN.as_millis());
 };
 
-/// Most results that are committed at one time; a bound for counting them only.
+/// The permits of the semaphore that counts commits in progress. It is not meant as a limit.
 pub(crate) const COMMITS: u32 = 1 << 20;
 
 #[cfg(test)]
@@ -251,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_hold_and_broken_ones_are_named() {
+    fn default_timings_are_valid_and_errors_name_field() {
         assert_eq!(Timings::default().check(), Ok(()));
         let hasty = Timings {
             heartbeat_timeout: Duration::from_secs(3),

@@ -1,23 +1,24 @@
-//! When to come back: what a replica tells those that it sends away, so that thousands do not come in one instant.
+//! [`Pace`], the retry delay that a replica gives to refused callers, and [`SessionRefusal`].
 //!
-//! Invariant: the earliest moment and the width are apart, so that each node draws its own within the width.
+//! The minimum delay and the jitter are sent separately, and each node draws its own delay, so that thousands do not
+//! reconnect at once.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::base::error::{Class, Error, Refusal};
 
-/// When to come back.
+/// When a caller should retry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pace {
-    /// Not before so long.
+    /// The minimum delay.
     pub after: Duration,
-    /// And up to so much later, at random.
+    /// The maximum random jitter to add to the delay.
     pub spread: Duration,
 }
 
 impl Error {
-    /// When to try again, if this replica knows better than the caller.
+    /// Returns when to retry, if this replica has advice on that.
     #[must_use]
     pub fn pace(&self) -> Option<Pace> {
         match self {
@@ -32,7 +33,7 @@ impl Error {
 }
 
 impl Pace {
-    /// Not before so long, and then at once.
+    /// A fixed delay without jitter.
     pub(crate) fn after(after: Duration) -> Pace {
         Pace {
             after,
@@ -40,7 +41,7 @@ impl Pace {
         }
     }
 
-    /// At once, but not all together.
+    /// No minimum delay, only jitter.
     #[must_use]
     pub fn spread_over(spread: Duration) -> Pace {
         Pace {
@@ -50,30 +51,30 @@ impl Pace {
     }
 }
 
-/// Why a session is not begun, or by what replicas differ that serve them.
+/// Why a replica refuses a session, or a warning that session settings differ between replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SessionRefusal {
-    /// This replica is about to stop and takes no sessions.
+    /// This replica is shutting down and accepts no sessions.
     Draining {
-        /// When to come back.
+        /// When to retry.
         pace: Pace,
     },
     /// More nodes wait to be attached than this replica can serve in time.
     TooManyAttaches {
-        /// How many.
+        /// The number of nodes that are waiting.
         waiting: usize,
-        /// When to come back.
+        /// When to retry.
         pace: Pace,
     },
-    /// Replicas differ in a duration that must be the same everywhere. A warning, not an answer.
+    /// The replicas have different values of `max_staleness`. Used only as a warning in the status.
     StalenessDiffers {
-        /// Which has which.
+        /// Each replica's value, as text.
         values: String,
     },
 }
 
 impl SessionRefusal {
-    /// The stable code.
+    /// Returns the stable error code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -83,7 +84,7 @@ impl SessionRefusal {
         }
     }
 
-    /// What kind of trouble it is.
+    /// Returns the error class.
     #[must_use]
     pub fn class(&self) -> Class {
         match self {
@@ -93,7 +94,7 @@ impl SessionRefusal {
         }
     }
 
-    /// When to come back, if the same may be asked again.
+    /// Returns when to retry, or `None` if a retry would not help.
     #[must_use]
     pub fn pace(&self) -> Option<Pace> {
         match self {
@@ -102,14 +103,14 @@ impl SessionRefusal {
         }
     }
 
-    /// What to do now.
+    /// Returns the suggested next step for the user.
     #[must_use]
     pub fn next(&self) -> String {
         match self {
             SessionRefusal::Draining { .. } => "connect to another replica".to_owned(),
             SessionRefusal::TooManyAttaches { pace, .. } => {
                 let wait = pace.after.as_millis();
-                format!("come back in {wait} ms, here or at another replica")
+                format!("retry in {wait} ms, here or at another replica")
             }
             SessionRefusal::StalenessDiffers { .. } => {
                 "set timers.max_staleness to one value in every palyrad.toml, and restart".to_owned()
@@ -122,7 +123,7 @@ impl fmt::Display for SessionRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SessionRefusal::Draining { .. } => {
-                f.write_str("this replica is about to stop and takes no sessions")
+                f.write_str("this replica is shutting down and accepts no sessions")
             }
             SessionRefusal::TooManyAttaches { waiting, .. } => {
                 let cause = "nodes wait to be attached here, more than can be served in time";

@@ -1,4 +1,4 @@
-//! Where a page of a list begins and ends.
+//! Helpers for paging through lists.
 
 use palyra_proto::common::v1::Page;
 use palyra_state::{Id, limits};
@@ -6,7 +6,7 @@ use palyra_state::{Id, limits};
 use crate::base::error::Error;
 use crate::base::selector;
 
-/// How many entries a page has.
+/// Returns the requested page size, with the default and the maximum applied.
 pub(crate) fn page_size(page: Option<&Page>) -> usize {
     match page.map_or(0, |page| page.limit) as usize {
         0 => limits::PAGE,
@@ -24,7 +24,7 @@ pub(crate) fn page_start(page: Option<&Page>) -> Result<Option<Id>, Error> {
     }
 }
 
-/// Cuts a page that was read one entry or more too far, and says where the next begins.
+/// Truncates `items` to `limit`, and returns the cursor of the next page. It is empty if nothing was cut off.
 pub(crate) fn next_page<T>(items: &mut Vec<T>, limit: usize, key: impl Fn(&T) -> String) -> String {
     if items.len() <= limit {
         return String::new();

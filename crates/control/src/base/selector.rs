@@ -1,7 +1,8 @@
-//! How people name things: a full ULID, a prefix of one, or a name, as long as it names exactly one.
+//! Resolves selectors, with which users name a record: a full ULID, a prefix of one, or a name. Each must match exactly
+//! one record.
 //!
-//! Invariants: a full ULID is never looked up here, so that the state machine decides whether it exists; what ends a
-//! device asks for [`device`], which never chooses between two that are trusted.
+//! A full ULID is returned without a lookup, and the state machine decides whether it exists. Destructive calls use
+//! [`device`], which never chooses between two trusted devices with the same name.
 
 use palyra_state::nodes::NodeStatus;
 use palyra_state::{
@@ -13,19 +14,19 @@ use crate::base::error::{Error, Refusal};
 /// How many matches an ambiguous selector shows.
 const SHOWN: usize = 5;
 
-/// A ULID from a field.
+/// Parses a ULID from a request field.
 pub(crate) fn parse_id(field: &'static str, text: &str) -> Result<Id, Error> {
     Id::parse(text).filter(|id| !id.is_zero()).ok_or_else(|| {
         let shown: String = text.chars().take(64).collect();
         Error::invalid(
             field,
-            format!("{shown:?} is no ULID"),
+            format!("{shown:?} is not a ULID"),
             "send 26 characters of 0-9 and A-Z without I, L, O, U",
         )
     })
 }
 
-/// A ULID in its one canonical spelling, as proofs cover it.
+/// Parses a ULID, and requires its canonical spelling, because proofs are computed over the text.
 pub(crate) fn parse_exact_id(field: &'static str, text: &str) -> Result<Id, Error> {
     let id = parse_id(field, text)?;
     if id.to_string() == text {
@@ -34,13 +35,12 @@ pub(crate) fn parse_exact_id(field: &'static str, text: &str) -> Result<Id, Erro
     let next = format!("send it as {id}");
     Err(Error::invalid(
         field,
-        format!("{text:?} is no canonical ULID"),
+        format!("{text:?} is not a canonical ULID"),
         next,
     ))
 }
 
-/// The device that a selector names where a node is looked at or given something to do: of several with one name, the
-/// one that is in use.
+/// Like [`device`], but among devices with the same name, prefers the one in use. For reading a node or giving it work.
 pub(crate) fn node(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if Id::parse(selector).is_none()
         && let [only] = in_use(view, devices_named(view, selector))[..]
@@ -50,12 +50,12 @@ pub(crate) fn node(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     device(view, selector)
 }
 
-/// [`node`] for a filter, which may be empty.
+/// Like [`node`], for an optional filter. An empty selector yields `None`.
 pub(crate) fn node_if_named(view: &dyn Read, selector: &str) -> Result<Option<Id>, Error> {
     (!selector.is_empty()).then(|| node(view, selector)).transpose()
 }
 
-/// Of devices with one name those that are nodes and not gone; all, when there are none.
+/// Returns those of the devices that are registered nodes and not gone, or all of them if none is.
 fn in_use(view: &dyn Read, named: Vec<Id>) -> Vec<Id> {
     let is_used = |id: &Id| nodes::node(view, *id).is_some_and(|node| node.status() != NodeStatus::Gone);
     let used: Vec<Id> = named.iter().copied().filter(is_used).collect();
@@ -67,20 +67,14 @@ pub(crate) fn device(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
     }
-    if selector.is_empty() {
-        return Err(Error::invalid(
-            "device_id",
-            "it is empty",
-            "name a device: palyra device ls",
-        ));
-    }
+    not_empty("device_id", selector, "name a device: palyra device ls")?;
     let named = devices_named(view, selector);
     if !named.is_empty() {
         return one_device(view, "device", selector, named);
     }
     let found = identity::devices_by_prefix(view, selector, SHOWN + 1);
     let mut found: Vec<Id> = found.into_iter().map(|device| device.id).collect();
-    // Removed ones only when nothing that is there is meant.
+    // Consider removed devices only if no existing device matches.
     if found.is_empty() {
         found = removed_named(view, selector);
     }
@@ -91,7 +85,7 @@ pub(crate) fn device(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     one_device(view, "device", selector, found)
 }
 
-/// As [`one`], and says of several how they stand, for that is how people tell them apart.
+/// Like [`one`], but an ambiguity error also shows each device's status, which helps users to tell them apart.
 fn one_device(view: &dyn Read, kind: &'static str, selector: &str, found: Vec<Id>) -> Result<Id, Error> {
     let stands = |id: &Id| match (identity::device(view, *id), nodes::node(view, *id)) {
         (None, _) => "removed",
@@ -133,9 +127,8 @@ fn devices_named(view: &dyn Read, name: &str) -> Vec<Id> {
     if trusted.is_empty() { revoked } else { trusted }
 }
 
-/// The pairing request that a selector names: its id, the id or name of its device, or a prefix of an id. Of
-/// several requests of a device the one that waits is meant; when none does, the newest, so that a repeated
-/// decision finds what it decided.
+/// Resolves a pairing request by its id, its device's id or name, or an id prefix. Prefers a device's pending request,
+/// and otherwise its newest, so that a retried decision finds the same request.
 pub(crate) fn pairing_request(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         if pairing::request(view, id).is_some() {
@@ -144,13 +137,7 @@ pub(crate) fn pairing_request(view: &dyn Read, selector: &str) -> Result<Id, Err
         let found = requests_of(view, |request| request.device_id == id);
         return Ok(found.first().copied().unwrap_or(id));
     }
-    if selector.is_empty() {
-        return Err(Error::invalid(
-            "id",
-            "it is empty",
-            "name a pairing request: palyra pairing ls",
-        ));
-    }
+    not_empty("id", selector, "name a pairing request: palyra pairing ls")?;
     let found = pairing::requests_by_prefix(view, selector, SHOWN + 1);
     if !found.is_empty() {
         return one(
@@ -167,7 +154,7 @@ pub(crate) fn pairing_request(view: &dyn Read, selector: &str) -> Result<Id, Err
     one("pairing request", selector, found)
 }
 
-/// Requests of some devices: those that wait; when none does, the newest.
+/// Returns the matching requests that are pending or, if none is, the newest matching request.
 fn requests_of(view: &dyn Read, wanted: impl Fn(&pairing::Request) -> bool) -> Vec<Id> {
     let (mut waiting, mut newest) = (Vec::new(), None);
     let mut after = None;
@@ -219,7 +206,7 @@ pub(crate) fn dispatch_id(view: &dyn Read, selector: &str) -> Result<Id, Error> 
         return Err(Error::not_found("dispatch", selector));
     };
     let mut found: Vec<Id> = Vec::new();
-    // The page begins after its argument; the first id of the range itself is looked up apart.
+    // The page starts after `first`, so look that id up separately.
     found.extend(dispatch::dispatch(view, first).map(|dispatch| dispatch.id));
     let page = dispatch::list(view, Some(first), SHOWN + 1);
     found.extend(
@@ -235,10 +222,7 @@ pub(crate) fn approval(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
     }
-    if selector.is_empty() {
-        let next = "name an approval: palyra approval ls";
-        return Err(Error::invalid("id", "it is empty", next));
-    }
+    not_empty("id", selector, "name an approval: palyra approval ls")?;
     let found = approvals::approvals_by_prefix(view, selector, SHOWN + 1);
     one("approval", selector, found.into_iter().map(|it| it.id).collect())
 }
@@ -248,13 +232,7 @@ pub(crate) fn grant(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
     }
-    if selector.is_empty() {
-        return Err(Error::invalid(
-            "id",
-            "it is empty",
-            "name a grant: palyra grant ls",
-        ));
-    }
+    not_empty("id", selector, "name a grant: palyra grant ls")?;
     let found = approvals::grants_by_prefix(view, selector, SHOWN + 1);
     one("grant", selector, found.into_iter().map(|it| it.id).collect())
 }
@@ -264,13 +242,7 @@ pub(crate) fn worker(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     if let Some(id) = Id::parse(selector) {
         return Ok(id);
     }
-    if selector.is_empty() {
-        return Err(Error::invalid(
-            "id",
-            "it is empty",
-            "name a worker: palyra worker ls",
-        ));
-    }
+    not_empty("id", selector, "name a worker: palyra worker ls")?;
     let mut named = in_use(view, devices_named(view, selector));
     named.retain(|id| workers::worker(view, *id).is_some());
     if named.is_empty() {
@@ -304,7 +276,7 @@ pub(crate) fn task_id(view: &dyn Read, selector: &str) -> Result<Id, Error> {
     })
 }
 
-/// A join token by its id, the beginning or end of that, or its replica's name. Usable tokens are preferred.
+/// Resolves a join token by its id, a prefix or suffix of the id, or its replica's name. Prefers usable tokens.
 pub(crate) fn join_token(view: &dyn Read, now: u64, selector: &str) -> Result<Id, Error> {
     let mut found = cluster::join_tokens(view);
     let part = selector.to_ascii_uppercase();
@@ -322,6 +294,13 @@ pub(crate) fn join_token(view: &dyn Read, now: u64, selector: &str) -> Result<Id
             usable.iter().map(|token| token.id).collect(),
         ),
     }
+}
+
+fn not_empty(field: &'static str, selector: &str, next: &'static str) -> Result<(), Error> {
+    if selector.is_empty() {
+        return Err(Error::invalid(field, "it is empty", next));
+    }
+    Ok(())
 }
 
 fn by_prefix(

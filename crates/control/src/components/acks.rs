@@ -1,11 +1,11 @@
-//! Acknowledgements of the trust bundle that wait to be written down.
+//! [`Acks`]: acknowledgements of the trust bundle that are not committed yet.
 
 use std::collections::BTreeSet;
 
 use palyra_state::ca::Acknowledge;
 use palyra_state::{Id, limits};
 
-/// What waits to be written down.
+/// The devices and operators that have acknowledged one generation of the trust bundle.
 #[derive(Debug, Default)]
 pub(crate) struct Acks {
     generation: u64,
@@ -14,7 +14,7 @@ pub(crate) struct Acks {
 }
 
 impl Acks {
-    /// Makes room for those of another generation.
+    /// Switches to another generation, and drops the acknowledgements of the previous one.
     pub(crate) fn turn_to(&mut self, generation: u64) {
         if self.generation != generation {
             *self = Acks {
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_written_down_waits_unless_the_bundle_changed() {
+    fn returned_batch_is_kept_unless_generation_changed() {
         let mut acks = Acks::default();
         acks.turn_to(2);
         acks.devices
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_bounded() {
+    fn ack_batch_size_is_bounded() {
         let mut acks = Acks::default();
         acks.turn_to(1);
         let number = |n: u128| Id::from_bytes(n.to_be_bytes());

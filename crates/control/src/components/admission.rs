@@ -1,13 +1,11 @@
-//! The budget of attaches: how many are under way at one time, and who waits for a turn.
+//! [`Admission`]: a FIFO queue that limits how many nodes attach at the same time.
 //!
-//! An attach is an entry of the log, and when a replica dies thousands of nodes come at once. They are served in
-//! the order in which they came; who would have to wait for too long is told so at once, and when to come back.
-//! What never lives here: heartbeats and messages of sessions that exist, which wait for nobody. Invariants: the
-//! queue is fair and bounded in number and in time; who gives up leaves nothing behind.
+//! Each attach is a log entry, and when a replica dies thousands of nodes reconnect at once. The queue is bounded in
+//! length and in waiting time. A node that does not get a turn is refused with a retry delay. A cancelled attach leaves
+//! nothing behind. Messages of existing sessions do not pass through this queue.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
@@ -17,49 +15,50 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::base::error::Error;
 use crate::base::limits::Limits;
 use crate::base::pace::{Pace, SessionRefusal};
+use crate::base::sync::Mutex;
 
-/// Shortest and longest time after which somebody who found no place is asked back.
+/// The minimum and maximum retry delay for a node that is refused.
 const BACK_MIN: Duration = Duration::from_millis(250);
 const BACK_MAX: Duration = Duration::from_secs(30);
-/// How long an attach is believed to take before one was measured.
+/// The assumed duration of an attach, until one has been measured.
 const FIRST_GUESS: Duration = Duration::from_millis(20);
 
-/// The budget.
+/// The queue and the concurrency limit for attaches.
 #[derive(Debug)]
 pub(crate) struct Admission {
     turns: Semaphore,
     in_flight: usize,
     queue: usize,
     patience: Duration,
-    /// Devices that wait or are being attached, and how often.
-    knocking: Mutex<BTreeMap<Id, u32>>,
-    /// How long one takes, in microseconds; a moving average.
+    /// The number of queued or running attaches of each device.
+    attaching: Mutex<BTreeMap<Id, u32>>,
+    /// The moving average of an attach's duration, in microseconds.
     takes: AtomicU64,
 }
 
-/// A device at the door; leaves when it is dropped.
+/// Counts a device as attaching until it is dropped.
 #[derive(Debug)]
-struct Knock<'a> {
+struct PendingAttach<'a> {
     admission: &'a Admission,
     device_id: Id,
 }
 
-impl Drop for Knock<'_> {
+impl Drop for PendingAttach<'_> {
     fn drop(&mut self) {
-        let mut knocking = self.admission.lock();
-        if let Some(times) = knocking.get_mut(&self.device_id) {
+        let mut attaching = self.admission.attaching.lock();
+        if let Some(times) = attaching.get_mut(&self.device_id) {
             *times -= 1;
             if *times == 0 {
-                knocking.remove(&self.device_id);
+                attaching.remove(&self.device_id);
             }
         }
     }
 }
 
-/// A turn; over when it is dropped.
+/// The permit for one attach. Dropping it lets the next one proceed.
 #[derive(Debug)]
 pub(crate) struct Turn<'a> {
-    knock: Knock<'a>,
+    pending: PendingAttach<'a>,
     began: Instant,
     _permit: SemaphorePermit<'a>,
 }
@@ -67,7 +66,7 @@ pub(crate) struct Turn<'a> {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let took = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
-        let takes = &self.knock.admission.takes;
+        let takes = &self.pending.admission.takes;
         let before = takes.load(Ordering::Relaxed);
         takes.store(before - before / 8 + took / 8, Ordering::Relaxed);
     }
@@ -80,41 +79,34 @@ impl Admission {
             in_flight: limits.attaches,
             queue: limits.attach_queue,
             patience,
-            knocking: Mutex::new(BTreeMap::new()),
+            attaching: Mutex::new(BTreeMap::new()),
             takes: AtomicU64::new(u64::try_from(FIRST_GUESS.as_micros()).unwrap_or(u64::MAX)),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Id, u32>> {
-        self.knocking.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn knock(&self, device_id: Id) -> Result<Knock<'_>, Error> {
-        let mut knocking = self.lock();
-        if knocking.len() >= self.in_flight + self.queue {
-            let waiting = knocking.len();
-            drop(knocking);
+    fn pending(&self, device_id: Id) -> Result<PendingAttach<'_>, Error> {
+        let mut attaching = self.attaching.lock();
+        if attaching.len() >= self.in_flight + self.queue {
+            let waiting = attaching.len();
+            drop(attaching);
             return Err(self.full(waiting));
         }
-        *knocking.entry(device_id).or_default() += 1;
-        Ok(Knock {
+        *attaching.entry(device_id).or_default() += 1;
+        Ok(PendingAttach {
             admission: self,
             device_id,
         })
     }
 
-    /// Waits for a turn, behind all who came before.
-    ///
-    /// # Errors
-    /// [`SessionRefusal::TooManyAttaches`] with the time after which to come back.
+    /// Waits for a permit, in arrival order. Fails with [`SessionRefusal::TooManyAttaches`], which has a retry delay.
     pub(crate) async fn turn(&self, device_id: Id) -> Result<Turn<'_>, Error> {
-        let knock = self.knock(device_id)?;
+        let pending = self.pending(device_id)?;
         let waited = platform::timeout(self.patience, self.turns.acquire()).await;
         let Ok(Ok(permit)) = waited else {
             return Err(self.full(self.waiting()));
         };
         Ok(Turn {
-            knock,
+            pending,
             began: platform::now(),
             _permit: permit,
         })
@@ -128,7 +120,7 @@ impl Admission {
         .into()
     }
 
-    /// When those that wait now will have been served, about; and as long again to spread over.
+    /// Estimates how long the queue takes to drain, and returns that as both the retry delay and the jitter.
     fn back_in(&self, waiting: usize) -> Pace {
         let takes = Duration::from_micros(self.takes.load(Ordering::Relaxed));
         let rounds = u32::try_from(waiting / self.in_flight.max(1)).unwrap_or(u32::MAX);
@@ -139,16 +131,16 @@ impl Admission {
         }
     }
 
-    /// How many devices wait or are being attached.
+    /// Returns the number of devices with a queued or running attach.
     pub(crate) fn waiting(&self) -> usize {
-        self.lock().len()
+        self.attaching.lock().len()
     }
 
-    /// The devices that wait or are being attached, `limit` at most, and whether there are more.
-    pub(crate) fn knocking(&self, limit: usize) -> (Vec<Id>, bool) {
-        let knocking = self.lock();
-        let some = knocking.keys().copied().take(limit).collect();
-        (some, knocking.len() > limit)
+    /// Returns up to `limit` devices with a queued or running attach, and whether there are more.
+    pub(crate) fn attaching(&self, limit: usize) -> (Vec<Id>, bool) {
+        let attaching = self.attaching.lock();
+        let some = attaching.keys().copied().take(limit).collect();
+        (some, attaching.len() > limit)
     }
 }
 
@@ -170,13 +162,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn turns_come_in_order_and_the_queue_has_an_end() {
+    async fn attach_queue_is_fifo_and_bounded() {
         let admission = small();
         let first = admission.turn(id(1)).await.unwrap();
         let order = Mutex::new(Vec::new());
         let wait = async |number: u128| {
             let turn = admission.turn(id(number)).await.unwrap();
-            order.lock().unwrap().push(number);
+            order.lock().push(number);
             drop(turn);
         };
         let late = async {
@@ -184,16 +176,16 @@ mod tests {
             let refused = admission.turn(id(4)).await.unwrap_err();
             assert_eq!((refused.code().as_str(), refused.is_retryable()), ("E1051", true));
             assert!(refused.pace().is_some_and(|pace| pace.after >= BACK_MIN));
-            assert_eq!(admission.knocking(2), (vec![id(1), id(2)], true));
+            assert_eq!(admission.attaching(2), (vec![id(1), id(2)], true));
             drop(first);
         };
         tokio::join!(wait(2), wait(3), late);
-        assert_eq!(*order.lock().unwrap(), [2, 3]);
+        assert_eq!(*order.lock(), [2, 3]);
         assert_eq!(admission.waiting(), 0, "nobody is left behind");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_for_too_long_is_sent_away() {
+    async fn attach_times_out_in_queue() {
         let admission = small();
         let _held = admission.turn(id(1)).await.unwrap();
         let refused = admission.turn(id(2)).await.unwrap_err();
@@ -202,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longer_the_queue_the_later_one_comes_back() {
+    fn retry_delay_grows_with_queue_length() {
         let admission = small();
         let (short, long) = (admission.back_in(100), admission.back_in(1_000));
         assert!(short.after < long.after && long.after <= BACK_MAX);

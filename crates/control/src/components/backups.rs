@@ -11,22 +11,13 @@ use crate::base::error::Error;
 
 /// Writes backups and checks their targets on this replica's machine.
 pub trait BackupWriter: Send + Sync {
-    /// Checks that this replica's disk has room to take a backup.
-    ///
-    /// # Errors
-    /// [`Refusal::Disk`](crate::Refusal::Disk).
+    /// Checks that this replica's disk has room for a backup. Fails with [`Refusal::Disk`](crate::Refusal::Disk).
     fn check_room(&self) -> Result<(), Error>;
 
-    /// Begins a backup of the replica's present state.
-    ///
-    /// # Errors
-    /// [`Error::Busy`].
+    /// Starts a backup of the replica's current state. May fail with [`Error::Busy`].
     fn write(&self, replica: Replica, keys: Keyring) -> Result<Answers<SaveBackupResponse>, Error>;
 
-    /// Checks the form of a schedule's target, without contacting it.
-    ///
-    /// # Errors
-    /// What is wrong with it.
+    /// Validates a schedule's target without contacting it. The error says what is wrong.
     fn check_target(&self, schedule: &Schedule, keys: &Keyring) -> Result<(), String>;
 
     /// Writes a small file to a schedule's target and deletes it. Takes at most [`PROBE_LIMIT`].

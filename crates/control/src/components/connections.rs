@@ -1,13 +1,13 @@
-//! Live mTLS connections of this replica, idle ones too, so that a revocation can close them.
+//! [`Connections`]: the open mTLS connections of this replica, including idle ones, so that a revocation can close
+//! them.
 //!
-//! What never lives here: sockets. A connection is a certificate and a signal; the listener that holds the
-//! socket waits for the signal and drops its guard once the socket is closed. Invariants: a connection is
-//! entered before its certificate is checked, so that either the check sees a revocation or the revocation
-//! sees the connection; it stays entered until its guard is dropped, also when the check refuses it: such a one stays
-//! for as long as it takes to be told why, and less when its holder is revoked.
+//! The listener owns the socket. It waits for the close signal, closes the socket, and then drops its
+//! [`ConnectionGuard`]. A connection is registered before its certificate is checked, so either the check sees a
+//! revocation or the revocation sees the connection. A refused connection stays registered too, for the short time that
+//! the client gets to learn the reason.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use palyra_pki::{PeerIdentity, Role};
 use palyra_platform::{self as platform, Instant};
@@ -15,14 +15,15 @@ use tokio::sync::watch;
 
 use crate::base::error::Error;
 use crate::base::limits::REFUSED_STAY;
+use crate::base::sync::Mutex;
 use crate::components::outbox::End;
 
-/// What a listener holds for each connection that it accepted.
+/// Registers an accepted connection. The listener holds it until the socket is closed.
 #[derive(Debug)]
 pub struct ConnectionGuard {
     id: u64,
     close: watch::Receiver<Option<End>>,
-    /// Of a refused one: when it has stayed for long enough, and what ends it then.
+    /// For a refused connection: when it must be closed, and with which reason.
     leaves: Option<(Instant, End)>,
     registry: Arc<Connections>,
 }
@@ -30,15 +31,15 @@ pub struct ConnectionGuard {
 /// A connection whose certificate is not accepted.
 #[derive(Debug)]
 pub struct Unwelcome {
-    /// Why.
+    /// Why the connection is refused.
     pub error: Error,
-    /// It may stay until [`ConnectionGuard::closed`] says so, to ask and be told why, and carries nothing that lasts;
-    /// none: it must be closed now.
+    /// If set, the connection may stay open until [`ConnectionGuard::closed`] resolves, only so that the client can
+    /// learn the reason. If `None`, it must be closed now.
     pub stays: Option<ConnectionGuard>,
 }
 
 impl ConnectionGuard {
-    /// Names the connection on this replica.
+    /// Returns the connection's id, which is unique on this replica.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
@@ -68,7 +69,7 @@ impl ConnectionGuard {
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.registry.lock().remove(self.id);
+        self.registry.live.lock().remove(self.id);
         self.registry.changed.send_modify(|count| *count += 1);
     }
 }
@@ -78,19 +79,20 @@ struct Connection {
     peer: PeerIdentity,
     source: String,
     close: watch::Sender<Option<End>>,
-    /// Its certificate was not accepted: nothing that lasts is on it.
+    /// The certificate was refused, so the connection carries no session or stream.
     refused: bool,
 }
 
 impl Connection {
-    /// Whether a revocation waits for it. Who comes after it is refused, and could keep it waiting by coming again.
+    /// Whether a revocation waits for this connection to close. It ignores refused ones that arrived later, because a
+    /// client could otherwise delay it forever by reconnecting.
     fn is_awaited(&self) -> bool {
         !self.refused || self.close.borrow().is_some()
     }
 }
 
-/// Connections that one node may have at one replica: its own, those that it left behind and that are not noticed yet,
-/// and some. The oldest gives way to one more.
+/// The maximum number of connections of one node, with room for dead ones that are not noticed yet. Beyond it, the
+/// oldest is closed.
 const PER_NODE: usize = 16;
 
 #[derive(Debug, Default)]
@@ -115,7 +117,7 @@ impl Live {
     }
 }
 
-/// The registry.
+/// The registry of open connections.
 #[derive(Debug)]
 pub(crate) struct Connections {
     live: Mutex<Live>,
@@ -134,11 +136,6 @@ impl Connections {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Live> {
-        // Nothing that runs under the lock can panic half-way through a change.
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn enter(
         self: &Arc<Self>,
         peer: PeerIdentity,
@@ -147,7 +144,7 @@ impl Connections {
         let id = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let close = watch::Sender::new(None);
         let receiver = close.subscribe();
-        let mut live = self.lock();
+        let mut live = self.live.lock();
         if live.by_id.len() >= self.limit {
             return Err(Error::Busy { what: "connections" });
         }
@@ -168,13 +165,13 @@ impl Connections {
         })
     }
 
-    /// A connection was let in: where its node has more than [`PER_NODE`], the oldest gives way. Refused ones don't
-    /// count, or a certificate that is trusted no more could push out the one that is.
-    pub(crate) fn let_in(&self, peer: &PeerIdentity) {
+    /// Closes a node's oldest connection if it has more than [`PER_NODE`]. Refused connections do not count, so that a
+    /// revoked certificate cannot evict the valid one.
+    pub(crate) fn limit_node_connections(&self, peer: &PeerIdentity) {
         if peer.id.role() != Role::Node {
             return;
         }
-        let live = self.lock();
+        let live = self.live.lock();
         let same = live.by_identity.get(&peer.id.to_string());
         let stays = |connection: &&Connection| !connection.refused && connection.close.borrow().is_none();
         let all: Vec<&Connection> = same
@@ -190,13 +187,13 @@ impl Connections {
 
     /// Closes one connection.
     pub(crate) fn close(&self, id: u64, end: End) {
-        if let Some(connection) = self.lock().by_id.get(&id) {
+        if let Some(connection) = self.live.lock().by_id.get(&id) {
             connection.close.send_replace(Some(end));
         }
     }
 
     pub(crate) fn refuse(&self, guard: &mut ConnectionGuard, end: End) {
-        if let Some(connection) = self.lock().by_id.get_mut(&guard.id) {
+        if let Some(connection) = self.live.lock().by_id.get_mut(&guard.id) {
             connection.refused = true;
         }
         guard.leaves = Some((platform::now() + REFUSED_STAY, end));
@@ -204,7 +201,7 @@ impl Connections {
 
     /// The identities of the connections of one subject, with their ids.
     pub(crate) fn of_subject(&self, subject: &str) -> Vec<(u64, PeerIdentity)> {
-        let live = self.lock();
+        let live = self.live.lock();
         let matching = live
             .by_id
             .iter()
@@ -216,34 +213,37 @@ impl Connections {
 
     /// The identities of all connections, with their ids.
     pub(crate) fn all(&self) -> Vec<(u64, PeerIdentity)> {
-        self.lock()
+        self.live
+            .lock()
             .by_id
             .iter()
             .map(|(id, connection)| (*id, connection.peer.clone()))
             .collect()
     }
 
-    /// Whether no connection of this subject is open, save refused ones that came after its revocation.
+    /// Whether this subject has no open connection, ignoring refused ones that arrived after its revocation.
     pub(crate) fn none_of(&self, subject: &str) -> bool {
         !self
+            .live
             .lock()
             .by_id
             .values()
             .any(|connection| connection.peer.id.id() == subject && connection.is_awaited())
     }
 
-    /// Changes whenever a connection was dropped.
+    /// Returns a receiver that is notified whenever a connection is dropped.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.lock().by_id.len()
+        self.live.lock().by_id.len()
     }
 
-    /// Where a connection came from; for the log.
+    /// Returns the remote address of a connection.
     pub(crate) fn source(&self, id: u64) -> Option<String> {
-        self.lock()
+        self.live
+            .lock()
             .by_id
             .get(&id)
             .map(|connection| connection.source.clone())

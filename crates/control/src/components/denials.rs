@@ -1,20 +1,21 @@
-//! The calls that this replica denied: totals for the metric, and groups that wait for their row in the journal.
+//! [`Denials`]: counts denied calls for the metric, and groups them by caller and error code for the journal.
 //!
-//! Invariant: however many calls are denied, at most [`DENIAL_ROWS`] groups wait, and at most as many are handed out
-//! in one [`WINDOW`]. Every denied call is counted in exactly one group.
+//! At most [`DENIAL_ROWS`] groups are queued, and at most as many are released in one [`WINDOW`], however many calls
+//! are denied. Every denied call is counted in exactly one group.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palyra_state::journal::Denial;
 use palyra_state::limits::DENIAL_ROWS;
 
-/// A caller gets one row for each error code in this time.
+use crate::base::sync::Mutex;
+
+/// A caller gets at most one journal row per error code in this time.
 pub(crate) const WINDOW: Duration = Duration::from_secs(60);
-/// Names of calls in one row; more would not fit into a detail.
+/// The maximum number of call names in one row. More would not fit into a detail value.
 const CALLS: usize = 12;
-/// The caller of the group that takes the calls of everybody who found no room. No operator can have this name.
+/// The caller name of the overflow group, used when the queue is full. No operator can have this name.
 const OTHERS: &str = "(others)";
 /// Why calls are denied, as the metric labels it.
 const REASONS: [&str; 4] = ["credential", "other", "policy", "role"];
@@ -24,30 +25,26 @@ type Key = (String, String);
 
 /// The denied calls of one replica.
 #[derive(Debug, Default)]
-pub(crate) struct Denials(Mutex<Inside>);
+pub(crate) struct Denials(Mutex<Counts>);
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Counts {
     totals: BTreeMap<&'static str, u64>,
     waiting: BTreeMap<Key, Denial>,
-    /// The groups that were handed out in this window.
+    /// The groups that already got a row in this window.
     recorded: BTreeSet<Key>,
 }
 
 impl Denials {
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a denied call; `reason` is one of [`REASONS`].
     pub(crate) fn note(&self, reason: &'static str, denial: Denial) {
-        *self.lock().totals.entry(reason).or_default() += 1;
+        *self.0.lock().totals.entry(reason).or_default() += 1;
         self.queue(denial);
     }
 
-    /// Adds calls to their group.
+    /// Adds a denial to the group of its caller and error code.
     pub(crate) fn queue(&self, mut denial: Denial) {
-        let mut inside = self.lock();
+        let mut inside = self.0.lock();
         let mut key = (denial.caller.clone(), denial.code.clone());
         if inside.waiting.len() >= DENIAL_ROWS - 1 && !inside.waiting.contains_key(&key) {
             key = (OTHERS.to_owned(), String::new());
@@ -72,9 +69,9 @@ impl Denials {
 
     /// Takes the groups that may get a row now.
     pub(crate) fn take(&self, is_new_window: bool) -> Vec<Denial> {
-        let Inside {
+        let Counts {
             waiting, recorded, ..
-        } = &mut *self.lock();
+        } = &mut *self.0.lock();
         if is_new_window {
             recorded.clear();
         }
@@ -86,7 +83,7 @@ impl Denials {
 
     /// The number of denied calls since the start, by reason.
     pub(crate) fn totals(&self) -> [(&'static str, u64); 4] {
-        let inside = self.lock();
+        let inside = self.0.lock();
         REASONS.map(|reason| (reason, inside.totals.get(reason).copied().unwrap_or(0)))
     }
 }
@@ -96,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_gets_a_bounded_number_of_rows_that_count_every_call() {
+    fn denial_flood_yields_bounded_rows_with_exact_count() {
         let (denials, mut rows) = (Denials::default(), Vec::new());
         for number in 0..5_000 {
             let caller = format!("caller-{}", number % 100);

@@ -1,13 +1,14 @@
-//! The figures of a replica's disk, and the conditions that follow from them.
+//! [`DiskReport`]: the usage of a replica's disk, and the conditions derived from it, such as `DiskLow`.
 //!
-//! Each threshold of room is a share of the file system with a cap, so that it suits small and large ones.
+//! Each free-space threshold is a percentage of the file system with a cap, so that it suits small and large disks.
 
 use palyra_state::Command;
 
 const MIB: u64 = 1 << 20;
 /// A mean sync of this length takes more than half of the shortest election timeout.
 const SLOW_SYNC_US: u64 = 250_000;
-/// The commands that bring new work. All others go on, so that running work ends and access can be revoked.
+/// The commands that a full disk refuses. All others still work, so that running work can finish and access can be
+/// revoked.
 const NEW_WORK: [&str; 6] = [
     "approvals.create_grant",
     "dispatch.submit",
@@ -17,7 +18,7 @@ const NEW_WORK: [&str; 6] = [
     "vault.set_secret",
 ];
 
-/// A disk as the server saw it last. The default is a disk of which nothing is known, and has no condition.
+/// The server's last measurement of the disk. The default means "unknown" and has no conditions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskReport {
     /// Bytes that the replica may still use.
@@ -40,7 +41,7 @@ impl DiskReport {
     /// Inodes that a backup leaves free, and below which no new work is taken. Each flush of the database needs some.
     const INODE_RESERVE: u64 = 100;
 
-    /// Whether too few files can be created for the database to go on for long.
+    /// Whether so few inodes are free that the database will soon fail.
     #[must_use]
     pub fn lacks_inodes(&self) -> bool {
         self.inodes > 0 && self.available_inodes < Self::INODE_RESERVE
@@ -50,7 +51,7 @@ impl DiskReport {
         self.available_bytes < (self.size_bytes / 100 * percent).min(cap)
     }
 
-    /// Whether the room left is that of the reserve, in which no new work is taken.
+    /// Whether only the reserve is left, so that new work is refused.
     fn is_full(&self) -> bool {
         self.is_below(5, 256 * MIB)
     }
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_with_free_bytes_and_few_inodes_warns_and_then_refuses_new_work() {
+    fn low_inodes_warn_and_then_refuse_new_work() {
         let submit = palyra_state::dispatch::Submit::default().into();
         for (available_inodes, inodes, conditions, refuses) in [
             (0, 0, "", false),
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_new_work_and_no_revocation() {
+    fn full_disk_refuses_new_work_but_allows_revocation() {
         let submit = palyra_state::dispatch::Submit::default().into();
         assert!(disk(49, 1_000).refuses(&submit) && !disk(50, 1_000).refuses(&submit));
         assert!(!disk(0, 1_000).refuses(&palyra_state::identity::RevokeDevice::default().into()));

@@ -1,14 +1,14 @@
-//! The list of replicas that nodes were told last.
-
-use std::sync::Mutex;
+//! [`Endpoint`], the client-facing addresses of a replica, and the cached list of them.
 
 use palyra_platform::Instant;
 
-/// The last answer, and when it was made.
-#[derive(Debug, Default)]
-pub(crate) struct Told(pub(crate) Mutex<Option<(Instant, Vec<Endpoint>)>>);
+use crate::base::sync::Mutex;
 
-/// Where a replica is reached from outside.
+/// The last list of endpoints, and when it was built.
+#[derive(Debug, Default)]
+pub(crate) struct EndpointCache(pub(crate) Mutex<Option<(Instant, Vec<Endpoint>)>>);
+
+/// The addresses at which clients reach a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// The replica.
@@ -17,6 +17,6 @@ pub struct Endpoint {
     pub node_addr: String,
     /// Enrolment, `host:port`.
     pub enrol_addr: String,
-    /// QUIC for nodes, `host:port`; empty when it does not listen for it.
+    /// QUIC for nodes, `host:port`. Empty if the replica does not serve QUIC.
     pub quic_addr: String,
 }

@@ -1,15 +1,16 @@
-//! Sessions that have ended here, until the state is told.
+//! [`Ends`]: the queue of closed sessions whose end is not committed yet.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use palyra_state::limits;
 use tokio::sync::Notify;
 
+use crate::base::sync::Mutex;
 use crate::components::outbox::End;
 use crate::components::registry::Entry;
 
-/// Ends that the state does not know of yet.
+/// Closed sessions that wait for `loops::ends` to commit them.
 #[derive(Debug, Default)]
 pub(crate) struct Ends {
     queue: Mutex<VecDeque<(Arc<Entry>, End)>>,
@@ -17,17 +18,14 @@ pub(crate) struct Ends {
 }
 
 impl Ends {
-    /// Tells an end. The entry is settled when the state knows.
+    /// Queues a session's end. The entry is marked as settled once the end is committed.
     pub(crate) fn tell(&self, entry: Arc<Entry>, end: End) {
-        self.queue
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push_back((entry, end));
+        self.queue.lock().push_back((entry, end));
         self.arrived.notify_one();
     }
 
     pub(crate) fn take(&self) -> Vec<(Arc<Entry>, End)> {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock();
         let batch = queue.len().min(limits::DETACH_BATCH);
         queue.drain(..batch).collect()
     }

@@ -1,9 +1,9 @@
-//! One version of the policy, parsed, with the decisions that it has made. Everything here may block.
+//! [`Evaluator`]: one parsed version of the access policy, with a cache of its decisions. All methods may block.
 //!
-//! Invariant: a stored policy that this build cannot parse denies everything.
+//! A stored policy that this build cannot parse denies everything.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use palyra_policy::{Action, Decision, Policy, Request};
 use palyra_state::policy::{self, Principal, Resource};
@@ -11,15 +11,17 @@ use palyra_state::workers::{self, Evidence, Worker};
 use palyra_state::{Digest, Read, limits};
 use tokio::sync::Semaphore;
 
-/// Cached decisions: enough for a few queues that wait in the largest fleet of workers.
+use crate::base::sync::Mutex;
+
+/// The capacity of the decision cache: enough for a few run queues at the maximum number of workers.
 const DECISIONS: usize = 32_768;
-/// Rules that a decision names, which bounds the size of a cached one.
+/// The maximum number of rules that a decision names, which bounds the size of a cache entry.
 const RULES_NAMED: usize = 8;
 
-/// The memory of one replica for the access policy.
+/// A replica's in-memory state for the access policy.
 pub(crate) struct Policies {
     newest: Mutex<Arc<Evaluator>>,
-    /// Evaluations at a time; a burst of calls must not take all blocking threads.
+    /// Limits concurrent evaluations, so that a burst of calls cannot take all blocking threads.
     pub(crate) evaluating: Arc<Semaphore>,
     /// The leader makes one pass over waiting runs at a time.
     pub(crate) placing: Arc<Semaphore>,
@@ -37,7 +39,7 @@ impl Policies {
     /// The evaluator of the view's version. The lock is held while parsing, so that a version is parsed once.
     pub(crate) fn evaluator(&self, view: &dyn Read) -> Arc<Evaluator> {
         let head = policy::head(view);
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         if newest.version == head.version {
             return Arc::clone(&newest);
         }
@@ -53,7 +55,7 @@ impl Policies {
     }
 }
 
-/// A request without its node.
+/// An access request without its node: the principal, the action, and the capability or tool.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Usage {
     pub(crate) principal: Principal,
@@ -62,10 +64,10 @@ pub(crate) struct Usage {
     pub(crate) name: String,
 }
 
-/// Decides by one version of the policy.
+/// Evaluates requests against one version of the access policy.
 pub(crate) struct Evaluator {
     pub(crate) version: u64,
-    /// Nothing while no policy is in force.
+    /// `None` while no policy is active.
     policy: Option<Result<Policy, String>>,
     decisions: Mutex<BTreeMap<(Digest, Usage), Decision>>,
 }
@@ -107,7 +109,7 @@ impl Evaluator {
         if usage.name.len() > limits::NAME_MAX {
             return Decision::default();
         }
-        let lock = || self.decisions.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.decisions.lock();
         let key = (node.target().attributes, usage.clone());
         if let Some(known) = lock().get(&key) {
             return known.clone();
@@ -132,8 +134,8 @@ impl Evaluator {
         decision
     }
 
-    /// The first worker on which a tool is allowed, or else the first on which it is denied. Free workers come first,
-    /// in the order in which apply asks them. Nothing when no worker has the tool, the labels and the evidence.
+    /// Returns the first worker on which a tool is allowed, or else the first on which it is denied. Free workers come
+    /// first, in the order that `apply` uses. Returns `None` if no worker has the tool, labels and evidence.
     pub(crate) fn find_worker(
         &self,
         view: &dyn Read,

@@ -1,14 +1,12 @@
-//! Half-done pairing exchanges: in memory, on the replica that began them, for two minutes.
+//! [`Exchanges`]: the pairing handshakes in progress on this replica, kept in memory for two minutes.
 //!
-//! Invariants: an exchange belongs to the connection that began it and to no other; it is taken out to be
-//! used, so two messages can't both use it; what proved right may be sent again, unchanged, on the same
-//! connection, and gets the same answer; the number of exchanges is bounded, in all and per source; a PIN
-//! exchange, for which an attempt was counted, is never pushed out by another.
+//! An exchange belongs to the connection that started it. It is removed when used, so two messages cannot both use it.
+//! A correct proof may be resent unchanged on the same connection, and gets the same response. The number of exchanges
+//! is bounded, in total and per source. A PIN exchange has cost an attempt, so it is never evicted.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use palyra_pki::{Transcript, pin};
 use palyra_platform::{self as platform, Instant};
@@ -19,8 +17,9 @@ use zeroize::Zeroizing;
 use crate::base::caller::{EnrolSource, network_of};
 use crate::base::error::{Error, Refusal};
 use crate::base::limits::EXCHANGE_LIFE;
+use crate::base::sync::Mutex;
 
-/// Names an exchange: the server's nonce of a ticket exchange, or the attempt of a PIN exchange.
+/// Identifies an exchange: the server nonce of a ticket exchange, or the attempt id of a PIN exchange.
 pub(crate) type Key = [u8; 32];
 
 /// A PIN exchange between its second and its third message.
@@ -33,12 +32,12 @@ pub(crate) struct PinExchange {
     pub(crate) transcript: Transcript,
 }
 
-/// A proof that was right; all that is left is to commit it and to answer.
+/// A verified proof that only needs to be committed and answered.
 #[derive(Clone)]
 pub(crate) struct Proof {
-    /// Digest of the message that proved it: the same message may come again.
+    /// The digest of the proving message, used to recognise a retry.
     pub(crate) message: [u8; 32],
-    /// Of this replica's own making, and the same each time: a repetition is answered and not applied again.
+    /// Chosen by this replica and reused on retries, so that the proof is applied only once.
     pub(crate) request_id: Id,
     pub(crate) prove: Prove,
     pub(crate) key: Zeroizing<Vec<u8>>,
@@ -47,68 +46,62 @@ pub(crate) struct Proof {
 
 /// How far an exchange has come.
 pub(crate) enum Stage {
-    /// A nonce was given.
+    /// The server has issued a nonce.
     Nonce,
-    /// The second message was answered.
+    /// The server has sent the second OPAQUE message.
     Pin(Box<PinExchange>),
     /// The proof was right.
     Proved(Box<Proof>),
 }
 
-struct Held {
+struct Exchange {
     connection: u64,
     network: String,
-    born: Instant,
+    started: Instant,
     stage: Stage,
 }
 
-/// All half-done exchanges of this replica.
+/// All pairing exchanges in progress on this replica.
 pub(crate) struct Exchanges {
-    held: Mutex<BTreeMap<Key, Held>>,
+    open: Mutex<BTreeMap<Key, Exchange>>,
     limit: usize,
     per_network: usize,
 }
 
 impl fmt::Debug for Exchanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Exchanges({})", self.lock().len())
+        write!(f, "Exchanges({})", self.open.lock().len())
     }
 }
 
 impl Exchanges {
     pub(crate) fn new(limit: usize, per_network: usize) -> Exchanges {
         Exchanges {
-            held: Mutex::new(BTreeMap::new()),
+            open: Mutex::new(BTreeMap::new()),
             limit,
             per_network,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Held>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Makes room for one more exchange. Of one network the oldest nonce gives way or the oldest proof whose
-    /// answer is kept for a repetition, of whichever there are more; of all others only a nonce.
-    ///
-    /// # Errors
-    /// [`Error::Busy`] when there are too many that must stay.
+    /// Makes room for one more exchange. Within a network, evicts the oldest nonce or the oldest cached proof,
+    /// whichever kind is more numerous. From other networks, evicts only nonces. Fails with [`Error::Busy`] if nothing
+    /// can go.
     pub(crate) fn make_room(&self, source: &EnrolSource) -> Result<(), Error> {
-        self.clear(&mut self.lock(), &network(&source.address))
+        self.clear(&mut self.open.lock(), &network(&source.address))
     }
 
-    fn clear(&self, held: &mut BTreeMap<Key, Held>, network: &str) -> Result<(), Error> {
-        held.retain(|_, exchange| exchange.born.elapsed() < EXCHANGE_LIFE);
-        let same = held
+    fn clear(&self, open: &mut BTreeMap<Key, Exchange>, network: &str) -> Result<(), Error> {
+        open.retain(|_, exchange| exchange.started.elapsed() < EXCHANGE_LIFE);
+        let same = open
             .values()
             .filter(|exchange| exchange.network == network)
             .count();
-        if same >= self.per_network && !push_out(held, Some(network)) {
+        if same >= self.per_network && !push_out(open, Some(network)) {
             return Err(Error::Busy {
                 what: "pairing exchanges from this address",
             });
         }
-        if held.len() >= self.limit && !push_out(held, None) {
+        if open.len() >= self.limit && !push_out(open, None) {
             return Err(Error::Busy {
                 what: "pairing exchanges",
             });
@@ -116,59 +109,56 @@ impl Exchanges {
         Ok(())
     }
 
-    /// Keeps an exchange, after making room for it.
-    ///
-    /// # Errors
-    /// As [`Exchanges::make_room`].
+    /// Stores an exchange, after making room for it. Fails like [`Exchanges::make_room`].
     pub(crate) fn put(&self, key: Key, source: &EnrolSource, stage: Stage) -> Result<(), Error> {
         let network = network(&source.address);
-        let mut held = self.lock();
-        self.clear(&mut held, &network)?;
-        let exchange = Held {
+        let mut open = self.open.lock();
+        self.clear(&mut open, &network)?;
+        let exchange = Exchange {
             connection: source.connection,
             network,
-            born: platform::now(),
+            started: platform::now(),
             stage,
         };
-        held.insert(key, exchange);
+        open.insert(key, exchange);
         Ok(())
     }
 
-    /// Takes an exchange out, if it belongs to this connection and is young enough.
+    /// Removes and returns an exchange, if it belongs to this connection and has not expired.
     pub(crate) fn take(&self, key: &Key, source: &EnrolSource) -> Option<Stage> {
-        let mut held = self.lock();
-        let found = held.get(key)?;
-        // A message from elsewhere must not end the exchange of who began it.
-        if found.connection != source.connection || found.born.elapsed() >= EXCHANGE_LIFE {
+        let mut open = self.open.lock();
+        let found = open.get(key)?;
+        // A message on another connection must not remove the exchange.
+        if found.connection != source.connection || found.started.elapsed() >= EXCHANGE_LIFE {
             return None;
         }
-        held.remove(key).map(|exchange| exchange.stage)
+        open.remove(key).map(|exchange| exchange.stage)
     }
 }
 
-/// Drops the oldest exchange that nobody loses an attempt with; says whether there was one.
-fn push_out(held: &mut BTreeMap<Key, Held>, network: Option<&str>) -> bool {
-    // Where many machines pair from one address, answers that are kept for repetitions would soon have all places, and
-    // each new nonce would push out the one before it. Of a network those give way first that are more.
-    let same = |exchange: &Held| network == Some(exchange.network.as_str());
-    let of_network = || held.values().filter(|exchange| same(exchange));
+/// Evicts the oldest exchange whose loss costs no pairing attempt. Returns whether there was one.
+fn push_out(open: &mut BTreeMap<Key, Exchange>, network: Option<&str>) -> bool {
+    // When many machines pair from one address, cached proofs would fill its quota, and each new nonce would evict the
+    // previous one. So evict from the more numerous kind first.
+    let same = |exchange: &Exchange| network == Some(exchange.network.as_str());
+    let of_network = || open.values().filter(|exchange| same(exchange));
     let kept = of_network().filter(|exchange| matches!(exchange.stage, Stage::Proved(_)));
     let more_kept = kept.count() * 2 > of_network().count();
-    let rank = |exchange: &Held| match exchange.stage {
+    let rank = |exchange: &Exchange| match exchange.stage {
         Stage::Nonce if network.is_none() || same(exchange) => Some(u8::from(more_kept)),
         Stage::Proved(_) if same(exchange) => Some(u8::from(!more_kept)),
         Stage::Nonce | Stage::Proved(_) | Stage::Pin(_) => None,
     };
-    let droppable = held
+    let droppable = open
         .iter()
-        .filter_map(|(key, exchange)| Some(((rank(exchange)?, exchange.born), *key)));
+        .filter_map(|(key, exchange)| Some(((rank(exchange)?, exchange.started), *key)));
     let Some((_, oldest)) = droppable.min() else {
         return false;
     };
-    held.remove(&oldest).is_some()
+    open.remove(&oldest).is_some()
 }
 
-/// The network of an address in text; a text that is none stands for itself.
+/// Returns the network of an IP address. A text that is not an address is returned unchanged.
 fn network(address: &str) -> String {
     let parsed = address.parse::<IpAddr>();
     parsed.map_or_else(|_| address.to_owned(), |address| network_of(address).to_string())
@@ -181,17 +171,14 @@ pub(crate) fn attempt_key(attempt_id: Id) -> Key {
     key
 }
 
-/// 32 bytes that a caller sent.
-///
-/// # Errors
-/// [`Error::Invalid`] when there are more or fewer.
+/// Checks that a request field has exactly 32 bytes. Fails with [`Error::Invalid`] otherwise.
 pub(crate) fn exactly_32(field: &'static str, bytes: &[u8]) -> Result<[u8; 32], Error> {
     bytes
         .try_into()
         .map_err(|_| Error::invalid(field, format!("{} bytes", bytes.len()), "send exactly 32 bytes"))
 }
 
-/// What a message for an exchange that is not there gets.
+/// Returns the refusal for a message whose exchange does not exist.
 pub(crate) fn unknown(key_is_nonce: bool) -> Error {
     if key_is_nonce {
         Refusal::UnknownNonce.into()
@@ -213,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_exchange_is_its_connections_own_once_and_for_two_minutes() {
+    async fn exchange_is_single_use_bound_to_connection_and_expires() {
         let exchanges = Exchanges::new(8, 4);
         let mine = source(1, "a");
         exchanges.put([1; 32], &mine, Stage::Nonce).unwrap();
@@ -232,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_source_pushes_out_its_own_oldest_only() {
+    async fn source_evicts_only_its_own_oldest_exchange() {
         let exchanges = Exchanges::new(8, 2);
         let (mine, other) = (source(1, "a"), source(2, "b"));
         exchanges.put([9; 32], &other, Stage::Nonce).unwrap();
@@ -267,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn kept_answers_of_many_machines_leave_room_for_nonces() {
+    async fn cached_proofs_leave_room_for_nonces() {
         let proved = || {
             Stage::Proved(Box::new(Proof {
                 message: [0; 32],
@@ -317,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_counted_exchange_is_pushed_out_by_nobody() {
+    async fn pin_exchange_is_never_evicted() {
         let exchanges = Exchanges::new(2, 2);
         let (mine, other) = (source(1, "a"), source(2, "b"));
         exchanges.put([1; 32], &mine, pin_stage()).unwrap();
@@ -334,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_network_is_one_source_however_many_addresses_it_has() {
+    async fn ipv6_prefix_counts_as_one_source() {
         let exchanges = Exchanges::new(8, 1);
         let (first, second) = (source(1, "2001:db8:1:2::1"), source(2, "2001:db8:1:2:ffff::9"));
         exchanges.put([1; 32], &first, Stage::Nonce).unwrap();

@@ -2,15 +2,14 @@
 //!
 //! Invariant: no key is dropped while the process runs, so a view from before a rekey stays readable.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use palyra_pki::{Kek, Keyring, Purpose};
 use palyra_state::{Read, vault};
 use zeroize::Zeroizing;
 
 use crate::base::error::Error;
+use crate::base::sync::Mutex;
 
-/// The keys that this replica started with, drew or fetched.
+/// The KEKs that this replica started with, generated, or fetched from a peer.
 pub(crate) struct HeldKeks {
     first: Kek,
     ring: Mutex<Keyring>,
@@ -31,21 +30,22 @@ impl HeldKeks {
     }
 
     pub(crate) fn add(&self, kek: &Kek) {
-        self.lock().add(kek);
+        self.ring.lock().add(kek);
     }
 
     pub(crate) fn get(&self, id: &str) -> Option<Kek> {
-        self.lock().get(id).cloned()
+        self.ring.lock().get(id).cloned()
     }
 
-    /// The held keys and their predecessors in the state.
+    /// Returns the KEKs in memory, together with their predecessors from the state.
     pub(crate) fn all(&self, view: &dyn Read) -> Keyring {
-        let mut ring = self.lock().clone();
+        let mut ring = self.ring.lock().clone();
         ring.add_predecessors(&vault::keks(view).predecessors);
         ring
     }
 
-    /// The key that seals. A replica that has not fetched it yet is unavailable, so that callers try another.
+    /// Returns the current KEK. If this replica has not fetched it yet, returns `Unavailable`, so that callers try
+    /// another.
     pub(crate) fn current(&self, view: &dyn Read) -> Result<Kek, Error> {
         match vault::keks(view).current.as_str() {
             "" => Ok(self.first.clone()),
@@ -53,7 +53,7 @@ impl HeldKeks {
         }
     }
 
-    /// Opens a blob under whichever key has sealed it.
+    /// Unseals a blob with whichever KEK sealed it.
     pub(crate) fn open(
         &self,
         view: &dyn Read,
@@ -61,15 +61,11 @@ impl HeldKeks {
         context: &[u8],
         blob: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, Error> {
-        let opened = self.lock().open(purpose, context, blob);
+        let opened = self.ring.lock().open(purpose, context, blob);
         let opened = opened.or_else(|_| self.all(view).open(purpose, context, blob));
         opened.or_else(|error| {
             self.current(view)?;
             Err(Error::Internal(format!("{}: {error}", context.escape_ascii())))
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Keyring> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,8 +1,8 @@
-//! One paged, filtered, sorted list, for every kind of record.
+//! Paging, filtering and sorting for every kind of record.
 //!
-//! A [`Kind`] shows its records as [`Item`]s, and a [`Collector`] keeps those of one page. Invariants: a search holds
-//! at most two pages of keys, however many records match; a cursor is a place in the order and no state of a replica.
-//! The reasons are in docs/decisions/lists.md.
+//! A [`Kind`] presents its records as [`Item`]s, and a [`Collector`] keeps those of one page. A search holds at most
+//! two pages of keys, however many records match. A cursor is a position in the sort order, so any replica can continue
+//! it. The reasons are in docs/decisions/lists.md.
 
 mod directory;
 pub(crate) mod journal;
@@ -14,7 +14,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use palyra_proto::common::v1::PageInfo;
 use palyra_replica::{Replica, View};
@@ -23,13 +23,14 @@ use palyra_state::{Id, Read};
 use tokio::sync::Semaphore;
 
 use crate::base::limits::{PAGE_BYTES, SEARCHES};
+use crate::base::sync::Mutex;
 use directory::{Directory, Entry};
 pub(crate) use kinds::Kind;
 use kinds::Source;
 use order::Order;
 pub(crate) use query::Query;
 
-/// A record as filters and orders see it.
+/// The fields of a record that filters and sorting use.
 #[derive(Default)]
 struct Item<'a> {
     id: Id,
@@ -42,7 +43,7 @@ struct Item<'a> {
     /// The texts that are searched beside the name of the item and that of its node.
     texts: &'a [&'a str],
     node_id: Option<Id>,
-    /// The node, when it is at hand; otherwise it is read if the query needs it.
+    /// The item's node, if already loaded. Otherwise it is read when the query needs it.
     node: Option<&'a Entry>,
 }
 
@@ -55,18 +56,18 @@ pub(crate) struct Hit {
     pub(crate) state: &'static str,
 }
 
-/// One page.
+/// One page of search results.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) hits: Vec<Hit>,
     pub(crate) page: PageInfo,
-    /// The time by which states were judged.
+    /// The time at which states such as "expired" were evaluated.
     pub(crate) now: u64,
     order: Order,
 }
 
 impl Found {
-    /// The records of the page. The page ends early where they would make an answer too large.
+    /// Loads the page's records. The page ends early if the response would become too large.
     pub(crate) fn records<V: prost::Message + Default>(
         &mut self,
         view: &dyn Read,
@@ -88,9 +89,8 @@ impl Found {
     }
 }
 
-/// The searches of one replica.
+/// Runs this replica's list queries, and owns its device directory.
 pub(crate) struct Lists {
-    pub(crate) searcher: std::sync::OnceLock<super::searcher::Searcher>,
     directory: Arc<Mutex<Directory>>,
     turns: Arc<Semaphore>,
 }
@@ -98,7 +98,6 @@ pub(crate) struct Lists {
 impl Default for Lists {
     fn default() -> Lists {
         Lists {
-            searcher: Default::default(),
             directory: Arc::default(),
             turns: Arc::new(Semaphore::new(SEARCHES)),
         }
@@ -106,7 +105,7 @@ impl Default for Lists {
 }
 
 impl Lists {
-    /// The page of `view` that the query asks for.
+    /// Returns the page of `view` that the query asks for.
     pub(crate) async fn search(&self, replica: &Replica, view: &View, query: Query) -> Found {
         let (directory, replica, view) = (Arc::clone(&self.directory), replica.clone(), view.clone());
         let scans = query.scans();
@@ -118,7 +117,7 @@ impl Lists {
         }
     }
 
-    /// Runs a long read on a thread of its own. The thread holds the turn, so a caller that gives up frees none.
+    /// Runs a long scan on a blocking thread. The thread holds the permit, so cancelling the call does not release it.
     pub(crate) async fn in_turn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let turn = Arc::clone(&self.turns).acquire_owned().await;
         palyra_platform::blocking(move || {
@@ -132,7 +131,7 @@ impl Lists {
 fn search(directory: &Mutex<Directory>, replica: &Replica, view: &View, query: &Query) -> Found {
     let now = replica.log_ms().max(palyra_state::clock(view));
     if matches!(query.kind.source, Source::Directory { .. }) && query.scans() && query.ids.is_none() {
-        let mut directory = directory.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut directory = directory.lock();
         if let Some(entries) = directory.at(replica, view) {
             return collect(view, now, Some(entries), query);
         }
@@ -156,23 +155,23 @@ fn collect(view: &dyn Read, now: u64, entries: Option<&[Entry]>, query: &Query) 
     collector.finish()
 }
 
-/// Keeps the first items of the order among those that it is offered.
+/// Collects the matching items that sort first, enough for one page.
 struct Collector<'a> {
     view: &'a dyn Read,
     now: u64,
     query: &'a Query,
     hits: Vec<Hit>,
-    /// An item behind this key cannot be on the page any more.
+    /// An item that sorts after this key cannot be on the page.
     cutoff: Option<Vec<u8>>,
     total: u64,
     counts: BTreeMap<&'static str, u64>,
-    /// These two buffers spare each item an allocation.
+    /// These two buffers are reused, to avoid an allocation per item.
     key: Vec<u8>,
     text: String,
 }
 
 impl Collector<'_> {
-    /// Takes an item. Items must come by id, in the query's direction.
+    /// Considers an item for the page. Items must arrive in id order, in the query's direction.
     fn offer(&mut self, item: &Item<'_>) -> ControlFlow<()> {
         let query = self.query;
         let wanted = query.wants(item.state, item.flag);
@@ -185,7 +184,7 @@ impl Collector<'_> {
         let node = item.node.or(read.as_ref());
         let names = [item.name, node.map_or("", Entry::name)];
         let texts = names.iter().chain(item.texts).copied();
-        // A run that has no worker is not on a node that lacks a label.
+        // A run without a worker matches no label selector, not even a negative one.
         let labelled = query.selector.is_all()
             || node.is_some_and(|node| query.selector.matches_with(|key| node.label(key)));
         if !labelled || !query.words.occur(Some(item.id), texts, &mut self.text) {
@@ -222,7 +221,7 @@ impl Collector<'_> {
             state: item.state,
         });
         if self.hits.len() > 2 * limit {
-            // One hit more than the page stays, to show that another page follows.
+            // Keep one hit more than the page holds, to know that another page follows.
             self.hits
                 .select_nth_unstable_by(*limit, |a, b| order.compare(&a.key, &b.key));
             self.hits.truncate(limit + 1);

@@ -1,41 +1,42 @@
-//! What this replica has heard from the others, and when.
+//! [`Liveness`]: the digests and last contact times that this replica has from the other replicas.
 
 use std::collections::BTreeMap;
+use std::sync::MutexGuard;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
 use palyra_state::Id;
 
+use crate::base::sync::Mutex;
 use crate::components::peer_messages::Digest;
 
-/// What this replica knows of the others.
+/// This replica's view of the other replicas, and its time settings derived from them.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
-    /// The civil time less the boot clock, as measured last; 0 before that.
+    /// Cluster wall time minus the boot clock, as last measured. 0 before the first measurement.
     pub(crate) wall_offset: std::sync::atomic::AtomicU64,
-    known: Mutex<Known>,
-    /// What is in force here of `max_staleness`, in milliseconds; 0 before it was looked up.
+    known: Mutex<PeerReports>,
+    /// The effective `max_staleness` in milliseconds. 0 before it is first looked up.
     pub(crate) staleness: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Known {
-    /// As leader: the newest digest of each replica.
+pub(crate) struct PeerReports {
+    /// On the leader: the newest digest of each replica.
     digests: BTreeMap<u64, (Instant, Digest)>,
-    /// When each replica's control plane was last heard.
+    /// When a call or response last arrived from each replica.
     heard: BTreeMap<u64, Instant>,
-    /// What the leader said last: how long it had not heard each replica.
+    /// How long each replica had been silent according to the leader's last report, and when that arrived.
     pub(crate) told: BTreeMap<u64, (Instant, Duration)>,
 }
 
 impl Liveness {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock(&self) -> MutexGuard<'_, PeerReports> {
+        self.known.lock()
     }
 
-    /// Another replica asked or answered.
+    /// Records that a call or response has arrived from a replica.
     pub(crate) fn heard(&self, id: u64) {
         self.lock().heard.insert(id, platform::now());
     }
@@ -44,25 +45,25 @@ impl Liveness {
         self.lock().digests.insert(from, (platform::now(), digest));
     }
 
-    /// How old the newest digest of a replica is, of those that came after `since`.
+    /// Returns the age of a replica's newest digest, if it arrived after `since`.
     pub(crate) fn digest_age(&self, id: u64, since: Instant) -> Option<Duration> {
         let known = self.lock();
         let (at, _) = known.digests.get(&id).filter(|(at, _)| *at >= since)?;
         Some(at.elapsed())
     }
 
-    /// Who waits to be attached somewhere else, as far as digests after `since` say; `None` when there are too many
-    /// to name. What a replica said longer ago than `patience` says nothing of who is at its door now.
-    pub(crate) fn knocking(&self, since: Instant, patience: Duration) -> Option<Vec<Id>> {
+    /// Returns the devices that are attaching at other replicas, or `None` if a digest could not list them all. Ignores
+    /// digests from before `since` or older than `patience`.
+    pub(crate) fn attaching(&self, since: Instant, patience: Duration) -> Option<Vec<Id>> {
         let known = self.lock();
         let is_fresh = |at: &Instant| *at >= since && at.elapsed() < patience;
         let fresh = known.digests.values().filter(|(at, _)| is_fresh(at));
         let mut all = Vec::new();
         for (_, digest) in fresh {
-            if digest.more_knock {
+            if digest.more_attaching {
                 return None;
             }
-            all.extend(digest.knocking.iter().copied());
+            all.extend(digest.attaching.iter().copied());
         }
         Some(all)
     }

@@ -1,13 +1,13 @@
-//! What waits for one session's reader, bounded, and why a session ends.
+//! [`Outbox`]: the bounded queue of messages for one node session. Also the message types, and [`End`], the reasons for
+//! closing a session.
 //!
-//! What never lives here: payloads. An assignment waits as the dispatch's id; the payload is read from the
-//! state when the reader comes for it, so a reader that stalls costs a few bytes per dispatch. Invariants:
-//! putting never waits; a full box ends its session instead; behind the end the reader gets one goodbye and
-//! nothing more, and before it only what waited when the session was left in good order.
+//! An assignment is queued as an id and its payload is read when it is sent, so a stalled node costs a few bytes per
+//! job. Queueing never blocks: a full outbox closes the session instead. A closed outbox yields one goodbye and nothing
+//! after it. Queued messages are delivered before the goodbye only on a graceful close.
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,34 +17,37 @@ use palyra_state::Id;
 use tokio::sync::Notify;
 
 use crate::base::pace::Pace;
+use crate::base::sync::Mutex;
 use crate::components::worker_messages::{ChunkAsk, ToWorker};
 
 /// Why a session or connection ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum End {
     /// The stream ended on the node's side.
     Disconnected,
-    /// A newer session of the same device took its place.
+    /// A newer session of the same device replaced this one.
     Superseded,
     /// The device, operator or certificate was revoked.
     Revoked,
-    /// The certificate ran out, or by this replica's clock its time has not come.
+    /// The certificate has expired or, by this replica's clock, is not valid yet.
     Expired,
     /// A newer certificate of the same holder is in use.
+    #[strum(serialize = "certificate_superseded")]
     Replaced,
     /// No heartbeat for too long.
     Silent,
-    /// The reader does not take what is sent.
+    /// The node does not read its messages fast enough.
     SlowReader,
     /// This replica is cut off from the quorum.
     Stale,
-    /// This replica stops.
+    /// This replica is shutting down.
     Draining,
     /// The node broke the protocol.
     Protocol,
-    /// The node said that it goes.
+    /// The node announced that it is shutting down.
     Left,
-    /// The cluster had given the session up: the leader did not hear from this replica for too long.
+    /// The leader closed the session, because this replica was silent for too long.
     Lost,
 }
 
@@ -52,42 +55,29 @@ impl End {
     /// Stable text form, as in the goodbye and the journal.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            End::Disconnected => "disconnected",
-            End::Superseded => "superseded",
-            End::Revoked => "revoked",
-            End::Expired => "expired",
-            End::Replaced => "certificate_superseded",
-            End::Silent => "silent",
-            End::SlowReader => "slow_reader",
-            End::Stale => "stale",
-            End::Draining => "draining",
-            End::Protocol => "protocol",
-            End::Left => "left",
-            End::Lost => "lost",
-        }
+        self.into()
     }
 
-    /// The sentence that goes with it.
+    /// Returns the human-readable reason.
     #[must_use]
     pub fn message(self) -> &'static str {
         match self {
             End::Disconnected => "the stream ended",
-            End::Superseded => "a newer session of this device took the place of this one",
+            End::Superseded => "a newer session of this device replaced this one",
             End::Revoked => "the device or its certificate is revoked",
-            End::Expired => "the certificate is not valid at this time; come back with a new one",
-            End::Replaced => "a newer certificate of this identity is in use; this one works no more",
+            End::Expired => "the certificate is not valid at this time; reconnect with a new one",
+            End::Replaced => "a newer certificate of this identity is in use; this one is superseded",
             End::Silent => "no heartbeat arrived for too long",
-            End::SlowReader => "what was sent was not read for too long",
+            End::SlowReader => "the node did not read its messages for too long",
             End::Stale => "this replica is cut off from the others; connect to another",
-            End::Draining => "this replica stops; connect to another",
-            End::Protocol => "a message had no place in the stream",
-            End::Left => "the node said that it goes",
-            End::Lost => "the cluster had given this session up; attach again",
+            End::Draining => "this replica is shutting down; connect to another",
+            End::Protocol => "a message violated the session protocol",
+            End::Left => "the node is shutting down",
+            End::Lost => "the cluster has closed this session; attach again",
         }
     }
 
-    /// When a node that hears this goodbye may come, here or elsewhere: at once, but not in step with the others.
+    /// Returns when the node should reconnect: at once, with jitter if many nodes are sent away together.
     #[must_use]
     pub fn pace(self) -> Pace {
         match self {
@@ -96,8 +86,8 @@ impl End {
         }
     }
 
-    /// Whether the node is to get nothing more, whatever waits for it, and loses its connection.
-    pub(crate) fn is_hopeless(self) -> bool {
+    /// Whether the queued messages are dropped and the connection is closed as well.
+    pub(crate) fn drops_queue(self) -> bool {
         matches!(
             self,
             End::SlowReader | End::Silent | End::Revoked | End::Expired | End::Replaced
@@ -116,105 +106,105 @@ impl fmt::Display for End {
     }
 }
 
-/// One thing for the node to do.
+/// A job for the node to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
     /// The dispatch.
     pub dispatch_id: Id,
-    /// The session that it is bound to.
+    /// The epoch of the session that the job is assigned to.
     pub epoch: u64,
-    /// What to run.
+    /// The capability to run.
     pub capability: String,
-    /// Its input, JSON.
+    /// The job's input, as JSON.
     pub payload: Bytes,
     /// `once` or `idempotent`.
     pub effect: &'static str,
-    /// First moment at which it is too late.
+    /// The job's deadline, in Unix milliseconds.
     pub deadline_at_ms: u64,
     /// Milliseconds until the deadline, by this replica's clock.
     pub remaining_ms: u64,
-    /// How often it was delivered, this time included.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
 }
 
-/// What became of a result that the node reported.
+/// The response to a result that the node reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResultAnswer {
     /// The dispatch.
     pub dispatch_id: Id,
-    /// Committed.
+    /// Whether the result was committed.
     pub accepted: bool,
     /// Code of the refusal; empty when accepted.
     pub error_code: String,
-    /// The refusal in words; empty when accepted.
+    /// The message of the refusal; empty when accepted.
     pub error_message: String,
-    /// The node should report it again, under the same request id; otherwise it forgets the result.
+    /// Whether the node should resend the result with the same request id. Otherwise it discards the result.
     pub retry: bool,
-    /// Accepted, and only noted: the dispatch had ended before.
+    /// The result was only recorded, because the dispatch had already ended.
     pub late: bool,
 }
 
-/// What became of a registration in a session.
+/// The response to a registration sent in a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegisterAnswer {
-    /// As the node sent it.
+    /// The request id that the node sent.
     pub request_id: String,
-    /// The registration's generation, and its entry; or why there is none.
+    /// The registration's generation and log entry, or the refusal.
     pub outcome: Result<(u64, WriteInfo), Failed>,
 }
 
-/// A refusal as a node is told it in a session.
+/// A refusal that is sent to a node in its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failed {
-    /// Its code.
+    /// The stable error code.
     pub code: String,
-    /// In words.
+    /// The human-readable message.
     pub message: String,
-    /// The node should ask again, under the same request id.
+    /// Whether the node should retry with the same request id.
     pub retry: bool,
 }
 
 /// A message to the node.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outbound {
-    /// Do this.
+    /// A job to run.
     Assignment(Assignment),
-    /// The heartbeat arrived.
+    /// Acknowledges a heartbeat.
     Heartbeat {
         /// The heartbeat's sequence number.
         sequence: u64,
     },
-    /// What became of a result.
+    /// The response to a result.
     Result(ResultAnswer),
-    /// What became of a registration.
+    /// The response to a registration.
     Registered(Box<RegisterAnswer>),
-    /// Stop this, its result is not wanted any more.
+    /// Tells the node to stop a job, whose result is no longer wanted.
     Cancel {
         /// The dispatch.
         dispatch_id: Id,
-        /// Why.
+        /// Why the job is cancelled.
         reason: String,
-        /// When the dispatch is open and the node has to say what became of it: its session, and its attempt.
+        /// The session epoch and attempt, if the dispatch is still open and the node must report its outcome.
         confirm: Option<(u64, u32)>,
     },
-    /// This is whom to trust from now on; to be stored before it is acknowledged.
+    /// A new trust bundle. The node must store it before acknowledging it.
     Trust(TrustUpdate),
     /// An operator wants the node to change its certificate and key now.
     Rotate {
-        /// Log index of the request; the same may come again.
+        /// The log index of the request, by which the node recognises a repeat.
         index: u64,
-        /// Why.
+        /// The operator's reason.
         reason: String,
-        /// After which it is overdue.
+        /// When the rotation becomes overdue, in Unix milliseconds.
         deadline_at_ms: u64,
     },
-    /// What the node is told as a worker.
+    /// A message for the node in its role as a worker.
     Worker(Box<ToWorker>),
-    /// The session is over; this is the last message.
+    /// The last message of a session that is closed.
     Goodbye {
-        /// Why.
+        /// Why the session is closed.
         end: End,
-        /// When to come back, or to go elsewhere.
+        /// When the node should reconnect.
         pace: Pace,
     },
 }
@@ -222,13 +212,13 @@ pub enum Outbound {
 /// A trust bundle for a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrustUpdate {
-    /// Its generation.
+    /// The bundle's generation number.
     pub generation: u64,
     /// The roots, DER, the one that signs first.
     pub roots: Vec<Vec<u8>>,
 }
 
-/// A message as it waits.
+/// A message in its queued form, without payloads.
 #[derive(Debug, Clone)]
 pub(crate) enum Waiting {
     Assign(Id),
@@ -247,12 +237,12 @@ pub(crate) enum Waiting {
     },
     Trust,
     Worker(Box<ToWorker>),
-    /// A lease: it is read from the state when the reader comes.
+    /// A lease offer, which is read from the state when it is sent.
     Offer(Id),
     Chunk(Box<ChunkAsk>),
 }
 
-/// What the reader takes out.
+/// The result of reading from an [`Outbox`].
 #[derive(Debug)]
 pub(crate) enum Taken {
     Message(Waiting),
@@ -261,16 +251,16 @@ pub(crate) enum Taken {
 }
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Queue {
     queue: VecDeque<(Instant, Waiting)>,
     end: Option<(End, Instant)>,
     said_goodbye: bool,
 }
 
-/// The box between the control plane and one session's reader.
+/// The queue of messages from the control plane to one session.
 #[derive(Debug)]
 pub(crate) struct Outbox {
-    inside: Mutex<Inside>,
+    inside: Mutex<Queue>,
     arrived: Notify,
     limit: usize,
 }
@@ -278,19 +268,15 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub(crate) fn new(limit: usize) -> Outbox {
         Outbox {
-            inside: Mutex::new(Inside::default()),
+            inside: Mutex::new(Queue::default()),
             arrived: Notify::new(),
             limit,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Puts a message in; `false` when the box is full. A box that has ended swallows it.
+    /// Queues a message. Returns false if the outbox is full. A closed outbox drops the message and returns true.
     pub(crate) fn put(&self, message: Waiting) -> bool {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         if inside.end.is_some() {
             return true;
         }
@@ -309,22 +295,22 @@ impl Outbox {
         true
     }
 
-    /// Ends the session; the first reason stays. `false` when it had ended before.
+    /// Closes the outbox and drops its messages. Returns false if it was already closed; the first reason is kept.
     pub(crate) fn close(&self, end: End) -> bool {
-        let mut inside = self.lock();
-        if inside.end.is_none() || end.is_hopeless() {
+        let mut inside = self.inside.lock();
+        if inside.end.is_none() || end.drops_queue() {
             inside.queue.clear();
         }
         self.end_with(inside, end)
     }
 
-    /// Ends the session behind what waits: the reader gets that, and then the goodbye. `false` when it had ended
-    /// before.
+    /// Closes the outbox gracefully: the queued messages are sent before the goodbye. Returns false if it was already
+    /// closed.
     pub(crate) fn finish(&self, end: End) -> bool {
-        self.end_with(self.lock(), end)
+        self.end_with(self.inside.lock(), end)
     }
 
-    fn end_with(&self, mut inside: MutexGuard<'_, Inside>, end: End) -> bool {
+    fn end_with(&self, mut inside: MutexGuard<'_, Queue>, end: End) -> bool {
         if inside.end.is_some() {
             return false;
         }
@@ -336,32 +322,33 @@ impl Outbox {
     }
 
     pub(crate) fn end(&self) -> Option<End> {
-        self.lock().end.map(|(end, _)| end)
+        self.inside.lock().end.map(|(end, _)| end)
     }
 
-    /// Why it ended, once nothing is left but the goodbye.
+    /// Returns the reason for closing, once only the goodbye is left to send.
     pub(crate) fn is_over(&self) -> Option<End> {
-        let inside = self.lock();
+        let inside = self.inside.lock();
         let end = inside.end.filter(|_| inside.queue.is_empty());
         end.map(|(end, _)| end)
     }
 
-    /// How long ago it ended; nothing while it has not.
+    /// Returns how long ago the outbox was closed, or `None` if it is open.
     pub(crate) fn ended_for(&self) -> Option<Duration> {
-        self.lock().end.map(|(_, at)| at.elapsed())
+        self.inside.lock().end.map(|(_, at)| at.elapsed())
     }
 
     /// How long the oldest message has been waiting.
     pub(crate) fn stalled(&self) -> Duration {
-        self.lock()
+        self.inside
+            .lock()
             .queue
             .front()
             .map_or(Duration::ZERO, |(since, _)| since.elapsed())
     }
 
-    /// What is there now, without waiting.
+    /// Returns the next message if there is one, without waiting.
     pub(crate) fn try_take(&self) -> Option<Taken> {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         if let Some((_, message)) = inside.queue.pop_front() {
             return Some(Taken::Message(message));
         }
@@ -390,7 +377,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_full_box_refuses_and_an_ended_one_says_goodbye_once() {
+    async fn full_outbox_refuses_and_closed_outbox_sends_one_goodbye() {
         let outbox = Outbox::new(2);
         assert!(outbox.put(Waiting::Assign(Id::ZERO)));
         assert!(outbox.put(Waiting::Assign(Id::ZERO)));
@@ -402,7 +389,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_waits_is_read_before_the_goodbye_unless_there_is_no_hope() {
+    async fn graceful_close_delivers_queued_messages_unless_revoked() {
         let outbox = Outbox::new(8);
         assert!(outbox.put(Waiting::Assign(Id::ZERO)) && outbox.put(Waiting::Assign(Id::ZERO)));
         assert!(outbox.finish(End::Draining));
@@ -416,7 +403,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_newest_heartbeat_waits() {
+    async fn only_newest_heartbeat_is_queued() {
         let outbox = Outbox::new(8);
         for sequence in 1..=20 {
             assert!(outbox.put(Waiting::Heartbeat(sequence)));

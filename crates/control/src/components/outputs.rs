@@ -1,12 +1,10 @@
-//! What running programs write, and how far they are: in the memory of the replica that holds the node's session.
+//! [`Outputs`]: bounded buffers for the output and progress of running programs, on the replica that holds the session.
 //!
-//! What never lives here: the log. Nothing of this is replicated; what an operator asks for at another replica is
-//! fetched from this one, and what is lost with it is lost. The last lines of a program come with its result.
-//! Invariants: memory is bounded, for each dispatch and in all; lines keep the numbers that the node gave them, so
-//! whoever reads sees what is missing; what a node sends again after an attach is there once.
+//! Nothing here is replicated: other replicas fetch it on request, and it is lost with this replica. A program's last
+//! lines are stored with its result. Lines keep the node's numbers, so readers can see gaps and resent lines are
+//! deduplicated. Memory is bounded, per dispatch and in total.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
@@ -15,13 +13,14 @@ use palyra_state::Id;
 use prost::Message;
 
 use crate::base::limits::{OUTPUT_BATCHES, OUTPUT_BYTES, OUTPUT_LINE_MAX, OUTPUT_LINES, OUTPUTS};
+use crate::base::sync::Mutex;
 
-/// How long one question to another replica waits there.
+/// How long a request for output waits on the other replica.
 pub(crate) const RELAY_WAIT: Duration = Duration::from_secs(2);
-/// The pause after another replica did not answer.
+/// The backoff after another replica did not respond.
 pub(crate) const RELAY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Where in the lines of a dispatch a reader is: the attempt, and the number of the last line that it has.
+/// A reader's position in a job's output: the attempt, and the number of the last line that it has read.
 pub(crate) type Position = (u32, u64);
 
 /// A line that a program wrote.
@@ -30,27 +29,27 @@ pub(crate) struct Line {
     /// The attempt.
     #[prost(uint32, tag = "1")]
     pub(crate) attempt: u32,
-    /// From 1; a number that is missing is of a line that was dropped.
+    /// The line number, from 1. A gap means that lines were dropped.
     #[prost(uint64, tag = "2")]
     pub(crate) line: u64,
-    /// Without its end.
+    /// The text, without the line ending.
     #[prost(string, tag = "3")]
     pub(crate) text: String,
 }
 
-/// How far a program says that it is.
+/// The progress that a program has reported.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Progress {
     /// The attempt.
     #[prost(uint32, tag = "1")]
     pub(crate) attempt: u32,
-    /// 0 to 100, if it says so.
+    /// The percentage from 0 to 100, if the program gave one.
     #[prost(uint32, optional, tag = "2")]
     pub(crate) percent: Option<u32>,
-    /// In its words.
+    /// The program's progress message.
     #[prost(string, tag = "3")]
     pub(crate) message: String,
-    /// How long ago it said so, in milliseconds.
+    /// The age of this report, in milliseconds.
     #[prost(uint64, tag = "4")]
     pub(crate) age_ms: u64,
 }
@@ -72,31 +71,31 @@ impl From<Progress> for wire::ProgressInfo {
     }
 }
 
-/// What a node sends while a program runs.
+/// A batch of output that a node sends while a program runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Output {
     /// The dispatch.
     pub dispatch_id: String,
-    /// The session in which the node has it.
+    /// The epoch of the session in which the node holds the dispatch.
     pub epoch: u64,
     /// The attempt.
     pub attempt: u32,
     /// Number of the first line.
     pub first: u64,
-    /// Lines.
+    /// Consecutive lines of output.
     pub lines: Vec<String>,
-    /// How far it is: percent, and words.
+    /// The program's progress: an optional percentage and a message.
     pub progress: Option<(Option<u32>, String)>,
 }
 
-/// What there is of a dispatch's output after some position.
+/// The buffered output of a dispatch after some position.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Piece {
     #[prost(message, repeated, tag = "1")]
     pub(crate) lines: Vec<Line>,
     #[prost(message, optional, tag = "2")]
     pub(crate) progress: Option<Progress>,
-    /// The dispatch is known here.
+    /// Whether this replica has a buffer for the dispatch.
     #[prost(bool, tag = "3")]
     pub(crate) known: bool,
 }
@@ -115,41 +114,37 @@ pub(crate) struct AskOutput {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct Buffer {
     lines: VecDeque<Line>,
     bytes: usize,
     last: Position,
     progress: Option<(Instant, u32, Option<u32>, String)>,
     touched: u64,
-    /// Messages in the present second.
+    /// The start of the current one-second rate window, and the number of messages in it.
     window: (Instant, usize),
 }
 
 /// The outputs that this replica holds.
 #[derive(Debug, Default)]
 pub(crate) struct Outputs {
-    kept: Mutex<(u64, BTreeMap<Id, Kept>)>,
+    buffer: Mutex<(u64, BTreeMap<Id, Buffer>)>,
 }
 
 impl Outputs {
-    fn lock(&self) -> MutexGuard<'_, (u64, BTreeMap<Id, Kept>)> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Takes what a node sent. `false` when nothing of it is new, or when it sends too much in a second.
+    /// Stores a batch of output. Returns false if it has nothing new or exceeds the rate limit.
     pub(crate) fn take(&self, id: Id, output: Output) -> bool {
-        let mut inside = self.lock();
+        let mut inside = self.buffer.lock();
         inside.0 += 1;
         let now = inside.0;
         if !inside.1.contains_key(&id) && inside.1.len() >= OUTPUTS {
             let oldest = inside
                 .1
                 .iter()
-                .min_by_key(|(_, kept)| kept.touched)
+                .min_by_key(|(_, buffer)| buffer.touched)
                 .map(|(id, _)| *id);
             oldest.and_then(|oldest| inside.1.remove(&oldest));
         }
-        let kept = inside.1.entry(id).or_insert_with(|| Kept {
+        let buffer = inside.1.entry(id).or_insert_with(|| Buffer {
             lines: VecDeque::new(),
             bytes: 0,
             last: (0, 0),
@@ -157,18 +152,21 @@ impl Outputs {
             touched: now,
             window: (platform::now(), 0),
         });
-        kept.touched = now;
-        kept.add(output)
+        buffer.touched = now;
+        buffer.add(output)
     }
 
-    /// What there is after `after`.
+    /// Returns the buffered output after the position `after`.
     pub(crate) fn after(&self, id: Id, after: Position) -> Piece {
-        let inside = self.lock();
-        let Some(kept) = inside.1.get(&id) else {
+        let inside = self.buffer.lock();
+        let Some(buffer) = inside.1.get(&id) else {
             return Piece::default();
         };
-        let lines = kept.lines.iter().filter(|line| (line.attempt, line.line) > after);
-        let progress = kept
+        let lines = buffer
+            .lines
+            .iter()
+            .filter(|line| (line.attempt, line.line) > after);
+        let progress = buffer
             .progress
             .as_ref()
             .map(|(at, attempt, percent, message)| Progress {
@@ -185,7 +183,7 @@ impl Outputs {
     }
 }
 
-impl Kept {
+impl Buffer {
     fn add(&mut self, output: Output) -> bool {
         if self.window.0.elapsed() >= Duration::from_secs(1) {
             self.window = (platform::now(), 0);
@@ -197,7 +195,7 @@ impl Kept {
         let attempt = output.attempt;
         let mut news = false;
         for (line, text) in (output.first..).zip(output.lines) {
-            // Sent again after an attach, or of an attempt that is over.
+            // Skip a line that was resent after an attach, or that belongs to an earlier attempt.
             if (attempt, line) <= self.last {
                 continue;
             }
@@ -220,7 +218,7 @@ impl Kept {
     }
 }
 
-/// One line of bounded length that moves no cursor.
+/// Truncates a line and replaces its control characters, so that it cannot affect a terminal.
 fn plain(text: &str) -> String {
     let mut plain = String::new();
     for symbol in text.chars() {
@@ -257,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_keep_their_numbers_and_are_there_once() {
+    async fn lines_keep_numbers_and_are_deduplicated() {
         let outputs = Outputs::default();
         assert!(outputs.take(Id::ZERO, lines(1, 1, &["a", "b"])));
         assert!(
@@ -285,9 +283,9 @@ mod tests {
         let outputs = Outputs::default();
         let many: Vec<&str> = std::iter::repeat_n("x", 3 * OUTPUT_LINES).collect();
         outputs.take(Id::ZERO, lines(1, 1, &many));
-        let kept = outputs.after(Id::ZERO, (0, 0)).lines;
+        let buffer = outputs.after(Id::ZERO, (0, 0)).lines;
         assert_eq!(
-            (kept.len(), kept.last().map(|line| line.line)),
+            (buffer.len(), buffer.last().map(|line| line.line)),
             (OUTPUT_LINES, Some(3 * OUTPUT_LINES as u64))
         );
         let fits = (1..)
@@ -302,6 +300,6 @@ mod tests {
             !outputs.after(Id::ZERO, (0, 0)).known,
             "the one that was quiet for longest goes"
         );
-        assert_eq!(outputs.lock().1.len(), OUTPUTS);
+        assert_eq!(outputs.buffer.lock().1.len(), OUTPUTS);
     }
 }

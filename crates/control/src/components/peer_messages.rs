@@ -1,11 +1,11 @@
-//! The questions and answers that the control planes of two replicas exchange.
+//! The protobuf requests ([`Call`]) and responses ([`Answer`]) between the control planes of two replicas.
 
 use palyra_state::Id;
 
 use crate::base::error::Error;
 use crate::components::outputs::{AskOutput, Piece};
 
-/// A question.
+/// A request to another replica.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum Call {
     #[prost(message, tag = "1")]
@@ -22,7 +22,7 @@ pub(crate) enum Call {
     Seen(Seen),
     #[prost(message, tag = "10")]
     Output(AskOutput),
-    /// As `Output`, of a run.
+    /// Like `Output`, for a run.
     #[prost(message, tag = "30")]
     RunOutput(AskOutput),
     #[prost(message, tag = "50")]
@@ -38,7 +38,7 @@ pub(crate) enum Call {
     ProbeTarget(Box<palyra_state::backup::Schedule>),
 }
 
-/// Has everything up to `index` been carried out, and is no connection of `subject` left? Waits for it.
+/// Asks a replica to wait until it has enforced all entries up to `index` and has no connection of `subject`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Enforce {
     #[prost(uint64, tag = "1")]
@@ -52,34 +52,34 @@ pub(crate) struct Enforce {
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct AskStatus {}
 
-/// To the leader: hand over to this voter, or to the best one when 0.
+/// Asks the leader to transfer leadership to voter `to`, or to the best voter if `to` is 0.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct HandOver {
     #[prost(uint64, tag = "1")]
     pub(crate) to: u64,
 }
 
-/// To the leader: this replica is to have no vote any more, for it will be removed.
+/// Asks the leader to demote a replica that is about to be removed.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct TakeVote {
     #[prost(uint64, tag = "1")]
     pub(crate) replica_id: u64,
 }
 
-/// To the leader, once a second: what a replica holds.
+/// A follower's liveness report, sent to the leader once a second.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Digest {
     #[prost(uint64, tag = "1")]
     pub(crate) sessions: u64,
-    /// Devices that wait to be attached: whoever knocks is not given up.
+    /// Devices with a pending attach, which the leader must not mark as gone.
     #[prost(message, repeated, tag = "2")]
-    pub(crate) knocking: Vec<Id>,
-    /// There are more of them.
+    pub(crate) attaching: Vec<Id>,
+    /// Whether more devices are attaching than the list holds.
     #[prost(bool, tag = "3")]
-    pub(crate) more_knock: bool,
+    pub(crate) more_attaching: bool,
 }
 
-/// When was each of these devices last heard, in the session of that epoch?
+/// Asks when each of these devices was last seen in the session with the given epoch.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Seen {
     #[prost(message, repeated, tag = "1")]
@@ -88,14 +88,14 @@ pub(crate) struct Seen {
     pub(crate) epochs: Vec<u64>,
 }
 
-/// Where replicas are, as far as the sender knows and the other may not; the answer is what that one knows.
+/// Gossips replica addresses. The response has the addresses that the receiver knows.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Addresses {
     #[prost(message, repeated, tag = "1")]
     pub(crate) replicas: Vec<Address>,
 }
 
-/// Where a replica may be reached by the others.
+/// A peer address of one replica.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Address {
     #[prost(uint64, tag = "1")]
@@ -105,7 +105,7 @@ pub(crate) struct Address {
     pub(crate) peer: String,
 }
 
-/// An answer.
+/// The response to a [`Call`].
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(crate) enum Answer {
     #[prost(message, tag = "1")]
@@ -139,15 +139,15 @@ pub(crate) enum Answer {
 pub(crate) struct Enforced {
     #[prost(bool, tag = "1")]
     pub(crate) done: bool,
-    /// The replica is cut off and serves nobody at the moment.
+    /// The replica is out of contact with a quorum, and currently serves nobody.
     #[prost(bool, tag = "2")]
     pub(crate) stale: bool,
 }
 
-/// A digest arrived at a leader.
+/// The leader's response to a digest.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct DigestTaken {
-    /// Replicas that the leader has not heard for a while.
+    /// Replicas that the leader has not heard from for a while.
     #[prost(message, repeated, tag = "1")]
     pub(crate) silent: Vec<Silent>,
 }
@@ -160,21 +160,21 @@ pub(crate) struct Silent {
     pub(crate) silent_for_ms: u64,
 }
 
-/// In the order of the question: one more than the age in milliseconds, or 0 when that session is not held here.
+/// For each requested device, the age in milliseconds plus one, or 0 if the replica does not hold that session.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct SeenAges {
     #[prost(uint64, repeated, tag = "1")]
     pub(crate) ages: Vec<u64>,
 }
 
-/// Empty when it is done.
+/// The outcome of a leadership transfer or a demotion. `problem` is empty on success.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct HandedOver {
     #[prost(string, tag = "1")]
     pub(crate) problem: String,
 }
 
-/// How a replica is, as it says itself.
+/// A replica's own report of its status.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct OwnStatus {
     #[prost(string, tag = "1")]
@@ -232,14 +232,14 @@ impl From<Result<(), Error>> for HandedOver {
     }
 }
 
-/// When was each of these tokens last used?
+/// Asks when each of these tokens was last used.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct AskLastUses {
     #[prost(message, repeated, tag = "1")]
     pub(crate) keys: Vec<palyra_state::Fingerprint>,
 }
 
-/// The times in the order of the question; 0 for a token that was not used at this replica.
+/// The last use of each requested token, in order. 0 if it was not used at this replica.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct LastUses {
     #[prost(uint64, repeated, tag = "1")]
@@ -271,7 +271,7 @@ pub(crate) struct AskKek {
     pub(crate) id: String,
 }
 
-/// The key as in its file; empty when it is not handed out.
+/// A KEK in its file format. Empty if the replica refuses or does not have it.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub(crate) struct KekText {

@@ -1,14 +1,15 @@
-//! Sessions of nodes that poll, between their polls.
+//! [`Polled`]: keeps the sessions of long-polling nodes alive between their polls.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use palyra_state::Id;
 
+use crate::base::sync::Mutex;
 use crate::components::registry::Entry;
 
-/// A session that ends when this is dropped. It must not own the control plane, which owns it.
+/// A polled session, closed when this is dropped. It must not own the control plane, which would be a cycle.
 #[derive(Debug)]
 pub(crate) struct Parked {
     pub(crate) entry: Arc<Entry>,
@@ -22,18 +23,14 @@ pub(crate) struct Polled {
 }
 
 impl Polled {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Id, Parked>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn insert(&self, device_id: Id, session: Parked) {
-        let old = self.lock().insert(device_id, session);
-        // Dropped outside of the lock: its end may take others.
+        let old = self.sessions.lock().insert(device_id, session);
+        // Drop it outside the lock, because closing a session takes other locks.
         drop(old);
     }
 
     pub(crate) fn remove(&self, device_id: Id, epoch: u64) {
-        let mut sessions = self.lock();
+        let mut sessions = self.sessions.lock();
         let same = sessions
             .get(&device_id)
             .is_some_and(|session| session.entry.epoch() == epoch);
@@ -42,9 +39,9 @@ impl Polled {
         drop(old);
     }
 
-    /// Lets go of every session that has ended.
+    /// Drops every session that is closed.
     pub(crate) fn sweep(&self) {
-        let mut sessions = self.lock();
+        let mut sessions = self.sessions.lock();
         let ended: Vec<Id> = sessions
             .iter()
             .filter(|(_, session)| session.entry.outbox.is_over().is_some())

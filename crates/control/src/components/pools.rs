@@ -1,11 +1,11 @@
-//! The pools in this replica's memory that callers share, and the pace of each caller's writes.
+//! Fair sharing of this replica's memory between callers, and per-caller rate limits on writes.
 //!
-//! A [`Holder`] takes a [`Permit`] from a [`Pool`], and the amount is free again when the permit is dropped. As in the
-//! replicated state, a holder gets a share of what the others leave free, so one holder never fills a pool.
+//! A [`Holder`] takes a [`Permit`] from a [`Pool`], and dropping the permit frees the amount. As in the replicated
+//! state, a holder gets a share of what the others leave free, so one holder never fills a pool.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use palyra_state::access::{self, Role};
 use palyra_state::limits::{MINUTE, SECOND, SHARE_PERCENT};
@@ -15,14 +15,15 @@ use crate::base::caller::Caller;
 use crate::base::error::Error;
 use crate::base::error::limit::LimitRefusal;
 use crate::base::limits::{self, Limits};
+use crate::base::sync::Mutex;
 
-/// For so long after a refusal, all commands of the holder are checked before they are proposed.
+/// For this long after a rejection, all commands of the holder are checked before they are proposed.
 const CHECK_AFTER_REFUSAL: u64 = 10 * SECOND;
-/// Holders whose pace is kept before idle ones are dropped.
+/// The number of holders with rate limit state above which idle ones are dropped.
 const PACES_KEPT: usize = 8_192;
 
-/// Whom a permit or a write is counted towards. An operator's API tokens of one role count together, so more tokens
-/// give no larger share, and apart from the operator in person, so a token cannot lock its owner out.
+/// The principal that a permit or write counts against. An operator's API tokens of one role count together, so more
+/// tokens give no larger share. They count separately from the operator, so a token cannot lock its owner out.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Holder {
     pub(crate) name: String,
@@ -31,7 +32,7 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// A holder that is no operator.
+    /// Returns a holder that is not an operator.
     pub(crate) fn other(name: impl ToString) -> Holder {
         Holder {
             name: name.to_string(),
@@ -40,7 +41,7 @@ impl Holder {
         }
     }
 
-    /// The holder of an operator who acts with this role and credential.
+    /// Returns the holder for a caller, taking its role and credential into account.
     pub(crate) fn of(state: &dyn palyra_state::Read, caller: &Caller) -> Holder {
         let Caller::Operator {
             name,
@@ -76,7 +77,7 @@ struct Taken {
     refusals: u64,
 }
 
-/// A bounded amount of something.
+/// A bounded resource, such as waiting calls or bytes, that is shared between holders.
 #[derive(Debug)]
 pub(crate) struct Pool {
     /// The stable name in errors and metrics.
@@ -105,7 +106,7 @@ impl Pool {
         }
     }
 
-    /// Takes one.
+    /// Acquires a permit for one unit.
     pub(crate) fn take(self: &Arc<Self>, holder: Holder) -> Result<Permit, Error> {
         let mut permit = self.permit(holder);
         permit.grow_to(1)?;
@@ -113,12 +114,12 @@ impl Pool {
     }
 
     pub(crate) fn used(&self) -> u64 {
-        lock(&self.taken).all
+        self.taken.lock().all
     }
 
-    /// What a holder holds, and the most that it may hold now.
+    /// Returns a holder's current amount, and the most that it may hold now.
     pub(crate) fn held_and_share(&self, holder: &Holder) -> (u64, u64) {
-        self.standing(&lock(&self.taken), holder)
+        self.standing(&self.taken.lock(), holder)
     }
 
     fn standing(&self, taken: &Taken, holder: &Holder) -> (u64, u64) {
@@ -137,13 +138,13 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Holds at least `amount`, or leaves the permit as it is.
+    /// Grows the permit to at least `amount`. Fails, and changes nothing, if that exceeds the holder's share.
     pub(crate) fn grow_to(&mut self, amount: usize) -> Result<(), Error> {
         let more = (amount as u64).saturating_sub(self.amount);
         if more == 0 {
             return Ok(());
         }
-        let mut taken = lock(&self.pool.taken);
+        let mut taken = self.pool.taken.lock();
         let (held, share) = self.pool.standing(&taken, &self.holder);
         if held + more > share {
             taken.refusals += 1;
@@ -159,7 +160,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut taken = lock(&self.pool.taken);
+        let mut taken = self.pool.taken.lock();
         taken.all -= self.amount;
         if let Some(held) = taken.by_holder.get_mut(&self.holder) {
             *held -= self.amount;
@@ -177,18 +178,18 @@ pub(crate) enum Write {
     Credential,
     /// Any other change that the journal keeps for audit.
     Change,
-    /// Is refused, and enters the log so that a retry gets the same answer.
+    /// A command that will be rejected, and is logged so that a retry gets the same response.
     Refused,
 }
 
 impl Write {
-    /// The rate when no limit sets one; none for an admin's changes, who may pair or rotate a whole fleet.
+    /// Returns the default rate. An admin's changes have no limit, because an admin may pair or rotate a whole fleet.
     pub(crate) fn default_rate(self, role: Role) -> Option<Rate> {
         let (count, minutes) = match self {
-            // More than the tokens that one operator can have, and then one in ten seconds.
+            // A burst larger than one operator's token limit, then one every ten seconds.
             Write::Credential => (120, 20),
             Write::Change if role == Role::Admin => return None,
-            // Pairing a node takes two.
+            // Pairing a node takes two writes.
             Write::Change => (50_000, 60),
             Write::Refused => (3_000, 1),
         };
@@ -201,12 +202,12 @@ impl Write {
 
 #[derive(Debug, Default)]
 struct Paces {
-    /// A token bucket for each [`Write`]: the rate that it was filled by, and when it is full again.
+    /// A token bucket for each kind of [`Write`]: its refill rate, and when it will be full again.
     buckets: [(Rate, u64); 3],
     check_until: u64,
 }
 
-/// The pools and paces of one replica.
+/// The pools and write rate limiters of one replica.
 #[derive(Debug)]
 pub(crate) struct Pools {
     pub(crate) waits: Arc<Pool>,
@@ -252,10 +253,10 @@ impl Pools {
         ]
     }
 
-    /// The pool that a call holds a place in while it lasts, by the name of the method that answers it.
+    /// Returns the pool from which a call takes a permit while it runs, by the name of its handler method.
     pub(crate) fn of_call(&self, method: &str) -> Option<&Arc<Pool>> {
         match method {
-            // It has to answer a caller that has used up its share of lists.
+            // This call must work for a caller that has used up its share of lists.
             "list_limits" => None,
             "tail" => Some(&self.followers),
             "get_artifact" => Some(&self.downloads),
@@ -268,7 +269,7 @@ impl Pools {
     }
 
     fn with_paces<T>(&self, holder: &Holder, now_ms: u64, change: impl FnOnce(&mut Paces) -> T) -> T {
-        let mut paces = lock(&self.paces);
+        let mut paces = self.paces.lock();
         if paces.len() >= PACES_KEPT {
             paces.retain(|_, it| {
                 it.buckets
@@ -296,28 +297,25 @@ impl Pools {
     }
 
     pub(crate) fn was_refused_lately(&self, holder: &Holder, now_ms: u64) -> bool {
-        lock(&self.paces)
+        self.paces
+            .lock()
             .get(holder)
             .is_some_and(|paces| now_ms < paces.check_until)
     }
 
     pub(crate) fn count_refusal(&self, reason: &'static str) {
-        *lock(&self.refusals).entry(reason).or_default() += 1;
+        *self.refusals.lock().entry(reason).or_default() += 1;
     }
 
-    /// Refusals since the start, by reason.
+    /// Returns the number of refusals since startup, by reason.
     pub(crate) fn refusals(&self) -> BTreeMap<&'static str, u64> {
-        let mut counts = lock(&self.refusals).clone();
+        let mut counts = self.refusals.lock().clone();
         counts.insert(
             "replica_share",
-            self.all().iter().map(|pool| lock(&pool.taken).refusals).sum(),
+            self.all().iter().map(|pool| pool.taken.lock().refusals).sum(),
         );
         counts
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -325,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_permit_grows_up_to_the_share_and_is_given_back() {
+    fn permit_grows_up_to_share_and_is_released_on_drop() {
         let pool = Pool::new("bytes", (1_000, 900));
         let (mut ann, mut bob) = (
             pool.permit(Holder::other("ann")),
@@ -337,6 +335,6 @@ mod tests {
         drop(ann);
         assert_eq!((pool.used(), bob.grow_to(750)), (188, Ok(())));
         drop(bob);
-        assert!(lock(&pool.taken).by_holder.is_empty());
+        assert!(pool.taken.lock().by_holder.is_empty());
     }
 }

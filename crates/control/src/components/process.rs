@@ -1,4 +1,4 @@
-//! What the control plane asks of the process around it.
+//! [`Process`]: the diagnostics that the server process provides to the control plane.
 
 use std::time::Duration;
 
@@ -6,20 +6,17 @@ use palyra_proto::debug::v1::Vitals;
 
 /// The process that a replica runs in. No method waits for a disk or a quorum.
 pub trait Process: Send + Sync {
-    /// Its vital signs now.
+    /// Returns the process's current vital signs.
     fn vitals(&self) -> Vitals;
-    /// Its page `/metrics`.
+    /// Returns the text of the `/metrics` page.
     fn metrics(&self) -> String;
-    /// Its recent log lines, without secrets.
+    /// Returns the recent log lines, without secrets.
     fn log(&self) -> String;
-    /// Its settings, without secrets.
+    /// Returns the process's settings, without secrets.
     fn settings(&self) -> String;
-    /// Overrides the configured log level for `ttl`. An empty level ends the override.
-    ///
-    /// # Errors
-    /// Why the level was not changed.
+    /// Overrides the configured log level for `ttl`. An empty level ends the override. The error says why it failed.
     fn set_log_level(&self, level: &str, ttl: Duration) -> Result<(), String>;
 }
 
 /// Weak, because the process holds the control plane.
-pub(crate) type Slot = std::sync::OnceLock<std::sync::Weak<dyn Process>>;
+pub(crate) type ProcessRef = std::sync::OnceLock<std::sync::Weak<dyn Process>>;

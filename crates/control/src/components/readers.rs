@@ -1,15 +1,14 @@
-//! Who reads the feed from this replica, and who of them has something to read.
+//! [`Readers`]: the subscriptions to this replica's event feed.
 //!
-//! What never lives here: rows. A reader holds a seat; the follower of the feed looks at each row once and notes in
-//! the seats that it concerns where that row is, so that ten thousand readers that wait cost nothing until something
-//! happens that is theirs, and a reader whose rows are rare never looks through those of others. Invariants: a seat is
-//! entered before its reader first looks at the state, so that a row is either seen then or noted; what is held for a
-//! reader is one cursor; a seat that was handed something and does not come back for more is closed.
+//! The feed loop examines each row once, and marks the subscriptions that it matches with a cursor. So ten thousand
+//! idle readers cost nothing, and a reader with rare matches never scans other rows. A subscription is registered
+//! before its reader first reads the state, so no row is missed. It holds one cursor and no rows. A reader that stops
+//! reading is closed.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
@@ -19,13 +18,14 @@ use palyra_state::{Cursor, Id, Row};
 use tokio::sync::Notify;
 
 use crate::base::error::Error;
+use crate::base::sync::Mutex;
 
-/// What a reader wants to see.
+/// Selects the rows that a reader wants.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Filter {
     /// Actions that begin with one of these comma-separated prefixes.
     pub(crate) action_prefix: String,
-    /// Rows of this subject; empty: of any.
+    /// Only rows with this subject. Empty matches all.
     pub(crate) subject: String,
     /// Rows about this device and its dispatches.
     pub(crate) device: Option<Id>,
@@ -43,97 +43,97 @@ impl Filter {
     }
 }
 
-/// One reader's place.
+/// One reader's subscription to the feed.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct Subscription {
     key: u64,
     identity: String,
-    /// The node that reads; none: an operator.
+    /// The node that reads, or `None` for an operator.
     node: Option<Id>,
     filter: Filter,
     /// The connection that carries the stream; 0 when it is not known.
     connection: u64,
     /// Rows after this cursor may concern the reader.
     waiting: Mutex<Option<Cursor>>,
-    /// When it was handed something and did not ask again since.
+    /// When the reader got its last event, if it has not asked for the next one yet.
     handed: Mutex<Option<Instant>>,
     stalled: AtomicBool,
     woken: Notify,
 }
 
-impl Seat {
-    /// A row that concerns the reader follows `before`.
+impl Subscription {
+    /// Marks that a matching row follows the cursor `before`, and wakes the reader.
     fn flag(&self, before: Cursor) {
-        lock(&self.waiting).get_or_insert(before);
+        self.waiting.lock().get_or_insert(before);
         self.woken.notify_one();
     }
 
-    /// Resolves after a row was noted, or the reader should look around for another reason.
+    /// Waits until a row matches, or until the reader should check its authorisation again.
     pub(crate) async fn woken(&self) {
         self.woken.notified().await;
     }
 
-    /// Something was handed to the reader.
+    /// Records that the reader was given an event.
     pub(crate) fn handed(&self) {
-        *lock(&self.handed) = Some(platform::now());
+        *self.handed.lock() = Some(platform::now());
     }
 
-    /// The reader asks for more.
+    /// Records that the reader has asked for the next event.
     pub(crate) fn asks(&self) {
-        *lock(&self.handed) = None;
+        *self.handed.lock() = None;
     }
 
-    /// Whether the reader let too much time pass.
+    /// Whether the reader has stopped reading for too long.
     pub(crate) fn has_stalled(&self) -> bool {
         self.stalled.load(Ordering::Acquire)
     }
 
     fn handed_for(&self) -> Option<Duration> {
-        lock(&self.handed).map(|at| at.elapsed())
+        self.handed.lock().map(|at| at.elapsed())
     }
 }
 
 #[derive(Debug, Default)]
-struct Inside {
-    seats: BTreeMap<u64, Arc<Seat>>,
+struct Subscriptions {
+    subscriptions: BTreeMap<u64, Arc<Subscription>>,
     of_node: BTreeMap<Id, BTreeSet<u64>>,
     operators: BTreeSet<u64>,
     of_identity: BTreeMap<String, usize>,
-    /// The last row that was looked at.
+    /// The last row that was published.
     at: Cursor,
     next: u64,
 }
 
-impl Inside {
+impl Subscriptions {
     fn flag(&self, keys: impl IntoIterator<Item = u64>, row: &Row, before: Cursor) {
         for key in keys {
-            if let Some(seat) = self.seats.get(&key)
-                && seat.filter.wants(row)
+            if let Some(subscription) = self.subscriptions.get(&key)
+                && subscription.filter.wants(row)
             {
-                seat.flag(before);
+                subscription.flag(before);
             }
         }
     }
 }
 
-/// All seats.
+/// All subscriptions to this replica's feed.
 #[derive(Debug)]
 pub(crate) struct Readers {
-    inside: Mutex<Inside>,
+    inside: Mutex<Subscriptions>,
     limit: usize,
     per_identity: usize,
 }
 
-/// A seat for as long as it is held.
+/// Keeps a subscription registered until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Seated {
-    pub(crate) seat: Arc<Seat>,
+pub(crate) struct SubscriptionGuard {
+    pub(crate) subscription: Arc<Subscription>,
     readers: Arc<Readers>,
 }
 
-impl Drop for Seated {
+impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
-        self.readers.leave(&self.seat);
+        self.readers.leave(&self.subscription);
     }
 }
 
@@ -146,25 +146,22 @@ impl Readers {
         })
     }
 
-    /// The follower of the feed begins behind everything of this index.
+    /// Sets the start of the feed to just after the rows of log entry `index`.
     pub(crate) fn begin(&self, index: u64) {
         let ordinal = u32::MAX;
-        lock(&self.inside).at = Cursor { index, ordinal };
+        self.inside.lock().at = Cursor { index, ordinal };
     }
 
-    /// Takes a seat.
-    ///
-    /// # Errors
-    /// [`Error::Busy`] when this identity or all together have too many.
+    /// Registers a subscription. Fails with [`Error::Busy`] at the total limit or the limit per identity.
     pub(crate) fn enter(
         self: &Arc<Self>,
         identity: String,
         node: Option<Id>,
         filter: Filter,
         connection: u64,
-    ) -> Result<Seated, Error> {
-        let mut inside = lock(&self.inside);
-        if inside.seats.len() >= self.limit {
+    ) -> Result<SubscriptionGuard, Error> {
+        let mut inside = self.inside.lock();
+        if inside.subscriptions.len() >= self.limit {
             let what = "readers of the feed";
             return Err(Error::Busy { what });
         }
@@ -173,7 +170,7 @@ impl Readers {
             return Err(Error::Busy { what });
         }
         inside.next += 1;
-        let seat = Arc::new(Seat {
+        let subscription = Arc::new(Subscription {
             key: inside.next,
             identity,
             node,
@@ -185,44 +182,49 @@ impl Readers {
             woken: Notify::new(),
         });
         match node {
-            Some(id) => inside.of_node.entry(id).or_default().insert(seat.key),
-            None => inside.operators.insert(seat.key),
+            Some(id) => inside.of_node.entry(id).or_default().insert(subscription.key),
+            None => inside.operators.insert(subscription.key),
         };
-        *inside.of_identity.entry(seat.identity.clone()).or_default() += 1;
-        inside.seats.insert(seat.key, Arc::clone(&seat));
-        Ok(Seated {
-            seat,
+        *inside
+            .of_identity
+            .entry(subscription.identity.clone())
+            .or_default() += 1;
+        inside
+            .subscriptions
+            .insert(subscription.key, Arc::clone(&subscription));
+        Ok(SubscriptionGuard {
+            subscription,
             readers: Arc::clone(self),
         })
     }
 
-    fn leave(&self, seat: &Seat) {
-        let mut inside = lock(&self.inside);
-        inside.seats.remove(&seat.key);
-        inside.operators.remove(&seat.key);
-        if let Some(id) = seat.node
+    fn leave(&self, subscription: &Subscription) {
+        let mut inside = self.inside.lock();
+        inside.subscriptions.remove(&subscription.key);
+        inside.operators.remove(&subscription.key);
+        if let Some(id) = subscription.node
             && let Some(keys) = inside.of_node.get_mut(&id)
         {
-            keys.remove(&seat.key);
+            keys.remove(&subscription.key);
             if keys.is_empty() {
                 inside.of_node.remove(&id);
             }
         }
-        if let Some(count) = inside.of_identity.get_mut(&seat.identity) {
+        if let Some(count) = inside.of_identity.get_mut(&subscription.identity) {
             *count -= 1;
             if *count == 0 {
-                inside.of_identity.remove(&seat.identity);
+                inside.of_identity.remove(&subscription.identity);
             }
         }
     }
 
-    /// The next rows of the feed: notes them where they are wanted.
+    /// Publishes new rows: marks and wakes each subscription that they match.
     pub(crate) fn publish(&self, rows: &[impl Borrow<Row>]) {
-        let mut inside = lock(&self.inside);
+        let mut inside = self.inside.lock();
         for row in rows.iter().map(Borrow::borrow) {
             let before = inside.at;
             inside.at = before.max(row.cursor());
-            if inside.seats.is_empty() {
+            if inside.subscriptions.is_empty() {
                 continue;
             }
             match concerns(row) {
@@ -237,67 +239,61 @@ impl Readers {
         }
     }
 
-    /// Rows were trimmed before they were looked at: every reader looks for itself.
+    /// Handles rows that were trimmed before they were published: every reader must scan the journal itself.
     pub(crate) fn publish_gap(&self, index: u64) {
-        let mut inside = lock(&self.inside);
+        let mut inside = self.inside.lock();
         let ordinal = u32::MAX;
         inside.at = inside.at.max(Cursor { index, ordinal });
-        for seat in inside.seats.values() {
-            *lock(&seat.waiting) = Some(Cursor::default());
-            seat.woken.notify_one();
+        for subscription in inside.subscriptions.values() {
+            *subscription.waiting.lock() = Some(Cursor::default());
+            subscription.woken.notify_one();
         }
     }
 
-    /// Where a reader goes on: after the first, when something waits for it; otherwise nothing up to the second
-    /// concerns it.
-    pub(crate) fn take(&self, seat: &Seat) -> (Option<Cursor>, Cursor) {
-        let inside = lock(&self.inside);
-        (lock(&seat.waiting).take(), inside.at)
+    /// Returns the cursor before the reader's next matching row, if there is one, and the last published cursor.
+    pub(crate) fn take(&self, subscription: &Subscription) -> (Option<Cursor>, Cursor) {
+        let inside = self.inside.lock();
+        (subscription.waiting.lock().take(), inside.at)
     }
 
-    /// Has every reader look whether it may still read here.
+    /// Wakes every reader, so that it checks its authorisation again.
     pub(crate) fn wake_all(&self) {
-        for seat in lock(&self.inside).seats.values() {
-            seat.woken.notify_one();
+        for subscription in self.inside.lock().subscriptions.values() {
+            subscription.woken.notify_one();
         }
     }
 
-    /// Has the readers of one identity look whether they may still read.
+    /// Wakes the readers of one identity, so that they check their authorisation again.
     pub(crate) fn wake(&self, identity: &str) {
-        for seat in lock(&self.inside).seats.values() {
-            if seat.identity == identity {
-                seat.woken.notify_one();
+        for subscription in self.inside.lock().subscriptions.values() {
+            if subscription.identity == identity {
+                subscription.woken.notify_one();
             }
         }
     }
 
-    /// Closes the seats of readers that were handed something longer than `patience` ago and did not come back;
-    /// answers the connections of those that have not even noticed that in as much time again.
+    /// Marks readers as stalled that have not asked for an event for longer than `patience`. Returns the connections of
+    /// those that have been silent for twice as long, so that the caller can close them.
     pub(crate) fn reap(&self, patience: Duration) -> Vec<u64> {
-        let inside = lock(&self.inside);
+        let inside = self.inside.lock();
         let mut hopeless = Vec::new();
-        for seat in inside.seats.values() {
-            let Some(since) = seat.handed_for().filter(|since| *since > patience) else {
+        for subscription in inside.subscriptions.values() {
+            let Some(since) = subscription.handed_for().filter(|since| *since > patience) else {
                 continue;
             };
-            if !seat.stalled.swap(true, Ordering::AcqRel) {
-                tracing::info!(reader = seat.identity, "a reader of the feed does not read");
+            if !subscription.stalled.swap(true, Ordering::AcqRel) {
+                tracing::info!(reader = subscription.identity, "a reader of the feed has stalled");
             }
-            if since > patience * 2 && seat.connection != 0 {
-                hopeless.push(seat.connection);
+            if since > patience * 2 && subscription.connection != 0 {
+                hopeless.push(subscription.connection);
             }
         }
         hopeless
     }
 
     pub(crate) fn count(&self) -> usize {
-        lock(&self.inside).seats.len()
+        self.inside.lock().subscriptions.len()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Nothing that runs under these locks can panic half-way through a change.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -318,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whom_a_row_concerns_is_woken_and_told_where_it_is() {
+    fn only_matching_subscriptions_get_row_cursor() {
         let readers = Readers::new(8, 8);
         let (own, other) = (Id::from_bytes([1; 16]), Id::from_bytes([2; 16]));
         let node = |id: Id| {
@@ -338,21 +334,25 @@ mod tests {
             row(3, "node.detached", &own.to_string()),
         ]);
         assert_eq!(
-            readers.take(&mine.seat),
+            readers.take(&mine.subscription),
             (Some(at(1)), at(3)),
             "the first of two, and what lies before it is passed over"
         );
-        assert_eq!(readers.take(&mine.seat), (None, at(3)));
-        assert_eq!(readers.take(&theirs.seat), (None, at(3)));
-        assert_eq!(readers.take(&operator.seat), (None, at(3)));
+        assert_eq!(readers.take(&mine.subscription), (None, at(3)));
+        assert_eq!(readers.take(&theirs.subscription), (None, at(3)));
+        assert_eq!(readers.take(&operator.subscription), (None, at(3)));
         readers.publish(&[row(4, "cluster.replica_removed", "2")]);
-        assert_eq!(readers.take(&theirs.seat).0, Some(at(3)), "everybody's business");
+        assert_eq!(
+            readers.take(&theirs.subscription).0,
+            Some(at(3)),
+            "everybody's business"
+        );
         readers.publish_gap(9);
-        assert_eq!(readers.take(&operator.seat).0, Some(Cursor::default()));
+        assert_eq!(readers.take(&operator.subscription).0, Some(Cursor::default()));
     }
 
     #[test]
-    fn seats_are_bounded_and_given_back() {
+    fn subscriptions_are_bounded_and_released_on_drop() {
         let readers = Readers::new(2, 1);
         let enter = |name: &str| readers.enter(name.to_owned(), None, Filter::default(), 0);
         let first = enter("anna").unwrap();
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reader_that_does_not_come_back_is_closed_and_then_cut_off() {
+    async fn stalled_reader_is_closed_and_then_disconnected() {
         let readers = Readers::new(2, 2);
         let patience = Duration::from_secs(30);
         let slow = readers
@@ -373,12 +373,12 @@ mod tests {
         let quick = readers
             .enter("quick".to_owned(), None, Filter::default(), 8)
             .unwrap();
-        slow.seat.handed();
-        quick.seat.handed();
-        quick.seat.asks();
+        slow.subscription.handed();
+        quick.subscription.handed();
+        quick.subscription.asks();
         platform::sleep(patience + Duration::from_secs(1)).await;
         assert!(readers.reap(patience).is_empty());
-        assert!(slow.seat.has_stalled() && !quick.seat.has_stalled());
+        assert!(slow.subscription.has_stalled() && !quick.subscription.has_stalled());
         platform::sleep(patience).await;
         assert_eq!(readers.reap(patience), [7]);
     }

@@ -1,14 +1,12 @@
-//! The live sessions of this replica, in memory: which device has which, when it was last heard, what waits
-//! for it.
+//! [`Registry`]: the node sessions on this replica, each an [`Entry`] with its outbox and last heartbeat.
 //!
-//! What never lives here: the replicated record of a session, and proposals. Heartbeats end here.
-//! Invariants: an entry is made before the attach is proposed and before the state is checked, so that a
-//! revocation or a newer session either finds the entry or is found by the check; it stays until its end is
-//! settled in the state and its owner has let go of it.
+//! An entry is created before its attach is checked and proposed, so a concurrent revocation or newer session either
+//! finds the entry or is seen by the check. It is removed once its end is committed (settled) and its owner has
+//! released it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use palyra_pki::PeerIdentity;
@@ -18,11 +16,13 @@ use tokio::sync::watch;
 
 use crate::base::error::Error;
 use crate::base::limits::Limits;
+use crate::base::sync::Mutex;
 use crate::components::outbox::{Outbox, Waiting};
-use crate::components::seat::Seat;
+use crate::components::worker_session::WorkerSession;
 
-/// How a node receives.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The transport of a node's session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Transport {
     /// One bidirectional stream, gRPC.
     Stream,
@@ -36,53 +36,48 @@ impl Transport {
     /// Stable text form.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Transport::Stream => "stream",
-            Transport::Quic => "quic",
-            Transport::Poll => "poll",
-        }
+        self.into()
     }
 }
 
-/// One session.
+/// The in-memory state of one node session.
 #[derive(Debug)]
 pub(crate) struct Entry {
-    /// Names it on this replica, before it has an epoch.
+    /// Identifies the entry on this replica, even before it has an epoch.
     pub(crate) key: u64,
     pub(crate) device_id: Id,
     pub(crate) peer: PeerIdentity,
     pub(crate) transport: Transport,
-    /// The mTLS connection that carries it; 0 when there is none to close.
+    /// The session's mTLS connection; 0 if there is none to close.
     pub(crate) connection: u64,
     pub(crate) outbox: Outbox,
     /// 0 until the attach is committed.
     epoch: AtomicU64,
-    /// When a message came last.
+    /// When the node's last message arrived.
     heard: Mutex<Instant>,
-    /// Calls and messages of the node that are being worked on; a node that waits for us is not silent.
+    /// The number of the node's requests in progress. A node that waits for a response does not count as silent.
     busy: AtomicUsize,
-    /// Dispatches that were put into the outbox or that the node holds.
-    /// With the attempt of each; 0 when the node did not say.
+    /// The dispatches that were queued for the node or that it holds, each with its attempt (0 if unknown).
     delivered: Mutex<BTreeMap<Id, u32>>,
-    /// [`RELEASED`] and [`SETTLED`], as they come true.
+    /// A bit set of [`RELEASED`] and [`SETTLED`].
     over: AtomicU8,
-    /// Somebody tells the state of its end.
+    /// Whether a task is already committing the session's end.
     detaching: AtomicBool,
-    /// It ends once the state knows, behind everything that it was given.
+    /// Whether the session closes gracefully: after its end is committed and its jobs are delivered.
     leaving: AtomicBool,
-    /// [`palyra_replica::Replica::trust_changes`] when the node was last found to be let in; 0 before.
+    /// The value of [`palyra_replica::Replica::trust_changes`] at the node's last admission; 0 before the first.
     pub(crate) admitted: AtomicU64,
-    /// The generation of the trust bundle that the node holds; all ones until it said so.
+    /// The generation of the trust bundle that the node holds; `u64::MAX` until the node reports it.
     pub(crate) trust: AtomicU64,
-    /// The newest generation that was put into the outbox.
+    /// The newest generation of the trust bundle that was queued for the node.
     pub(crate) offered: AtomicU64,
-    /// Of the worker that the node may be.
-    pub(crate) worker: Seat,
+    /// The worker's state, used if the node is a worker.
+    pub(crate) worker: WorkerSession,
 }
 
-/// The owner has let go of the entry.
+/// The session's owner has dropped it.
 const RELEASED: u8 = 1;
-/// The state knows of the session's end, or never knew of the session.
+/// The session's end is committed, or the state never recorded the session.
 const SETTLED: u8 = 2;
 
 impl Entry {
@@ -91,10 +86,10 @@ impl Entry {
     }
 
     pub(crate) fn touch(&self) {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = platform::now();
+        *self.heard.lock() = platform::now();
     }
 
-    /// How long nothing came. What is being worked on counts as a message.
+    /// Returns how long the node has been silent. Zero while one of its requests is in progress.
     pub(crate) fn silence(&self) -> Duration {
         if self.busy.load(Ordering::Acquire) > 0 {
             return Duration::ZERO;
@@ -102,12 +97,9 @@ impl Entry {
         self.unheard_for()
     }
 
-    /// How long ago a message came, whatever is being worked on.
+    /// Returns the time since the node's last message, even if a request is in progress.
     pub(crate) fn unheard_for(&self) -> Duration {
-        self.heard
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .elapsed()
+        self.heard.lock().elapsed()
     }
 
     /// Counts a call or message until the guard is dropped.
@@ -116,18 +108,15 @@ impl Entry {
         WorkGuard(Arc::clone(self))
     }
 
-    /// Notes dispatches that the node has already.
+    /// Records dispatches that the node already holds.
     pub(crate) fn holds(&self, held: impl IntoIterator<Item = (Id, u32)>) {
-        self.delivered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .extend(held);
+        self.delivered.lock().extend(held);
     }
 
-    /// Puts an attempt of a dispatch into the outbox, unless it was there before. `false` when the box is full.
+    /// Queues an attempt of a dispatch, unless it was already delivered. Returns false if the outbox is full.
     pub(crate) fn deliver(&self, dispatch_id: Id, attempt: u32) -> bool {
-        let mut delivered = self.delivered.lock().unwrap_or_else(PoisonError::into_inner);
-        // What is held without a number is the attempt that its first look finds.
+        let mut delivered = self.delivered.lock();
+        // If the node reported no attempt number, assume that it holds this attempt.
         let known = delivered.get(&dispatch_id).copied();
         if known.is_some_and(|known| known == 0 || known >= attempt) {
             delivered.insert(dispatch_id, attempt);
@@ -140,18 +129,14 @@ impl Entry {
         fits
     }
 
-    /// Forgets a dispatch that has ended; whether the node had it.
+    /// Forgets a dispatch that has ended. Returns whether it had been delivered to the node.
     pub(crate) fn forget(&self, dispatch_id: Id) -> bool {
-        self.delivered
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&dispatch_id)
-            .is_some()
+        self.delivered.lock().remove(&dispatch_id).is_some()
     }
 
-    /// Everything that was put into the outbox or that the node holds.
+    /// Returns the dispatches that were queued for the node or that it holds.
     pub(crate) fn all_delivered(&self) -> Vec<Id> {
-        let delivered = self.delivered.lock().unwrap_or_else(PoisonError::into_inner);
+        let delivered = self.delivered.lock();
         delivered.keys().copied().collect()
     }
 
@@ -159,19 +144,19 @@ impl Entry {
         self.over.fetch_or(RELEASED, Ordering::AcqRel);
     }
 
-    /// Whether that is news.
+    /// Marks the entry as settled. Returns false if it already was.
     fn settle(&self) -> bool {
         self.over.fetch_or(SETTLED, Ordering::AcqRel) & SETTLED == 0
     }
 
-    /// Whether the asker is the first, and so the one that tells the state.
+    /// Returns true for the first caller only, which must then commit the session's end.
     pub(crate) fn begin_detach(&self) -> bool {
         !self.detaching.swap(true, Ordering::AcqRel)
     }
 
-    /// Has it end in good order; whether nobody else ends it.
+    /// Starts a graceful close. Returns false if another task is already committing the session's end.
     pub(crate) fn begin_leave(&self) -> bool {
-        // First: who sees the detached session in the state must see this.
+        // Set the flag first: a task that sees the session detached in the state must also see it.
         self.leaving.store(true, Ordering::Release);
         self.begin_detach()
     }
@@ -189,7 +174,7 @@ impl Entry {
     }
 }
 
-/// A call or message that is being worked on.
+/// Marks a request of the node as in progress until it is dropped.
 #[derive(Debug)]
 pub(crate) struct WorkGuard(Arc<Entry>);
 
@@ -201,28 +186,28 @@ impl Drop for WorkGuard {
 }
 
 #[derive(Debug, Default)]
-struct Inside {
-    by_key: BTreeMap<u64, Slot>,
+struct Sessions {
+    by_key: BTreeMap<u64, ScheduledEntry>,
     by_device: BTreeMap<Id, BTreeSet<u64>>,
-    /// When each is to be looked at, with its key: a look at all that are due costs as much as there are of them.
+    /// The time of each entry's next check, with its key. Finding the due entries does not scan the others.
     due: BTreeSet<(Instant, u64)>,
     next: u64,
-    /// Live, or ended without the state's knowing.
+    /// The number of entries that are live, or closed but not yet settled.
     unsettled: usize,
-    /// Those of them that have an epoch.
+    /// The number of unsettled entries that have an epoch.
     attached: usize,
 }
 
 #[derive(Debug)]
-struct Slot {
+struct ScheduledEntry {
     entry: Arc<Entry>,
     due: Instant,
 }
 
-/// All sessions.
+/// All node sessions on this replica.
 #[derive(Debug)]
 pub(crate) struct Registry {
-    inside: Mutex<Inside>,
+    inside: Mutex<Sessions>,
     changed: watch::Sender<u64>,
     limit: usize,
     per_device: usize,
@@ -231,20 +216,16 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    /// An empty one; an entry is looked at for the first time when it is `look_after` old.
+    /// Creates an empty registry. A new entry is first checked after `look_after`.
     pub(crate) fn new(limits: &Limits, look_after: Duration) -> Registry {
         Registry {
-            inside: Mutex::new(Inside::default()),
+            inside: Mutex::new(Sessions::default()),
             changed: watch::Sender::new(0),
             limit: limits.sessions,
             per_device: limits.sessions_per_device,
             outbound: limits.outbound,
             look_after,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn enter(
@@ -254,11 +235,11 @@ impl Registry {
         transport: Transport,
         connection: u64,
     ) -> Result<Arc<Entry>, Error> {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         if inside.by_key.len() >= self.limit {
             return Err(Error::Busy { what: "sessions" });
         }
-        // Each new session ends the one before it; what piles up is streams that are not read to their end.
+        // Each new session closes the previous one, so only streams that are not read to their end can pile up.
         if inside.by_device.get(&device_id).map_or(0, BTreeSet::len) >= self.per_device {
             return Err(Error::Busy {
                 what: "sessions of this device",
@@ -282,11 +263,11 @@ impl Registry {
             admitted: AtomicU64::new(0),
             trust: AtomicU64::new(u64::MAX),
             offered: AtomicU64::new(0),
-            worker: Seat::default(),
+            worker: WorkerSession::default(),
         });
         let valid = Duration::from_millis(peer.not_after_ms.saturating_sub(platform::wall_ms()));
         let due = platform::now() + self.look_after.min(valid);
-        let slot = Slot {
+        let slot = ScheduledEntry {
             entry: Arc::clone(&entry),
             due,
         };
@@ -297,16 +278,16 @@ impl Registry {
         Ok(entry)
     }
 
-    /// The attach is committed.
+    /// Records the epoch once the attach is committed.
     pub(crate) fn set_epoch(&self, entry: &Entry, epoch: u64) {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         entry.epoch.store(epoch, Ordering::Release);
         inside.attached += 1;
     }
 
-    /// Those that are due to be looked at. Each is looked at once: who wants to see it again says when.
+    /// Takes the entries that are due for a check. To get one again, call [`Registry::look_again`].
     pub(crate) fn due(&self, now: Instant) -> Vec<Arc<Entry>> {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         let later = inside.due.split_off(&(now, u64::MAX));
         let due = std::mem::replace(&mut inside.due, later);
         due.into_iter()
@@ -314,9 +295,9 @@ impl Registry {
             .collect()
     }
 
-    /// Has an entry looked at again, not before `at`.
+    /// Schedules an entry's next check for the time `at`.
     pub(crate) fn look_again(&self, entry: &Entry, at: Instant) {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         let Some(slot) = inside.by_key.get_mut(&entry.key) else {
             return;
         };
@@ -325,9 +306,9 @@ impl Registry {
         inside.due.insert((at, entry.key));
     }
 
-    /// The state knows of the session's end, or never knew of the session.
+    /// Marks an entry as settled: its end is committed, or the state never recorded the session.
     pub(crate) fn settle(&self, entry: &Entry) {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         if entry.settle() {
             inside.unsettled -= 1;
             inside.attached -= usize::from(entry.epoch() != 0);
@@ -336,8 +317,8 @@ impl Registry {
         self.remove_when_over(entry);
     }
 
-    /// Lets an entry go whose end is settled and whose owner has let go. Whoever brings either about asks for
-    /// it afterwards; the second finds both.
+    /// Removes an entry that is both settled and released. Called after each of the two events, so the later one
+    /// removes it.
     pub(crate) fn remove_when_over(&self, entry: &Entry) {
         if entry.is_released() && entry.is_settled() {
             self.remove(entry);
@@ -347,7 +328,7 @@ impl Registry {
     }
 
     fn remove(&self, entry: &Entry) {
-        let mut inside = self.lock();
+        let mut inside = self.inside.lock();
         if let Some(slot) = inside.by_key.remove(&entry.key) {
             inside.due.remove(&(slot.due, entry.key));
         }
@@ -362,7 +343,7 @@ impl Registry {
     }
 
     pub(crate) fn of_device(&self, device_id: Id) -> Vec<Arc<Entry>> {
-        let inside = self.lock();
+        let inside = self.inside.lock();
         let keys = inside.by_device.get(&device_id);
         keys.into_iter()
             .flatten()
@@ -371,7 +352,7 @@ impl Registry {
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Entry>> {
-        let inside = self.lock();
+        let inside = self.inside.lock();
         inside
             .by_key
             .values()
@@ -385,40 +366,40 @@ impl Registry {
             .filter(|entry| entry.outbox.end().is_none())
     }
 
-    /// The session with this epoch, if it is live here or has something left for its node.
+    /// Returns the session with this epoch, if it is live or still has queued messages.
     pub(crate) fn unread(&self, device_id: Id, epoch: u64) -> Option<Arc<Entry>> {
         let mut of_device = self.of_device(device_id).into_iter();
         of_device.find(|entry| entry.epoch() == epoch && epoch != 0 && entry.outbox.is_over().is_none())
     }
 
-    /// Whether a node has a stream here that was not read to its goodbye.
+    /// Whether any node's stream has not been read up to its goodbye yet.
     pub(crate) fn has_streams(&self) -> bool {
-        let inside = self.lock();
+        let inside = self.inside.lock();
         let mut entries = inside.by_key.values().map(|slot| &slot.entry);
         entries.any(|entry| !entry.is_released() && entry.transport != Transport::Poll)
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.lock().by_key.len()
+        self.inside.lock().by_key.len()
     }
 
-    /// How many sessions have an epoch and no end that the state knows of: so many the state has at this replica,
-    /// unless it has some that nobody holds.
+    /// Returns the number of unsettled sessions with an epoch. If the state counts more for this replica, some are
+    /// orphans.
     pub(crate) fn attached(&self) -> usize {
-        self.lock().attached
+        self.inside.lock().attached
     }
 
-    /// How many sessions are live, or have ended without the state's knowing.
+    /// Returns the number of sessions that are live, or closed but not yet settled.
     pub(crate) fn unsettled(&self) -> usize {
-        self.lock().unsettled
+        self.inside.lock().unsettled
     }
 
-    /// Changes whenever a session is settled or gone.
+    /// Returns a receiver that is notified whenever a session is settled or removed.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// How long ago something was heard from a device in a session that is live here.
+    /// Returns how long a device has been silent, if its session is live on this replica.
     pub(crate) fn last_seen(&self, device_id: Id, epoch: u64) -> Option<Duration> {
         self.live(device_id, epoch).map(|entry| entry.silence())
     }

@@ -2,32 +2,33 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use palyra_state::runs::LeaseRef;
 use palyra_state::{Id, limits};
 use tokio::sync::Notify;
 
 use crate::base::limits::RENEW_WAITING;
+use crate::base::sync::Mutex;
 use crate::components::registry::Entry;
 use crate::components::worker_messages::LeaseName;
 
-/// One wish.
+/// A worker's request to renew one lease.
 #[derive(Debug)]
-pub(crate) struct Wish {
+pub(crate) struct RenewalRequest {
     pub(crate) entry: Arc<Entry>,
     pub(crate) sequence: u64,
     pub(crate) named: LeaseName,
     pub(crate) wanted: LeaseRef,
 }
 
-/// By worker and lease, so that nobody's wish takes the place of another worker's.
-type Wishes = BTreeMap<(Id, Id), Wish>;
+/// Keyed by worker and lease, so that one worker's request cannot replace another's.
+type RenewalRequests = BTreeMap<(Id, Id), RenewalRequest>;
 
-/// Wishes that wait, and what came of those before.
+/// The queue of lease renewals, and counters of their outcomes.
 #[derive(Debug, Default)]
 pub(crate) struct Renewals {
-    waiting: Mutex<Wishes>,
+    waiting: Mutex<RenewalRequests>,
     pub(crate) arrived: Notify,
     pub(crate) full: Notify,
     pub(crate) entries: AtomicU64,
@@ -38,27 +39,27 @@ pub(crate) struct Renewals {
 /// Counters of renewals, since this replica started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RenewalCounts {
-    /// Entries of the log that they cost.
+    /// The number of log entries proposed for renewals.
     pub entries: u64,
     /// Leases that were renewed.
     pub renewed: u64,
-    /// Leases that were not, because they are over, or not the worker's.
+    /// Renewals that were refused because the lease had ended or belonged to another worker.
     pub refused: u64,
 }
 
 impl Renewals {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Wishes> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock(&self) -> MutexGuard<'_, RenewalRequests> {
+        self.waiting.lock()
     }
 
-    /// Puts a wish in the place of an older one. `false` when too many wait.
-    pub(crate) fn put(&self, wish: Wish) -> bool {
+    /// Queues a renewal, replacing an older one for the same lease. Returns false if the queue is full.
+    pub(crate) fn put(&self, pending: RenewalRequest) -> bool {
         let mut waiting = self.lock();
-        let key = (wish.wanted.worker_id, wish.wanted.lease_id);
+        let key = (pending.wanted.worker_id, pending.wanted.lease_id);
         if waiting.len() >= RENEW_WAITING && !waiting.contains_key(&key) {
             return false;
         }
-        waiting.insert(key, wish);
+        waiting.insert(key, pending);
         let full = waiting.len() >= limits::RENEW_BATCH;
         drop(waiting);
         self.arrived.notify_one();
@@ -68,8 +69,8 @@ impl Renewals {
         true
     }
 
-    /// The next batch. Who has waited longest is not known; who is left comes next, for the keys go round.
-    pub(crate) fn take(&self, after: &mut Option<(Id, Id)>) -> Vec<Wish> {
+    /// Takes the next batch, in round-robin key order starting after `after`, so that no renewal starves.
+    pub(crate) fn take(&self, after: &mut Option<(Id, Id)>) -> Vec<RenewalRequest> {
         let mut waiting = self.lock();
         let begin = after
             .take()

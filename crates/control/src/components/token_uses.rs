@@ -1,11 +1,12 @@
-//! When each token was last used at this replica. A use costs the log nothing, and a restart forgets it.
+//! [`TokenUses`]: when each token was last used at this replica. Kept in memory only, so a restart forgets it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use palyra_state::Fingerprint;
 
-/// Ended tokens are not looked for among fewer entries than this.
+use crate::base::sync::Mutex;
+
+/// The number of entries at which the first sweep for deleted tokens runs.
 const FIRST_SWEEP: usize = 1_024;
 
 /// The last uses, by the token's key.
@@ -22,7 +23,7 @@ struct Uses {
 impl TokenUses {
     /// Notes a use. Whenever the entries have doubled, those of tokens that no longer exist are dropped.
     pub(crate) fn note(&self, key: Fingerprint, now_ms: u64, exists: impl Fn(Fingerprint) -> bool) {
-        let mut uses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uses = self.0.lock();
         if uses.at_ms.len() >= FIRST_SWEEP.max(2 * uses.swept_to) {
             uses.at_ms.retain(|key, _| exists(*key));
             uses.swept_to = uses.at_ms.len();
@@ -32,7 +33,7 @@ impl TokenUses {
 
     /// The last use of each key; 0 where there was none.
     pub(crate) fn of(&self, keys: &[Fingerprint]) -> Vec<u64> {
-        let uses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let uses = self.0.lock();
         keys.iter()
             .map(|key| uses.at_ms.get(key).copied().unwrap_or(0))
             .collect()
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ended_tokens_are_dropped_and_live_ones_kept() {
+    fn sweep_drops_deleted_tokens_and_keeps_live_ones() {
         let (uses, key) = (TokenUses::default(), |number: usize| {
             Fingerprint::of(&number.to_be_bytes())
         });

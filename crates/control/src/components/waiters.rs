@@ -1,11 +1,10 @@
-//! Who waits on this replica for something to happen to a dispatch, a pairing request, an approval or a
-//! grant.
+//! [`Waiters`]: lets calls on this replica wait for a record to change, such as a job, run or approval.
 //!
-//! Invariants: a waiter registers before it looks at the state, so no wake-up is lost; a wake-up only means
-//! "look again"; a waiter that gives up leaves nothing behind.
+//! A waiter registers before it reads the state, so no wake-up is lost. A wake-up only means "read again". A cancelled
+//! waiter leaves nothing behind.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_platform as platform;
@@ -13,35 +12,36 @@ use palyra_state::Id;
 use tokio::sync::Notify;
 
 use crate::base::error::Error;
+use crate::base::sync::Mutex;
 
 #[derive(Debug)]
-struct Bell {
+struct Signal {
     notify: Arc<Notify>,
     listeners: usize,
 }
 
-/// The registry of waiters, by the id of what they wait for.
+/// The registry of waiters, by the id of the record that they wait for.
 #[derive(Debug)]
 pub(crate) struct Waiters {
-    bells: Mutex<(usize, BTreeMap<Id, Bell>)>,
+    signals: Mutex<(usize, BTreeMap<Id, Signal>)>,
     limit: usize,
 }
 
-/// One registration; leaves when it is dropped.
+/// One waiter's registration, removed when this is dropped.
 #[derive(Debug)]
-struct Seat<'a> {
+struct WaitRegistration<'a> {
     waiters: &'a Waiters,
     id: Id,
 }
 
-impl Drop for Seat<'_> {
+impl Drop for WaitRegistration<'_> {
     fn drop(&mut self) {
-        let mut bells = self.waiters.lock();
-        bells.0 -= 1;
-        if let Some(bell) = bells.1.get_mut(&self.id) {
-            bell.listeners -= 1;
-            if bell.listeners == 0 {
-                bells.1.remove(&self.id);
+        let mut signals = self.waiters.signals.lock();
+        signals.0 -= 1;
+        if let Some(signal) = signals.1.get_mut(&self.id) {
+            signal.listeners -= 1;
+            if signal.listeners == 0 {
+                signals.1.remove(&self.id);
             }
         }
     }
@@ -50,58 +50,52 @@ impl Drop for Seat<'_> {
 impl Waiters {
     pub(crate) fn new(limit: usize) -> Waiters {
         Waiters {
-            bells: Mutex::new((0, BTreeMap::new())),
+            signals: Mutex::new((0, BTreeMap::new())),
             limit,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, (usize, BTreeMap<Id, Bell>)> {
-        self.bells.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Something happened to `id`.
+    /// Wakes the waiters of the record `id`.
     pub(crate) fn wake(&self, id: Id) {
-        if let Some(bell) = self.lock().1.get(&id) {
-            bell.notify.notify_waiters();
+        if let Some(signal) = self.signals.lock().1.get(&id) {
+            signal.notify.notify_waiters();
         }
     }
 
-    /// Something may have happened to anything.
+    /// Wakes all waiters.
     pub(crate) fn wake_all(&self) {
-        for bell in self.lock().1.values() {
-            bell.notify.notify_waiters();
+        for signal in self.signals.lock().1.values() {
+            signal.notify.notify_waiters();
         }
     }
 
-    fn sit(&self, id: Id) -> Result<(Seat<'_>, Arc<Notify>), Error> {
-        let mut bells = self.lock();
-        if bells.0 >= self.limit {
+    fn register(&self, id: Id) -> Result<(WaitRegistration<'_>, Arc<Notify>), Error> {
+        let mut signals = self.signals.lock();
+        if signals.0 >= self.limit {
             return Err(Error::Busy {
                 what: "waiting calls",
             });
         }
-        bells.0 += 1;
-        let bell = bells.1.entry(id).or_insert_with(|| Bell {
+        signals.0 += 1;
+        let signal = signals.1.entry(id).or_insert_with(|| Signal {
             notify: Arc::new(Notify::new()),
             listeners: 0,
         });
-        bell.listeners += 1;
-        let notify = Arc::clone(&bell.notify);
-        Ok((Seat { waiters: self, id }, notify))
+        signal.listeners += 1;
+        let notify = Arc::clone(&signal.notify);
+        Ok((WaitRegistration { waiters: self, id }, notify))
     }
 
-    /// Calls `look` now and after each wake-up, until it says that it is done or `wait` is over; then answers
-    /// what it saw last.
+    /// Calls `look` now and after each wake-up, until it reports done or `wait` elapses, and returns its last value.
     ///
-    /// # Errors
-    /// [`Error::Busy`] when too many wait already.
+    /// Fails with [`Error::Busy`] if there are too many waiters.
     pub(crate) async fn until<T>(
         &self,
         id: Id,
         wait: Duration,
         mut look: impl FnMut() -> (T, bool),
     ) -> Result<T, Error> {
-        let (_seat, notify) = self.sit(id)?;
+        let (_registration, notify) = self.register(id)?;
         let deadline = platform::now() + wait;
         loop {
             let mut woken = std::pin::pin!(notify.notified());
@@ -123,7 +117,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_wake_up_between_look_and_wait_is_not_lost() {
+    async fn wake_up_between_check_and_wait_is_not_lost() {
         let waiters = Waiters::new(1);
         let mut looks = 0;
         let seen = waiters
@@ -134,11 +128,11 @@ mod tests {
             })
             .await;
         assert_eq!(seen, Ok(3));
-        assert!(waiters.lock().1.is_empty(), "nothing is left behind");
+        assert!(waiters.signals.lock().1.is_empty(), "nothing is left behind");
     }
 
     #[tokio::test]
-    async fn too_many_waiters_are_told_so() {
+    async fn waiter_over_limit_gets_busy_error() {
         let waiters = Waiters::new(0);
         let seen = waiters.until(Id::ZERO, Duration::ZERO, || ((), true)).await;
         assert_eq!(

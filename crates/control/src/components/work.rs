@@ -3,12 +3,13 @@
 //! The counts come from the journal rows that this replica has applied since it started.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
 use palyra_proto::cluster::v1::WorkStatus;
 use palyra_state::{Row, limits};
+
+use crate::base::sync::Mutex;
 
 /// The journal actions that are counted, in the order of [`Finished`].
 const ACTIONS: [&str; 3] = ["dispatch.finished", "run.finished", "task.finished"];
@@ -23,16 +24,16 @@ pub type Finished = [Outcomes; 3];
 /// Counts of one kind of finished work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcomes {
-    /// All that finished.
+    /// The number that finished, with any outcome.
     pub finished: u64,
-    /// Those that neither succeeded nor were cancelled.
+    /// The number that neither succeeded nor were cancelled.
     pub failed: u64,
 }
 
 /// Schedules, nodes and approvals that need attention.
 #[derive(Clone, Debug, Default)]
 pub struct WorkReport {
-    /// The counts.
+    /// The counts for the cluster status.
     pub status: WorkStatus,
     /// The warnings for the cluster status.
     pub warnings: Vec<String>,
@@ -45,7 +46,7 @@ struct Counts {
     recent: VecDeque<(u64, [u64; 3])>,
 }
 
-/// The figures of one replica.
+/// One replica's counts of finished work, and its cached report.
 #[derive(Default)]
 pub(crate) struct Work {
     counts: Mutex<Counts>,
@@ -58,7 +59,7 @@ impl Work {
         let Some(kind) = ACTIONS.iter().position(|action| row.action == *action) else {
             return;
         };
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         counts.total[kind].finished += 1;
         if matches!(row.detail("state"), "succeeded" | "cancelled") {
             return;
@@ -75,12 +76,12 @@ impl Work {
     }
 
     pub(crate) fn finished(&self) -> Finished {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).total
+        self.counts.lock().total
     }
 
     /// The jobs, runs and tasks that failed in the hour before the log time `now`.
     pub(crate) fn recent_failures(&self, now: u64) -> [u64; 3] {
-        let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = self.counts.lock();
         let recent = counts.recent.iter();
         let recent = recent.filter(|(minute, _)| minute + MINUTES > now / limits::MINUTE);
         [0, 1, 2].map(|kind| recent.clone().map(|(_, failed)| failed[kind]).sum())
@@ -88,7 +89,7 @@ impl Work {
 
     /// The cached report, or a new one from `make`. While one caller makes it, the others get the previous one.
     pub(crate) fn cached(&self, make: impl FnOnce() -> WorkReport) -> WorkReport {
-        let lock = || self.report.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.report.lock();
         if let Some((made_at, report)) = lock().as_mut() {
             if made_at.elapsed() < REPORT_TTL {
                 return report.clone();
@@ -106,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_counted_by_kind_and_leave_the_window_after_an_hour() {
+    fn failures_are_counted_by_kind_and_expire_after_one_hour() {
         let work = Work::default();
         for (action, state, minute) in [
             ("dispatch.finished", "timed_out", 0),

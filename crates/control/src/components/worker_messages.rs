@@ -1,318 +1,318 @@
-//! What a worker says in its node's session, and what it is told.
+//! The messages between a worker and the control plane: [`FromWorker`] and [`ToWorker`].
 //!
-//! What never lives here: the wire (the server's), and what becomes of a message (`session`). Invariant:
-//! whatever has a request id is answered with it, once for each time that it is sent.
+//! The server converts them to and from the wire, and `workers::session` handles them. A message with a request id gets
+//! one response with that id each time it is sent.
 
 use bytes::Bytes;
 use palyra_state::reply::MustEnd;
 use palyra_state::runs::{Limits, Manifest, Scope};
 use palyra_state::{Digest, Id};
 
-/// A lease, as a worker names it.
+/// A worker's reference to a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseName {
-    /// A ULID.
+    /// The lease's ULID.
     pub id: String,
-    /// The fence that the worker has.
+    /// The fencing token that the worker holds.
     pub fence: u64,
 }
 
-/// A lease that a worker has something of.
+/// A lease that a worker reports it still has state for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldLease {
     /// The lease.
     pub lease: LeaseName,
     /// `running`, `finished`, `cleaned` or `unclean`.
     pub state: String,
-    /// In words.
+    /// A human-readable detail about that state.
     pub message: String,
 }
 
-/// How a worker ended a run.
+/// A worker's report of how a run ended.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Finished {
     /// `succeeded`, `failed`, `refused` or `cancelled`.
     pub outcome: String,
-    /// Of the program, if it was started; the negative signal when one ended it.
+    /// The program's exit code, if it was started. Negative if a signal killed it.
     pub exit_code: Option<i32>,
-    /// JSON; may be empty unless it succeeded.
+    /// The result as JSON. May be empty unless the run succeeded.
     pub result: Bytes,
     /// Output files.
     pub outputs: Option<Manifest>,
-    /// Short and stable, when it did not succeed.
+    /// A short, stable error code, if the run did not succeed.
     pub error_code: String,
-    /// For people, when it did not succeed.
+    /// A human-readable error message, if the run did not succeed.
     pub error_message: String,
     /// The last lines that the program wrote.
     pub log_tail: Bytes,
-    /// What it used.
+    /// The resources that the program used, by name.
     pub usage: std::collections::BTreeMap<String, u64>,
-    /// What held it.
+    /// The isolation mechanisms that confined the program.
     pub sandbox: Vec<String>,
 }
 
-/// What is left after a lease.
+/// A worker's report of its cleanup after a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CleanedUp {
-    /// Nothing.
+    /// Whether everything was removed.
     pub ok: bool,
-    /// What, and why.
+    /// What was left behind, and why.
     pub message: String,
     /// How many files were removed.
     pub removed_files: u64,
-    /// Their bytes.
+    /// The total size of the removed files, in bytes.
     pub removed_bytes: u64,
 }
 
-/// What a worker says that is committed, and answered under its request id.
+/// A worker's message that is committed, and answered under its request id.
 #[derive(Debug, Clone)]
 pub enum Statement {
-    /// What it has of leases. First in each session.
+    /// The leases that the worker has state for. The first message in each session.
     Report {
-        /// All of it.
+        /// The complete list.
         held: Vec<HeldLease>,
     },
-    /// It wants to attest.
+    /// The worker asks for an attestation challenge.
     AskChallenge,
-    /// It attests.
+    /// The worker's signed attestation.
     Attest {
         /// The statement, encoded.
         statement: Bytes,
         /// SubjectPublicKeyInfo of the signer.
         public_key: Bytes,
-        /// Over the statement.
+        /// The signature over the statement.
         signature: Bytes,
     },
-    /// It takes a lease.
+    /// The worker accepts a lease offer.
     Accept(LeaseName),
     /// A run ended.
     Finish(LeaseName, Box<Finished>),
-    /// It has cleaned up.
+    /// The worker has cleaned up after a lease.
     Cleaned(LeaseName, CleanedUp),
-    /// What ran left its scope.
+    /// A run's program violated its sandbox.
     Violation {
         /// The lease.
         lease: LeaseName,
         /// `scope`, `disk`, `escape` or `manifest`.
         kind: String,
-        /// In words.
+        /// A human-readable description of the violation.
         message: String,
     },
-    /// A piece of an output file.
+    /// A chunk of an output file.
     Put {
         /// The lease.
         lease: LeaseName,
         /// SHA-256 of the whole file.
         digest: Bytes,
-        /// Its size.
+        /// The size of the whole file.
         size: u64,
-        /// Where the piece begins.
+        /// The chunk's offset in the file.
         offset: u64,
-        /// The piece.
+        /// The chunk's bytes.
         chunk: Bytes,
     },
 }
 
-/// What a worker says.
+/// A message from a worker.
 #[derive(Debug, Clone)]
 pub enum FromWorker {
-    /// To be committed.
+    /// A message that must be committed.
     Says {
-        /// A ULID, the same for each try.
+        /// A ULID that stays the same across retries.
         request_id: String,
-        /// What it says.
+        /// The content of the message.
         statement: Statement,
     },
-    /// It wants its leases longer.
+    /// The worker asks to renew its leases.
     Renew {
-        /// Names the answer.
+        /// A number that the response echoes.
         sequence: u64,
-        /// Which leases.
+        /// The leases to renew.
         leases: Vec<LeaseName>,
     },
-    /// It wants a piece of a file of a run that it has leased.
+    /// The worker asks for a chunk of a file of a run that it has leased.
     Get {
-        /// Names the answer.
+        /// An id that the response echoes.
         request_id: String,
         /// The lease.
         lease: LeaseName,
         /// SHA-256 of the whole file.
         digest: Bytes,
-        /// Where the piece begins.
+        /// The chunk's offset in the file.
         offset: u64,
     },
-    /// What a running program wrote, or how far it is.
+    /// Output or progress of a running program.
     Output {
         /// The lease.
         lease: LeaseName,
         /// Number of the first line.
         first: u64,
-        /// Lines.
+        /// Consecutive lines of output.
         lines: Vec<String>,
-        /// How far it is: percent, and words.
+        /// The program's progress: an optional percentage and a message.
         progress: Option<(Option<u32>, String)>,
     },
 }
 
-/// What a worker is told.
+/// A message to a worker.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ToWorker {
-    /// Attest, over this.
+    /// Asks the worker to attest over a nonce.
     Challenge(Challenge),
-    /// What became of a statement.
+    /// The response to an attestation.
     Attested(AttestAnswer),
-    /// Run this.
+    /// Offers the worker a lease for a run.
     Offer(Box<Offer>),
-    /// What became of renewals.
+    /// The response to a renewal request.
     Renewed {
-        /// As asked.
+        /// The sequence number of the request.
         sequence: u64,
-        /// One for each lease.
+        /// The outcome for each lease.
         leases: Vec<Renewed>,
     },
-    /// What became of what it said.
+    /// The response to a committed message.
     Answer(Answer),
-    /// A lease is over.
+    /// Tells the worker to end a lease.
     End(MustEnd),
-    /// Try the cleanup again.
+    /// Asks the worker to retry its cleanup.
     Cleanup {
-        /// Why.
+        /// Why the last cleanup failed.
         reason: String,
     },
-    /// The ledger and the worker were compared.
+    /// The result of reconciling the worker's reported leases with the state.
     Reconciled {
-        /// As asked.
+        /// The request id of the report.
         request_id: String,
-        /// Leases that are its own still.
+        /// Leases that the worker still holds.
         keep: Vec<Id>,
-        /// Leases that it must end.
+        /// Leases that the worker must end.
         end: Vec<MustEnd>,
     },
-    /// A piece of a file.
+    /// The response to a request for a file chunk.
     Chunk(Chunk),
 }
 
-/// A challenge.
+/// An attestation challenge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Challenge {
-    /// 32 bytes.
+    /// The 32 random bytes that the worker's statement must include.
     pub nonce: Digest,
-    /// How long it is open.
+    /// How long the challenge stays valid.
     pub expires_in_ms: u64,
     /// `first`, `expiring`, `reverify` or `policy`.
     pub reason: &'static str,
-    /// The cluster's time.
+    /// The cluster's current log time.
     pub now_ms: u64,
     /// The cluster.
     pub cluster_id: Id,
-    /// Longest life of a statement.
+    /// The maximum lifetime of an attestation statement.
     pub max_life_ms: u64,
 }
 
-/// What became of a statement.
+/// The response to a worker's attestation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttestAnswer {
-    /// As sent.
+    /// The request id that the worker sent.
     pub request_id: String,
-    /// It is good.
+    /// Whether the attestation was accepted.
     pub admitted: bool,
-    /// Why not: the code.
+    /// The error code, if it was rejected.
     pub code: String,
-    /// And in words.
+    /// The error message, if it was rejected.
     pub message: String,
-    /// What to do.
+    /// The suggested next step, if it was rejected.
     pub next: String,
-    /// What it proved.
+    /// The level of evidence that the attestation proved.
     pub evidence: &'static str,
-    /// How long it is good for.
+    /// How long the attestation stays valid.
     pub expires_in_ms: u64,
 }
 
-/// A lease that is offered.
+/// A lease that is offered to a worker.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Offer {
     /// The lease.
     pub lease_id: Id,
     /// The run.
     pub run_id: Id,
-    /// Which attempt of it.
+    /// The run's attempt number.
     pub attempt: u32,
-    /// Goes with everything that is said of it.
+    /// The fencing token, which the worker sends with every message about this lease.
     pub fence: u64,
-    /// Which slot.
+    /// The worker's slot that the lease occupies.
     pub slot: u32,
-    /// What a renewal adds.
+    /// The TTL that the lease gets at each renewal.
     pub ttl_ms: u64,
-    /// Until it is over, as this replica has it.
+    /// The time until the lease expires, by this replica's clock.
     pub remaining_ms: u64,
-    /// Until the run's deadline.
+    /// The time until the run's deadline.
     pub run_remaining_ms: u64,
-    /// What to run.
+    /// The tool to run.
     pub tool: String,
-    /// Its input, JSON.
+    /// The tool's input, as JSON.
     pub params: Bytes,
     /// Input files.
     pub inputs: Option<Manifest>,
-    /// Where it may read and write.
+    /// Where the tool may read and write.
     pub scope: Option<Scope>,
-    /// What it may use.
+    /// The tool's resource limits.
     pub limits: Option<Limits>,
     /// `once` or `idempotent`.
     pub effect: &'static str,
 }
 
-/// What became of one renewal.
+/// The outcome of one lease renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renewed {
-    /// The lease, as it was named.
+    /// The lease, as the worker named it.
     pub lease: LeaseName,
-    /// It has its whole time again, from before this renewal was committed.
+    /// Whether the lease has its full TTL again, counted from before the renewal was committed.
     pub renewed: bool,
-    /// Why not.
+    /// The error code, if the lease was not renewed.
     pub code: String,
-    /// In words.
+    /// The error message, if the lease was not renewed.
     pub message: String,
-    /// It was not decided: the lease may be the worker's still.
+    /// The outcome is undecided: the worker may still hold the lease, and should retry.
     pub retry: bool,
-    /// Of one that was renewed: what is left of it now, by the cluster's time; never 0.
+    /// For a renewed lease: the time left now, by the cluster's clock. Never 0.
     pub remaining_ms: u64,
 }
 
-/// What became of what a worker said.
+/// The response to a worker's [`Statement`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// As sent.
+    /// The request id that the worker sent.
     pub request_id: String,
-    /// Committed.
+    /// Whether the message was committed.
     pub accepted: bool,
-    /// Why not: the code.
+    /// The error code, if it was not accepted.
     pub code: String,
-    /// And in words.
+    /// The error message, if it was not accepted.
     pub message: String,
-    /// It was not decided: send the same again.
+    /// The outcome is undecided, and the worker should resend the same message.
     pub retry: bool,
 }
 
-/// A piece of a file, or why there is none.
+/// A chunk of a file, or the error that prevented reading it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chunk {
-    /// As asked.
+    /// The id of the request.
     pub request_id: String,
-    /// As asked.
+    /// The digest of the requested file.
     pub digest: Bytes,
-    /// Of the whole file.
+    /// The size of the whole file.
     pub size: u64,
-    /// As asked.
+    /// The requested offset.
     pub offset: u64,
-    /// The piece.
+    /// The chunk's bytes.
     pub chunk: Bytes,
-    /// Why there is none.
+    /// The error code, if the chunk could not be read.
     pub code: String,
-    /// In words.
+    /// The error message, if the chunk could not be read.
     pub message: String,
 }
 
-/// A question for a piece of a file, as it waits.
+/// A queued request for a file chunk.
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkAsk {
     pub(crate) request_id: String,

@@ -1,4 +1,4 @@
-//! What a replica keeps in memory of all its workers.
+//! [`Workers`]: the in-memory state that a replica shares between all its workers.
 
 use tokio::sync::Semaphore;
 
@@ -6,12 +6,12 @@ use crate::base::limits::CHALLENGES;
 use crate::components::outputs::Outputs;
 use crate::components::renewals::Renewals;
 
-/// What the control plane keeps of workers.
+/// The queued lease renewals, the output of runs, and the limit on attestation challenges.
 #[derive(Debug)]
 pub(crate) struct Workers {
     pub(crate) renewals: Renewals,
     pub(crate) outputs: Outputs,
-    /// Challenges that are being opened.
+    /// Limits how many attestation challenges are being opened at once.
     pub(crate) challenging: Semaphore,
 }
 

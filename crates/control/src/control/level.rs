@@ -1,4 +1,4 @@
-//! The feature level that a command needs before it may be proposed.
+//! Checks that the cluster's feature level allows a command before it is proposed.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use palyra_state::{Code, Command, Read, Reject, cluster};
 use super::Control;
 use crate::base::error::Error;
 
-/// How long a command waits for a level that every replica understands: the leader raises it in its next pass.
+/// How long a command waits for a pending rise of the feature level, which the leader commits in its next pass.
 const RISE: Duration = Duration::from_millis(1_500);
 
 impl Control {
-    /// Replicas of an older version would stop at a command that they do not know. The cluster's feature level only
-    /// rises, so that what it was seen to be need not be looked at again.
+    /// Rejects a command above the cluster's feature level, because older replicas would halt on it. The level never
+    /// falls, so a successful check is cached.
     pub(crate) fn check_level(&self, command: &Command) -> Result<(), Error> {
         let needed = command.feature_level();
         if needed > self.inner.level.load(Ordering::Relaxed) {
@@ -24,7 +24,7 @@ impl Control {
         Ok(())
     }
 
-    /// [`Control::check_level`] once a level that is due has risen, as it does right after a cluster's birth.
+    /// Like [`Control::check_level`], but first waits for a pending rise of the level, as after bootstrap.
     pub(crate) async fn await_level(&self, command: &Command) -> Result<(), Error> {
         let mut applied = self.replica().applied();
         let risen = async {
@@ -37,7 +37,7 @@ impl Control {
     }
 }
 
-/// [`cluster::check_level`], and names the replicas that have to be updated first.
+/// Like [`cluster::check_level`], but the error names the replicas that must be upgraded first.
 fn check_level(state: &dyn Read, command: &Command) -> Result<(), Reject> {
     cluster::check_level(state, command).map_err(|_| {
         let needed = command.feature_level();
@@ -48,8 +48,8 @@ fn check_level(state: &dyn Read, command: &Command) -> Result<(), Reject> {
             .map(|replica| replica.name)
             .collect();
         let has = match behind.as_slice() {
-            [] => format!("{has}, for a moment yet"),
-            names => format!("{has}, which is all that {} can do", names.join(", ")),
+            [] => format!("{has}, which is about to be raised"),
+            names => format!("{has}, the highest that {} supports", names.join(", ")),
         };
         Reject::new(Code::FeatureMissing, [&command.name(), &needed, &has])
     })

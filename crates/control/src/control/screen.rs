@@ -1,9 +1,8 @@
-//! The check before a proposal: the command is applied to a view, and its writes are thrown away.
+//! Screens a command before it is proposed, by applying it to a view and discarding the writes.
 //!
-//! This keeps oversized and invalid requests, and those over a share or a rate, out of the log, with the rules of apply
-//! itself and none of its own. Invariants: a view refuses only after a read barrier, so a lagging replica refuses
-//! nothing that the leader would accept; a request that was already decided gets its first answer; revoking and
-//! removing are never paced.
+//! This keeps oversized, invalid and over-limit requests out of the log, using only the rules of `apply`. A refusal is
+//! confirmed with a read barrier, so a lagging replica refuses nothing that the leader would accept. A duplicate
+//! request gets its original response. Revocations and removals are never rate limited.
 
 use palyra_proto::common::v1::WriteInfo;
 use palyra_state::access::{self, Role};
@@ -15,11 +14,11 @@ use crate::base::error::Error;
 use crate::base::error::limit::LimitRefusal;
 use crate::components::pools::{Holder, Pools, Write};
 
-/// Jobs, and commands of nodes and replicas, up to this size are proposed unchecked: they are the frequent ones.
+/// Jobs, and commands of nodes and replicas, are frequent. Up to this size they are proposed without screening.
 const UNCHECKED_BYTES: usize = 16 * 1024;
 /// A refused command above this size never enters the log.
 const REFUSED_BYTES: usize = 1024;
-/// Domains whose commands are work. Shares and the rate of jobs limit them, not the pace of writes.
+/// Domains whose commands are work. Shares and the job rate limit them, instead of the write rate.
 const WORK: [&str; 5] = ["dispatch", "leases", "approvals", "models", "tasks"];
 
 impl Control {
@@ -27,7 +26,7 @@ impl Control {
         &self.inner.pools
     }
 
-    /// Whom a caller's permits and writes count towards.
+    /// Returns the principal that a caller's permits and writes count against.
     pub(crate) fn holder_of(&self, caller: &Caller) -> Holder {
         self.replica().look(|state| Holder::of(state, caller))
     }
@@ -48,7 +47,7 @@ impl Control {
         })
     }
 
-    /// Whether [`Control::screen`] has to see this command.
+    /// Whether this command must pass [`Control::screen`].
     pub(super) fn needs_screening(&self, envelope: &Envelope) -> bool {
         let (name, is_large) = (
             envelope.command.name(),
@@ -65,7 +64,7 @@ impl Control {
         }
     }
 
-    /// Refuses a command that must not enter the log, or returns the first answer to a request that is repeated.
+    /// Refuses a command that must not enter the log, or returns the original response to a duplicate request.
     pub(super) async fn screen(&self, envelope: &Envelope) -> Result<Option<Written>, Error> {
         let (mut index, mut tried) = self.dry_run(envelope);
         if tried.reply.is_err() || tried.duplicate {
@@ -73,7 +72,7 @@ impl Control {
             (index, tried) = self.dry_run(envelope);
         }
         match tried.reply {
-            // Apply does not look at the fields of a repeated request, so any bytes could enter the log under its id.
+            // `apply` ignores the fields of a duplicate, so a known request id could carry any bytes into the log.
             Ok(_) if tried.duplicate && self.may_log_in_vain(envelope) => Ok(None),
             Ok(reply) if tried.duplicate => Ok(Some(Written {
                 index,
@@ -99,7 +98,7 @@ impl Control {
         }
     }
 
-    /// Notes a refusal, from a view or from the log.
+    /// Records a rejection, from screening or from the log, and converts it to an error.
     pub(super) fn refused(&self, actor: &Actor, reject: Reject) -> Error {
         if let Some(limit) = limit_of(&reject) {
             self.pools().count_refusal(limit);
@@ -113,7 +112,7 @@ impl Control {
         self.replica().look(named).into()
     }
 
-    /// The index of a fresh view, and what the command would do as the next entry.
+    /// Applies the command to a new view as the next entry. Returns the view's index and the outcome.
     fn dry_run(&self, envelope: &Envelope) -> (u64, Applied) {
         let view = self.replica().view();
         let next = Position {
@@ -126,8 +125,8 @@ impl Control {
         )
     }
 
-    /// Whether a refused command is proposed all the same. A refusal that depends on the state is final only when the
-    /// log remembers it: an earlier attempt of the same request may still be on its way to the leader.
+    /// Whether a rejected command is proposed anyway. A rejection that depends on the state is final only once it is in
+    /// the log, because an earlier attempt of the same request may still reach the leader.
     fn may_log_refusal(&self, envelope: &Envelope, reject: &Reject) -> bool {
         reject.class() != Class::Invalid
             && limit_of(reject).is_none()
@@ -135,7 +134,7 @@ impl Control {
             && self.may_log_in_vain(envelope)
     }
 
-    /// Counts an entry that will change nothing against the caller's budget for those. A viewer has none.
+    /// Whether the caller may log an entry that changes nothing, which counts against a rate limit. Viewers may not.
     fn may_log_in_vain(&self, envelope: &Envelope) -> bool {
         let (holder, now) = (self.holder_of_actor(&envelope.actor), self.replica().log_ms());
         let has_budget = |rate| self.pools().pace(&holder, Write::Refused, rate, now).is_ok();
@@ -144,7 +143,7 @@ impl Control {
             && Write::Refused.default_rate(holder.role).is_none_or(has_budget)
     }
 
-    /// Counts a write that would be accepted with these rows.
+    /// Counts a write against the caller's rate limit. `rows` are the journal rows that it would produce.
     fn pace_write(&self, envelope: &Envelope, rows: &[Row]) -> Result<(), Error> {
         let name = envelope.command.name();
         let Some(write) = kind_of_write(name, rows) else {
@@ -187,12 +186,12 @@ fn limit_of(reject: &Reject) -> Option<&'static str> {
     }
 }
 
-/// The rate that a command counts towards. A command that ends something is bounded by those that created it.
+/// Returns the rate limit that applies to a command. Deletions have none, because creations already bound them.
 fn kind_of_write(command: &str, rows: &[Row]) -> Option<Write> {
     let (domain, verb) = command.split_once('.')?;
     match verb {
         "create_token" | "company_sign_in" | "renew_operator_certificate" => Some(Write::Credential),
-        // An admin must be able to lift a limit that it has reached.
+        // An admin who has reached a limit must still be able to raise it.
         "set_limit" => None,
         _ if verb.starts_with("revoke") || verb.starts_with("remove") => None,
         // A grant that an earlier decision covers is work; one that asks a person is audited.

@@ -1,15 +1,14 @@
-//! How the state hears of sessions that ended on this replica: in batches, again and again until it is committed
-//! or no longer true.
+//! The loop that commits the ends of this replica's sessions, in batches and with retries.
 //!
-//! While one batch is being committed the next one gathers, so that a single end is told at once and the ends of
-//! thousands of sessions cost tens of entries. What never lives here: why a session ends (`sessions`).
-//! Invariants: an end that the state knows already makes no entry; an entry is settled after the state knows.
+//! The next batch gathers while one is being committed, so a single end is committed at once and thousands cost only
+//! tens of entries. An end that the state already has makes no entry. A registry entry is settled only after its
+//! commit.
 
 use std::time::Duration;
 
 use palyra_platform as platform;
 use palyra_state::Read;
-use palyra_state::nodes::{self, DetachMany, Ended, How};
+use palyra_state::nodes::{self, DetachMany, How, SessionEnd};
 
 use crate::base::convert::millis;
 use crate::base::error::Error;
@@ -17,16 +16,16 @@ use crate::components::outbox::End;
 use crate::components::registry::Entry;
 use crate::control::Control;
 
-/// First pause after a batch that did not get through; it doubles up to [`PAUSE_MAX`].
+/// The first backoff after a failed batch. It doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 impl End {
-    /// How the state takes it: whether the node is expected back.
+    /// Maps the reason to the state machine's kinds, which say whether the node is expected back.
     pub(crate) fn how(self) -> How {
         match self {
             End::Left => How::Left,
-            // The replica sends it to another one.
+            // The node is being sent to another replica.
             End::Draining | End::Stale => How::Moving,
             _ => How::Lost,
         }
@@ -34,8 +33,8 @@ impl End {
 }
 
 impl Control {
-    /// Tells the state of ends, until this replica stops.
-    pub(crate) async fn tell_ends(self) {
+    /// Commits the ends of closed sessions until this replica stops.
+    pub(crate) async fn commit_session_ends(self) {
         let mut stopping = self.stopping();
         loop {
             let batch = self.ends().take();
@@ -47,19 +46,19 @@ impl Control {
                 }
                 continue;
             }
-            let ends: Vec<Ended> = batch.iter().map(|(entry, end)| ended(entry, *end)).collect();
+            let ends: Vec<SessionEnd> = batch.iter().map(|(entry, end)| ended(entry, *end)).collect();
             self.detach_all(ends).await;
             for (entry, end) in batch {
                 if entry.is_leaving() {
-                    self.say_last(&entry, end);
+                    self.send_goodbye(&entry, end);
                 }
                 self.registry().settle(&entry);
             }
         }
     }
 
-    /// Tells the state that sessions ended, until it is committed or no longer true.
-    pub(crate) async fn detach_all(&self, mut ends: Vec<Ended>) {
+    /// Commits the ends of these sessions, retrying until they are committed or obsolete.
+    pub(crate) async fn detach_all(&self, mut ends: Vec<SessionEnd>) {
         let mut request_id = self.fresh_id();
         let mut pause = PAUSE_MIN;
         loop {
@@ -71,7 +70,7 @@ impl Control {
             if ends.is_empty() {
                 return;
             }
-            // The same request as before only while it asks for the same.
+            // A request id may be reused only for an identical command.
             if ends.len() != known {
                 request_id = self.fresh_id();
             }
@@ -82,12 +81,12 @@ impl Control {
             };
             match self.propose(request_id, self.as_replica(), detach).await {
                 Ok(written) => {
-                    // Whoever looks next must see the sessions gone.
+                    // The next read must see that these sessions have ended.
                     let _ = self.applied(written.receipt).await;
                     return;
                 }
                 Err(error) if error.is_retryable() && !self.is_stopping() => {
-                    tracing::debug!(sessions = ends.len(), cause = %error, "ends are told again");
+                    tracing::debug!(sessions = ends.len(), cause = %error, "retrying the commit of session ends");
                 }
                 Err(error) => return given_up(&ends, &error),
             }
@@ -97,17 +96,17 @@ impl Control {
     }
 }
 
-fn given_up(ends: &[Ended], error: &Error) {
+fn given_up(ends: &[SessionEnd], error: &Error) {
     tracing::warn!(sessions = ends.len(), cause = %error, "ends of sessions were refused");
 }
 
-fn is_live(view: &dyn Read, end: &Ended) -> bool {
+fn is_live(view: &dyn Read, end: &SessionEnd) -> bool {
     let session = nodes::node(view, end.device_id).and_then(|node| node.session);
     session.is_some_and(|session| session.epoch == end.epoch)
 }
 
-fn ended(entry: &Entry, end: End) -> Ended {
-    Ended {
+fn ended(entry: &Entry, end: End) -> SessionEnd {
+    SessionEnd {
         device_id: entry.device_id,
         epoch: entry.epoch(),
         reason: end.as_str().to_owned(),

@@ -1,8 +1,8 @@
-//! The follower of the feed: what the journal says happened, carried out on this replica.
+//! The feed loop: follows the journal and applies its effects on this replica, such as delivering jobs, waking waiters
+//! and closing revoked connections.
 //!
-//! What never lives here: decisions. Each row is a hint to look at the state again, so a row that is seen
-//! twice, late, or together with its consequences does no harm. Invariants: a replica carries out everything
-//! up to an index before it says so; a gap in the feed leads to a look at everything, never to silence.
+//! Each row is only a hint to read the state again, so duplicate or late rows are harmless. The enforced index advances
+//! only after all effects up to it are done. After a gap in the feed, everything is checked again.
 
 use std::sync::Arc;
 
@@ -10,16 +10,15 @@ use palyra_replica::FeedItem;
 use palyra_state::dispatch::{self, State};
 use palyra_state::{Cursor, Id, Read, Row, nodes};
 
-use crate::admit::end_of;
 use crate::components::outbox::{End, Waiting};
 use crate::components::registry::Entry;
 use crate::control::Control;
-use crate::workers::delivery::concerned;
+use crate::domains::identity::admit::end_of;
+use crate::domains::work::workers::delivery::concerned;
 
 impl Control {
-    /// Follows the feed from the row after `start` on, until this replica stops. `start` must have been read
-    /// before the first connection was accepted: whoever comes later looks at the state and sees what lies
-    /// before.
+    /// Follows the journal after entry `start` until this replica stops. `start` must be read before the first
+    /// connection is accepted, so that each connection sees earlier changes in the state.
     pub(crate) async fn follow(self, start: u64) {
         let mut feed = self.replica().feed(Cursor {
             index: start,
@@ -46,7 +45,7 @@ impl Control {
             self.forget_endpoints();
         }
         self.readers().publish(rows);
-        self.marks().note(last.index);
+        self.enforced_times().note(last.index);
         let view = self.replica().view();
         self.on_workers(concerned(rows));
         for row in rows {
@@ -58,7 +57,7 @@ impl Control {
                 ("pairing" | "approval" | "grant" | "run", Some(id)) => self.waiters().wake(id),
                 ("lease", _) => self.wake_run(row),
                 ("fleet", _) => self.on_fleet_policy(),
-                // What a node says of itself leaves its session alone.
+                // A registration does not affect the node's session.
                 ("node", Some(id)) if row.action != "node.registered" => self.on_node(&view, id),
                 ("identity" | "access", id) if row.action != "access.denied" => {
                     self.on_identity(id, &row.subject);
@@ -82,8 +81,9 @@ impl Control {
             if entry.epoch() != 0 && entry.outbox.end().is_none() {
                 self.deliver_bound(&entry, &view);
                 let delivered = entry.all_delivered();
-                // A view that is newer than every delivery: what it does not show as open has ended.
-                self.call_off_ended(&entry, &delivered, &self.replica().view());
+                // Use a view newer than every delivery, so that a dispatch that it does not show as open has really
+                // ended.
+                self.cancel_ended_on_node(&entry, &delivered, &self.replica().view());
             }
             self.tell_rotation(&entry, &view);
             self.deliver_work(&entry);
@@ -99,14 +99,14 @@ impl Control {
             .send_modify(|index| *index = (*index).max(view.index()));
     }
 
-    /// A lease changed: whoever waits for its run looks again.
+    /// Wakes the waiters of the run whose lease has changed.
     fn wake_run(&self, row: &Row) {
         if let Some(run) = row.detail.get("run").and_then(|id| Id::parse(id)) {
             self.waiters().wake(run);
         }
     }
 
-    /// Ends the sessions of a device that are not its session in the state.
+    /// Closes a device's local sessions other than the one that the state records.
     fn on_node(&self, view: &dyn Read, device_id: Id) {
         let here = self.registry().of_device(device_id);
         if here.is_empty() {
@@ -116,8 +116,7 @@ impl Control {
             .and_then(|node| node.session)
             .map(|session| session.epoch);
         for entry in here {
-            // An attach whose epoch is not known yet looks for itself, and one newer than the view is in no
-            // view yet.
+            // Skip an attach without an epoch, which checks for itself, and one that is newer than this view.
             let epoch = entry.epoch();
             if epoch == 0 || Some(epoch) == current || epoch > view_index(view) {
                 continue;
@@ -131,7 +130,7 @@ impl Control {
         }
     }
 
-    /// The certificates of a device or an operator changed: closes what admission would refuse now.
+    /// Handles a change of a device's or operator's credentials: closes what admission would now refuse.
     fn on_identity(&self, device_id: Option<Id>, subject: &str) {
         let sessions = device_id
             .map(|id| self.registry().of_device(id))
@@ -145,7 +144,7 @@ impl Control {
         self.readers().wake(subject);
     }
 
-    /// An operator wants a device to change its certificate.
+    /// Passes an operator's certificate rotation request to the device's sessions.
     fn on_rotation(&self, view: &dyn Read, device_id: Option<Id>) {
         let sessions = device_id
             .map(|id| self.registry().of_device(id))
@@ -162,7 +161,7 @@ impl Control {
         };
         if record.state().is_terminal() {
             for entry in self.registry().of_device(record.device_id) {
-                self.call_off(&entry, &record);
+                self.cancel_on_node(&entry, &record);
             }
         } else if record.replica_id == self.replica_id()
             && let Some(entry) = self.registry().live(record.device_id, record.epoch)
@@ -171,10 +170,10 @@ impl Control {
         }
     }
 
-    /// Tells a node about an open dispatch that is bound to its session. `false` when the session ended for it.
+    /// Queues the assignment or cancellation of an open dispatch. Returns false if a full outbox closed the session.
     pub(crate) fn pass_on(&self, entry: &Arc<Entry>, record: &dispatch::Dispatch) -> bool {
         let fits = if record.state() == State::Cancelling {
-            // Also when it was never given: the node says so, and that ends it.
+            // Send this even if the job was never delivered: the node's reply ends the dispatch.
             entry.outbox.put(Waiting::Cancel {
                 dispatch_id: record.id,
                 reason: record.reason.clone(),
@@ -189,14 +188,14 @@ impl Control {
         fits
     }
 
-    /// Looks which of these dispatches have ended or are forgotten, and calls them off.
-    pub(crate) fn call_off_ended(&self, entry: &Arc<Entry>, ids: &[Id], view: &dyn Read) {
+    /// Cancels at the node those of these dispatches that have ended, and forgets those that were deleted.
+    pub(crate) fn cancel_ended_on_node(&self, entry: &Arc<Entry>, ids: &[Id], view: &dyn Read) {
         for id in ids {
             match dispatch::dispatch(view, *id) {
                 Some(record) if record.device_id != entry.device_id => {
                     entry.forget(*id);
                 }
-                Some(record) if record.state().is_terminal() => self.call_off(entry, &record),
+                Some(record) if record.state().is_terminal() => self.cancel_on_node(entry, &record),
                 Some(_) => {}
                 None => {
                     entry.forget(*id);
@@ -205,8 +204,8 @@ impl Control {
         }
     }
 
-    /// Tells a node that a dispatch which it was given ended without it.
-    fn call_off(&self, entry: &Arc<Entry>, record: &dispatch::Dispatch) {
+    /// Tells a node to stop a delivered job that the cluster has ended.
+    fn cancel_on_node(&self, entry: &Arc<Entry>, record: &dispatch::Dispatch) {
         if !entry.forget(record.id) {
             return;
         }

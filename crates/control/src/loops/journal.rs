@@ -1,4 +1,4 @@
-//! The upkeep of the journal: each replica records the calls that it denied, and the leader trims old rows.
+//! The journal loop: each replica records the calls that it denied, and the leader trims old rows.
 
 use std::time::Duration;
 
@@ -6,24 +6,19 @@ use palyra_platform as platform;
 use palyra_state::cluster;
 use palyra_state::journal::{self, RecordDenials, Trim};
 
-use super::reconcile::tried;
 use crate::base::error::Error;
 use crate::components::denials::WINDOW;
 use crate::control::Control;
+use crate::control::background::log_failure;
 
 /// Pause between two passes. Each trims one batch, so a backlog does not crowd out other entries.
 const PASS: Duration = Duration::from_secs(1);
 
 impl Control {
-    /// Looks after the journal until this replica stops.
+    /// Runs the journal loop until this replica stops.
     pub(crate) async fn keep_journal(self) {
-        let (mut stopping, mut window) = (self.stopping(), platform::now());
-        loop {
-            tokio::select! {
-                biased;
-                _ = stopping.wait_for(|stop| *stop) => return,
-                () = platform::sleep(PASS) => {}
-            }
+        let mut window = platform::now();
+        while self.pause(PASS).await {
             let is_new_window = window.elapsed() >= WINDOW;
             if is_new_window {
                 window = platform::now();
@@ -34,7 +29,7 @@ impl Control {
                     .look(|state| journal::is_trim_due(state, self.now_ms(state)))
             };
             if self.acts_as_leader() && is_due() {
-                tried("the journal", self.as_system(Trim {}).await);
+                log_failure("the journal", self.as_system(Trim {}).await);
             }
         }
     }

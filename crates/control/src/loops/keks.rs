@@ -1,7 +1,7 @@
-//! A replica's part in a rekey: it fetches the new key encryption key, stores it and switches to it.
+//! The rekey loop: each replica fetches a new key encryption key (KEK), stores it, and switches to it.
 //!
-//! Invariants: a replica acknowledges a key only after it is stored; it removes keys only after a read barrier, for
-//! its state may be older than its files after a crash.
+//! A replica acknowledges a KEK only after storing it. It deletes KEKs only after a read barrier, because after a crash
+//! its state may be older than its files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,21 +17,21 @@ use crate::base::error::Error;
 use crate::components::peer_messages::{Answer, AskKek, Call};
 use crate::control::Control;
 
-/// Pause between two looks at the state, each after something was applied.
+/// The minimum delay between two passes. A pass starts when an entry was applied.
 const LOOK: Duration = Duration::from_millis(200);
-/// Pause after a pass that failed. Each try may run `kek.command`, which may call a paid service.
+/// The delay after a failed pass. Each retry may run `kek.command`, which may call a paid service.
 const AGAIN: Duration = Duration::from_secs(2);
-/// How often the leader looks for blobs that were under way when the key changed.
+/// How often the leader looks for blobs that were sealed with the old KEK while the switch was being committed.
 const RESEAL_EVERY_MS: u64 = limits::MINUTE;
 
-/// The work that this process need not repeat.
+/// The rekey steps that this process has already done.
 #[derive(Default)]
-struct Done {
-    /// The key that it switched to. The state does not tell, for the folder may have been restored.
+struct RekeyProgress {
+    /// The KEK that this process switched to. The state cannot tell, because the data directory may have been restored.
     switched: String,
-    /// The key that it last resealed for, and when.
+    /// The KEK that blobs were last resealed for, and when.
     resealed: (String, u64),
-    /// The last failure that it logged.
+    /// The last failure that was logged.
     warned: String,
 }
 
@@ -39,7 +39,7 @@ impl Control {
     /// Follows rekeys until this replica stops.
     pub(super) async fn keep_keks(self) {
         let (mut applied, mut stopping) = (self.replica().applied(), self.stopping());
-        let mut done = Done::default();
+        let mut done = RekeyProgress::default();
         let work = async {
             loop {
                 applied.borrow_and_update();
@@ -47,7 +47,7 @@ impl Control {
                     if let Error::Internal(cause) = error
                         && cause != done.warned
                     {
-                        tracing::warn!(cause, "this replica cannot go on with the rekey yet");
+                        tracing::warn!(cause, "this replica cannot continue the rekey yet");
                         done.warned = cause;
                     }
                     platform::sleep(AGAIN).await;
@@ -67,7 +67,7 @@ impl Control {
         }
     }
 
-    async fn look_at_keks(&self, done: &mut Done) -> Result<(), Error> {
+    async fn look_at_keks(&self, done: &mut RekeyProgress) -> Result<(), Error> {
         let (keks, me) = (self.replica().look(|state| vault::keks(state)), self.replica_id());
         if keks.current.is_empty() {
             return Ok(());
@@ -92,7 +92,7 @@ impl Control {
         followed
     }
 
-    async fn follow_rekey(&self, done: &mut Done) -> Result<(), Error> {
+    async fn follow_rekey(&self, done: &mut RekeyProgress) -> Result<(), Error> {
         self.barrier().await?;
         let (keks, me) = (self.replica().look(|state| vault::keks(state)), self.replica_id());
         let kek = self.fetch_kek(keks.newest()).await?;
@@ -101,8 +101,8 @@ impl Control {
             self.acknowledge_kek(keks.newest(), false).await?;
         }
         if keks.next.is_empty() {
-            let vault = Arc::clone(&self.authorities().vault);
-            platform::blocking(move || vault.switch_kek(&kek))
+            let key_store = Arc::clone(&self.authorities().key_store);
+            platform::blocking(move || key_store.switch_kek(&kek))
                 .await
                 .map_err(Error::Internal)?;
             if !keks.switched.contains(&me) {

@@ -1,10 +1,8 @@
-//! Reconcilers: what the leader does on its own. Each looks at the state and at the Raft group, and proposes
-//! what is missing; none remembers what it did, so a new leader goes on where the old one stopped. There are
-//! two loops: a change of the group may take seconds, and a deadline does not wait for it.
+//! The leader's reconcilers for deadlines, lost replicas, late nodes and Raft membership.
 //!
-//! What never lives here: anything that a follower does. Invariants: a pass that finds nothing to do proposes
-//! nothing, so an idle cluster's log does not grow; every batch is bounded; a reconciler that fails is tried
-//! again with the next pass and stops no other.
+//! Each reads the state and proposes what is missing, so a new leader continues where the old one stopped. An idle pass
+//! proposes nothing, and every batch is bounded. A failed step is retried in the next pass and blocks no other.
+//! Deadlines have their own loop, because a membership change may take seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,70 +11,63 @@ use palyra_platform::{self as platform, Instant};
 use palyra_replica::{Peer, Status};
 use palyra_state::cluster::{self, Replica as Record, ReplicaStatus, SetReplicaStatus};
 use palyra_state::nodes::{self, DetachReplica, Lapse};
-use palyra_state::{Actor, Command, Id, Reply, approvals, dispatch, limits, pairing};
+use palyra_state::{Id, approvals, dispatch, limits, pairing};
 
 use crate::base::convert::millis;
 use crate::base::error::Error;
-use crate::base::limits::DIGEST_KNOCKING;
+use crate::base::limits::DIGEST_ATTACHING;
 use crate::control::Control;
+use crate::control::background::{PAUSE_MIN, log_failure};
 
-/// The longest pause between two passes of a leader, and the pause between two looks whether this is one.
+/// The maximum interval between two passes. A follower checks this often whether it has become the leader.
 pub(crate) const PASS: Duration = Duration::from_millis(500);
-/// The shortest pause: what cannot be done now is not tried in a tight loop.
-pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// The pause while the group changes: what a pass began, the next one goes on with.
+/// The interval between passes while a membership change is in progress.
 const STEP: Duration = Duration::from_millis(100);
 /// How far a learner may lag behind to count as caught up, in entries.
 const LAG: u64 = 64;
-/// Batches of ended sessions or late nodes that one pass commits.
+/// The maximum number of batches of ended sessions or late nodes in one pass.
 const DETACH_PASSES: u32 = 16;
 /// How many passes in a row a learner must be caught up before it gets a vote.
 const CAUGHT_UP: u32 = 3;
 
-/// What a leader keeps from pass to pass. Lost with the leadership, which delays and never breaks.
+/// What the leader remembers between passes. Losing it at a leader change only causes a delay.
 struct Leading {
     since: Instant,
-    /// Since when its word counts without a break. Nobody could come back before.
+    /// Since when this leader has had continuous quorum contact. Nodes could not reattach before that.
     steady_since: Instant,
     caught_up: BTreeMap<u64, u32>,
-    /// The last pass changed the group or a record of it, or a learner is about to get its vote.
+    /// The last pass changed the membership or a replica's record, or a learner is about to be promoted.
     changing: bool,
 }
 
 impl Control {
-    /// Writes down what the clock has ended, while this replica leads, until it stops.
+    /// Commits expired deadlines while this replica is the leader, until it stops.
     pub(crate) async fn sweep(self) {
-        let mut stopping = self.stopping();
         loop {
             let pause = if self.acts_as_leader() {
                 self.until_next_deadline().clamp(PAUSE_MIN, PASS)
             } else {
                 PASS
             };
-            tokio::select! {
-                biased;
-                _ = stopping.wait_for(|stop| *stop) => return,
-                () = platform::sleep(pause) => {}
+            if !self.pause(pause).await {
+                return;
             }
             if self.acts_as_leader() {
-                tried("deadlines", self.expire_dispatches().await);
-                tried("attempts", self.wake_dispatches().await);
-                tried("pairing", self.expire_pairing().await);
-                tried("approvals", self.expire_approvals().await);
+                log_failure("deadlines", self.expire_dispatches().await);
+                log_failure("attempts", self.wake_dispatches().await);
+                log_failure("pairing", self.expire_pairing().await);
+                log_failure("approvals", self.expire_approvals().await);
             }
         }
     }
 
-    /// Sees to replicas that are lost, and to the group, while this replica leads, until it stops.
+    /// Handles lost replicas, late nodes and membership while this replica is the leader, until it stops.
     pub(crate) async fn reconcile(self) {
-        let mut stopping = self.stopping();
         let mut leading: Option<Leading> = None;
         loop {
             let changing = leading.as_ref().is_some_and(|leading| leading.changing);
-            tokio::select! {
-                biased;
-                _ = stopping.wait_for(|stop| *stop) => return,
-                () = platform::sleep(if changing { STEP } else { PASS }) => {}
+            if !self.pause(if changing { STEP } else { PASS }).await {
+                return;
             }
             if !self.replica().leads() {
                 leading = None;
@@ -93,31 +84,15 @@ impl Control {
                 leading.steady_since = platform::now();
             } else {
                 let status = self.replica().status();
-                tried("lost replicas", self.detach_lost(&status, leading).await);
-                tried("nodes that are late", self.give_up_late(&status, leading).await);
-                tried("membership", self.settle_membership(&status, leading).await);
-                tried("feature level", self.raise_level().await);
+                log_failure("lost replicas", self.detach_lost(&status, leading).await);
+                log_failure("nodes that are late", self.give_up_late(&status, leading).await);
+                log_failure("membership", self.settle_membership(&status, leading).await);
+                log_failure("feature level", self.raise_level().await);
             }
         }
     }
 
-    /// Only a leader whose word counts may act on what it sees; a deposed one cannot propose anyway.
-    pub(crate) fn acts_as_leader(&self) -> bool {
-        self.replica().leads() && self.check_fresh().is_ok()
-    }
-
-    /// Answers how much a batch changed.
-    pub(crate) async fn as_system(&self, command: impl Into<Command>) -> Result<usize, Error> {
-        let written = self.propose(self.fresh_id(), Actor::System, command).await?;
-        // The next pass must see what this one did.
-        self.applied(written.receipt).await?;
-        Ok(match written.reply {
-            Reply::Counted(counted) => counted.count as usize,
-            _ => 0,
-        })
-    }
-
-    /// How long until an open dispatch is too late or may be tried again, or an approval or a grant ends.
+    /// Returns the time until the next deadline or retry of a dispatch, or expiry of an approval or grant.
     fn until_next_deadline(&self) -> Duration {
         let view = self.replica().view();
         let next = [dispatch::next_deadline(&view), approvals::next_due(&view)];
@@ -129,7 +104,7 @@ impl Control {
     async fn expire_dispatches(&self) -> Result<(), Error> {
         let ids = {
             let view = self.replica().view();
-            // Planted: what will be due when the entry is written is named already.
+            // Mutant: the sweeper includes dispatches that are not due yet.
             let ahead = 1_000 * u64::from(palyra_fault::planted("deadline-by-sweeper"));
             dispatch::due(&view, self.now_ms(&view) + ahead, limits::EXPIRE_BATCH)
         };
@@ -139,7 +114,7 @@ impl Control {
         self.as_system(dispatch::Expire { ids }).await.map(drop)
     }
 
-    /// Lets dispatches run whose wait for the next attempt is over.
+    /// Releases dispatches whose retry backoff has elapsed.
     async fn wake_dispatches(&self) -> Result<(), Error> {
         let ids = {
             let view = self.replica().view();
@@ -151,7 +126,7 @@ impl Control {
         self.as_system(dispatch::Wake { ids }).await.map(drop)
     }
 
-    /// Writes down which codes and pairing requests the clock has ended.
+    /// Commits the expiry of pairing codes and pairing requests.
     async fn expire_pairing(&self) -> Result<(), Error> {
         let (mut codes, mut requests) = {
             let view = self.replica().view();
@@ -225,7 +200,7 @@ impl Control {
                 suspect_for: millis(self.timings().suspect_for),
                 silent_for: millis(silent_for),
             };
-            // One pass ends a few thousand; the next goes on.
+            // One pass ends a few thousand sessions. The next pass continues.
             for _ in 0..DETACH_PASSES {
                 if self.as_system(command.clone()).await? < limits::DETACH_BATCH {
                     break;
@@ -247,9 +222,9 @@ impl Control {
         leading.since.elapsed() > patience && heard.is_none_or(|age| age > patience)
     }
 
-    /// Moves nodes that are late to their next status, in batches. Not before this replica has led for as long as a
-    /// suspect node may take to come back, for nobody could while there was no leader, and whatever clock the one
-    /// before had; and not before each owner of sessions has told what it holds, or is lost.
+    /// Moves late nodes to their next status, in batches. First waits until this leader has been stable for
+    /// `suspect_for`, since nodes cannot reattach without a leader, and until every replica with sessions has sent a
+    /// digest or is lost.
     async fn give_up_late(&self, status: &Status, leading: &Leading) -> Result<(), Error> {
         if leading.steady_since.elapsed() < self.timings().suspect_for
             || !self.owners_have_told(status, leading)
@@ -269,7 +244,7 @@ impl Control {
         Ok(())
     }
 
-    /// Nodes that are due, save those that are at somebody's door; nothing when there are none.
+    /// Returns the late nodes, except those that are attaching at any replica. `None` if there are none.
     fn late_nodes(&self, leading: &Leading) -> Option<Vec<Id>> {
         let view = self.replica().view();
         let now = self.now_ms(&view);
@@ -277,15 +252,15 @@ impl Control {
             return None;
         }
         let patience = self.timings().replica_lost_after;
-        let elsewhere = self.liveness().knocking(leading.since, patience)?;
-        let mut knocking: BTreeSet<Id> = elsewhere.into_iter().collect();
-        let (own, more) = self.admission().knocking(DIGEST_KNOCKING);
+        let elsewhere = self.liveness().attaching(leading.since, patience)?;
+        let mut attaching: BTreeSet<Id> = elsewhere.into_iter().collect();
+        let (own, more) = self.admission().attaching(DIGEST_ATTACHING);
         if more {
             return None;
         }
-        knocking.extend(own);
-        let mut ids = nodes::due(&view, now, limits::LAPSE_BATCH + knocking.len());
-        ids.retain(|id| !knocking.contains(id));
+        attaching.extend(own);
+        let mut ids = nodes::due(&view, now, limits::LAPSE_BATCH + attaching.len());
+        ids.retain(|id| !attaching.contains(id));
         ids.truncate(limits::LAPSE_BATCH);
         (!ids.is_empty()).then_some(ids)
     }
@@ -300,8 +275,8 @@ impl Control {
         })
     }
 
-    /// Brings the Raft group to what the records say, and the records to what the group has become. One replica
-    /// that cannot be settled holds no other up; answers the first problem.
+    /// Reconciles the Raft membership with the replica records. A failure for one replica does not block the others;
+    /// the first error is returned.
     async fn settle_membership(&self, status: &Status, leading: &mut Leading) -> Result<(), Error> {
         let records = cluster::replicas(&self.replica().view());
         if status.members.joint {
@@ -324,7 +299,7 @@ impl Control {
         settled
     }
 
-    /// Answers whether there was something to do: then the next step is soon to follow.
+    /// Takes the next membership step for one replica. Returns whether a change is in progress.
     async fn settle_member(
         &self,
         record: &Record,
@@ -336,7 +311,7 @@ impl Control {
         let is_learner = status.members.learners.contains(&id);
         match record.status() {
             ReplicaStatus::Allocated => Ok(false),
-            // The leader cannot take itself out; the next one will.
+            // The leader cannot remove itself. It transfers leadership, and the next leader does it.
             ReplicaStatus::Removed if id == self.replica_id() => {
                 let hand_over = self.replica().transfer_leader(None);
                 self.change(id, "hand over before the removal of", hand_over)
@@ -366,7 +341,7 @@ impl Control {
         }
     }
 
-    /// Answers whether it had to be written.
+    /// Commits a replica's status if it differs. Returns whether it did.
     async fn record_status(&self, record: &Record, status: ReplicaStatus) -> Result<bool, Error> {
         if record.status() == status {
             return Ok(false);
@@ -385,7 +360,7 @@ impl Control {
         Ok(true)
     }
 
-    /// Answers whether it is caught up for now.
+    /// Promotes a learner that has been caught up for several passes. Returns whether it is caught up now.
     async fn promote_if_caught_up(
         &self,
         id: u64,
@@ -411,25 +386,19 @@ impl Control {
         Ok(true)
     }
 
-    /// One change of the group, bounded in time: the next pass sees what became of it.
+    /// Runs one Raft membership change with a timeout. The next pass sees its result.
     pub(crate) async fn change<E: std::fmt::Display>(
         &self,
         id: u64,
         what: &'static str,
         change: impl Future<Output = Result<(), E>>,
     ) -> Result<(), Error> {
-        tracing::info!(replica = id, what, "changing the group");
+        tracing::info!(replica = id, what, "changing the Raft membership");
         match platform::timeout(self.timings().call_timeout, change).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(Error::Internal(format!("{what} replica {id}: {error}"))),
             Err(_) => Err(Error::Internal(format!("{what} replica {id}: not done in time"))),
         }
-    }
-}
-
-pub(crate) fn tried<T>(step: &'static str, outcome: Result<T, Error>) {
-    if let Err(error) = outcome {
-        tracing::warn!(step, cause = error.for_log(), "a reconciler will try again");
     }
 }
 

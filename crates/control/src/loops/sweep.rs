@@ -1,10 +1,9 @@
-//! What the leader does about workers on its own: leases and runs whose time is over, workers of whom time has
-//! changed something, statements that were checked against an older policy.
+//! The leader's sweeper for workers: expires leases and runs, lapses workers, and rechecks attestations after a policy
+//! change.
 //!
-//! What never lives here: whether something is due (`apply` decides again, by the log's time). Invariants: a
-//! pass that finds nothing to do proposes nothing; every batch is bounded; a deadline that was given stands,
-//! whoever leads, but no worker is given up for its absence by a leader that has not led for as long as a node
-//! may take to come back, nor while it is at somebody's door.
+//! `apply` checks each deadline again by log time. An idle pass proposes nothing, and every batch is bounded. A leader
+//! change does not extend deadlines. But an absent worker is not given up while it is attaching, or before the leader
+//! has led long enough for it to reconnect.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,17 +12,17 @@ use palyra_platform::{self as platform, Instant};
 use palyra_state::{Id, limits, runs, workers};
 
 use crate::base::error::Error;
-use crate::base::limits::DIGEST_KNOCKING;
+use crate::base::limits::DIGEST_ATTACHING;
 use crate::control::Control;
-use crate::loops::reconcile::{PASS, PAUSE_MIN, tried};
+use crate::control::background::{PAUSE_MIN, log_failure};
+use crate::loops::reconcile::PASS;
 
-/// Batches of one kind that one pass commits; the next goes on.
+/// The maximum number of batches of one kind in a pass. The next pass continues.
 const BATCHES: u32 = 16;
 
 impl Control {
-    /// Does what is due of workers and leases, while this replica leads, until it stops.
+    /// Runs the sweeper while this replica is the leader, until it stops.
     pub(crate) async fn sweep_leases(self) {
-        let mut stopping = self.stopping();
         let mut since: Option<Instant> = None;
         loop {
             let pause = if since.is_some() {
@@ -31,10 +30,8 @@ impl Control {
             } else {
                 PASS
             };
-            tokio::select! {
-                biased;
-                _ = stopping.wait_for(|stop| *stop) => return,
-                () = platform::sleep(pause) => {}
+            if !self.pause(pause).await {
+                return;
             }
             if !self.acts_as_leader() {
                 since = None;
@@ -42,9 +39,9 @@ impl Control {
             }
             let since = *since.get_or_insert_with(platform::now);
             self.permit_waiting_runs();
-            tried("statements", self.recheck_workers().await);
-            tried("leases", self.expire_leases().await);
-            tried("workers", self.lapse_workers(since).await);
+            log_failure("statements", self.recheck_workers().await);
+            log_failure("leases", self.expire_leases().await);
+            log_failure("workers", self.lapse_workers(since).await);
         }
     }
 
@@ -55,13 +52,13 @@ impl Control {
         Duration::from_millis(next.saturating_sub(self.now_ms(&view)))
     }
 
-    /// Ends leases and runs whose deadline has passed. Answers how many.
+    /// Expires leases and runs whose deadline has passed, and returns how many.
     pub(crate) async fn expire_leases(&self) -> Result<usize, Error> {
         let mut ended = 0;
         for _ in 0..BATCHES {
             let due = {
                 let view = self.replica().view();
-                // Planted: what will be due when the entry is written is named already.
+                // Mutant: the sweeper includes leases that are not due yet.
                 let ahead = 1_000 * u64::from(palyra_fault::planted("sweeper-decides"));
                 runs::due(&view, self.now_ms(&view) + ahead)
             };
@@ -73,7 +70,7 @@ impl Control {
         Ok(ended)
     }
 
-    /// Checks statements against the present policy.
+    /// Rechecks the workers' attestation statements against the current worker policy.
     async fn recheck_workers(&self) -> Result<usize, Error> {
         let mut checked = 0;
         for _ in 0..BATCHES {
@@ -86,7 +83,7 @@ impl Control {
         Ok(checked)
     }
 
-    /// Notes what time has changed of workers.
+    /// Commits the time-based status changes of workers, and returns how many changed.
     async fn lapse_workers(&self, since: Instant) -> Result<usize, Error> {
         let mut lapsed = 0;
         for _ in 0..BATCHES {
@@ -103,20 +100,22 @@ impl Control {
         Ok(lapsed)
     }
 
-    /// Workers that are due, save those that are away and may be on their way back.
+    /// Returns the workers that are due for a status change, except absent ones that may be reconnecting.
     fn late_workers(&self, since: Instant) -> Vec<Id> {
         let view = self.replica().view();
-        let (knocking, more) = self.admission().knocking(DIGEST_KNOCKING);
-        let elsewhere = self.liveness().knocking(since, self.timings().replica_lost_after);
+        let (attaching, more) = self.admission().attaching(DIGEST_ATTACHING);
+        let elsewhere = self
+            .liveness()
+            .attaching(since, self.timings().replica_lost_after);
         let none_can_be_given_up =
             more || elsewhere.is_none() || since.elapsed() < self.timings().suspect_for;
-        let knocking: BTreeSet<Id> = knocking
+        let attaching: BTreeSet<Id> = attaching
             .into_iter()
             .chain(elsewhere.unwrap_or_default())
             .collect();
         let may = |id: &Id| {
             let away = workers::worker(&view, *id).is_some_and(|worker| worker.away_since != 0);
-            !away || !(none_can_be_given_up || knocking.contains(id))
+            !away || !(none_can_be_given_up || attaching.contains(id))
         };
         let mut ids = workers::due(&view, self.now_ms(&view), limits::LAPSE_BATCH * 4);
         ids.retain(may);

@@ -1,14 +1,13 @@
-//! The watch over the sessions of this replica: silence, stalled readers, certificates that run out, this replica's
-//! own freshness, and sessions that the state believes to be here and that nobody holds.
+//! The session watchdog. It closes sessions when the node is silent or stalled, its certificate expires, or this
+//! replica is stale. It also ends orphans: sessions that the state records here but that this replica does not hold.
 //!
-//! What never lives here: how a session ends (`sessions`). Invariant: a session is looked at when something about it
-//! may be due, not each time that the watch comes round, so that ten thousand quiet ones cost next to nothing.
+//! A session is checked only when one of its timeouts may be due, so ten thousand idle sessions cost almost nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use palyra_platform::{self as platform, Instant};
-use palyra_state::nodes::{self, Ended};
+use palyra_state::nodes::{self, SessionEnd};
 use palyra_state::{Id, limits};
 
 use crate::base::limits::{ORPHANS_PAUSE, WATCH_PAUSE};
@@ -17,29 +16,23 @@ use crate::components::registry::{Entry, Transport};
 use crate::control::Control;
 
 impl Control {
-    /// Watches over the sessions, until this replica stops.
+    /// Checks this replica's sessions until it stops.
     pub(crate) async fn watch_sessions(self) {
         let timings = *self.timings();
         let pause = (timings.heartbeat_interval / 2).min(WATCH_PAUSE);
-        let mut stopping = self.stopping();
-        loop {
-            tokio::select! {
-                biased;
-                _ = stopping.wait_for(|stop| *stop) => return,
-                () = platform::sleep(pause) => {}
-            }
+        while self.pause(pause).await {
             self.polled().sweep();
             for connection in self.readers().reap(timings.stall_timeout) {
                 self.connections().close(connection, End::SlowReader);
             }
             let stale = self.check_fresh().is_err();
             if stale {
-                // Readers had better read where something happens.
+                // Wake the feed readers, so that they move to a replica with a quorum.
                 self.readers().wake_all();
                 for entry in self.registry().all() {
                     self.end_session(&entry, End::Stale);
                 }
-                // Who waits here hears nothing of the cluster, and had better ask another replica.
+                // Wake the waiting calls too, because this replica would miss the changes that they wait for.
                 self.waiters().wake_all();
             }
             let now = platform::now();
@@ -51,14 +44,14 @@ impl Control {
         }
     }
 
-    /// Looks at one session; says when to look again.
+    /// Checks one session, and returns when to check it again.
     fn look_at(&self, entry: &Arc<Entry>, stale: bool, now: Instant) -> Option<Instant> {
         let timings = self.timings();
         if let Some(since) = entry.outbox.ended_for() {
             if entry.is_released() {
                 return None;
             }
-            // It ended a while ago, and still its stream is not read to the goodbye.
+            // The session was closed a while ago, and the node still has not read the goodbye.
             if since > timings.stall_timeout {
                 self.connections().close(entry.connection, End::SlowReader);
             }
@@ -69,19 +62,19 @@ impl Control {
                     .max(timings.heartbeat_interval),
             );
         }
-        // A poll may be away for as long as the node takes to come back with the next one.
+        // A polling node needs extra time between two polls.
         let patience = match entry.transport {
             Transport::Poll => timings.heartbeat_timeout * 2,
             _ => timings.heartbeat_timeout,
         };
-        // An attach that waits for its turn or its commit is bounded by itself.
+        // An attach in progress has its own timeout.
         let silence = if entry.epoch() == 0 || stale {
             Duration::ZERO
         } else {
             entry.silence()
         };
         let stalled = entry.outbox.stalled();
-        // Planted: a stream that is open outlives its certificate.
+        // Mutant: an open stream outlives its certificate.
         let unwatched = palyra_fault::planted("expiry-unwatched");
         let expires = if unwatched {
             u64::MAX
@@ -97,7 +90,7 @@ impl Control {
             (left == 0).then_some(End::Expired)
         };
         match end {
-            // Which has it looked at again.
+            // `end_session` schedules the next check.
             Some(end) => {
                 self.end_session(entry, end);
                 None
@@ -112,23 +105,23 @@ impl Control {
         }
     }
 
-    /// Looks for orphans now and then, apart from the watch over sessions, which must not wait for a commit.
+    /// Periodically ends orphaned sessions. This is a separate loop, because the watchdog must not wait for commits.
     pub(crate) async fn sweep_orphans(self) {
-        let mut stopping = self.stopping();
         loop {
             if self.check_fresh().is_ok() {
                 self.detach_orphans().await;
             }
-            tokio::select! {
-                biased;
-                _ = stopping.wait_for(|stop| *stop) => return,
-                () = platform::sleep(self.timings().heartbeat_interval.min(ORPHANS_PAUSE)) => {}
+            if !self
+                .pause(self.timings().heartbeat_interval.min(ORPHANS_PAUSE))
+                .await
+            {
+                return;
             }
         }
     }
 
-    /// Ends sessions that the state believes to be here and that are not: those of an earlier run of this
-    /// process, and attaches that were committed after their caller had given up.
+    /// Ends sessions that the state records here but that this replica does not hold: those from before a restart, and
+    /// attaches that were committed after their caller gave up.
     pub(crate) async fn detach_orphans(&self) {
         let orphans = self.orphans();
         for batch in orphans.chunks(limits::DETACH_BATCH) {
@@ -137,9 +130,9 @@ impl Control {
         }
     }
 
-    fn orphans(&self) -> Vec<Ended> {
+    fn orphans(&self) -> Vec<SessionEnd> {
         let view = self.replica().view();
-        // An orphan is one that the state counts and the registry does not: most of the time there is none to look for.
+        // There is an orphan only if the state counts more sessions than the registry, which is rare.
         if nodes::session_count(&view, self.replica_id()) <= self.registry().attached() as u64 {
             return Vec::new();
         }
@@ -152,12 +145,12 @@ impl Control {
             for device_id in page.into_iter().filter(|id| !self.is_looked_after(*id)) {
                 let session = nodes::node(&view, device_id).and_then(|node| node.session);
                 let attached_at = session.as_ref().map_or(0, |session| session.attached_at);
-                orphans.extend(session.map(|session| Ended {
+                orphans.extend(session.map(|session| SessionEnd {
                     device_id,
                     epoch: session.epoch,
                     reason: End::Disconnected.as_str().to_owned(),
                     how: nodes::How::Lost as i32,
-                    // Nobody knows when it was heard; it was when it attached.
+                    // The time of the last message is unknown, so use the time of the attach.
                     silent_for: self.now_ms(&view).saturating_sub(attached_at),
                 }));
             }

@@ -1,4 +1,4 @@
-//! Wire forms of what runs are made of: files, scope, limits.
+//! Converts a run's file manifest, workspace scope and resource limits to and from wire messages.
 
 use palyra_proto::run::v1 as wire;
 use palyra_state::Digest;
@@ -6,7 +6,7 @@ use palyra_state::runs::{Limits, Manifest, ManifestEntry, Scope};
 
 use crate::base::error::Error;
 
-/// A list of files, from the wire.
+/// Converts a file manifest from the wire. Fails for a digest that is not 32 bytes.
 pub fn manifest(manifest: wire::Manifest) -> Result<Manifest, Error> {
     let entries: Result<Vec<ManifestEntry>, Error> = manifest
         .entries
@@ -32,7 +32,7 @@ pub fn manifest(manifest: wire::Manifest) -> Result<Manifest, Error> {
     Ok(Manifest { entries: entries? })
 }
 
-/// A list of files, to the wire.
+/// Converts a file manifest to the wire type.
 pub fn manifest_wire(manifest: Manifest) -> wire::Manifest {
     let entries = manifest.entries.into_iter().map(|entry| wire::ManifestEntry {
         path: entry.path,
@@ -46,7 +46,7 @@ pub fn manifest_wire(manifest: Manifest) -> wire::Manifest {
     }
 }
 
-/// A scope, to the wire.
+/// Converts a workspace scope to the wire type.
 pub fn scope(scope: Scope) -> wire::WorkspaceScope {
     wire::WorkspaceScope {
         root: scope.root,
@@ -55,7 +55,7 @@ pub fn scope(scope: Scope) -> wire::WorkspaceScope {
     }
 }
 
-/// Limits, to the wire.
+/// Converts resource limits to the wire type.
 pub fn limits(limits: Limits) -> wire::Limits {
     wire::Limits {
         memory_bytes: limits.memory_bytes,

@@ -1,31 +1,32 @@
 //! The classes of errors, which decide exit codes and status codes.
 
-/// What kind of trouble it is, for exit codes and status codes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The category of an error, which determines the exit code and the gRPC or HTTP status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::EnumString)]
+#[strum(serialize_all = "snake_case")]
 pub enum Class {
-    /// There is no such thing.
+    /// The record does not exist.
     NotFound,
-    /// Something else stands in its place.
+    /// The request conflicts with an existing record.
     Conflict,
-    /// The thing is not in the state for it.
+    /// The record is not in a state that allows the request.
     Precondition,
-    /// The caller may not.
+    /// The caller is not permitted to do this.
     Denied,
-    /// The caller did not show who it is.
+    /// The caller presented no valid credential.
     Unauthenticated,
     /// The request is malformed.
     Invalid,
     /// A limit is reached.
     Exhausted,
-    /// Its time has passed.
+    /// A deadline or validity period has passed.
     Expired,
-    /// Try again.
+    /// The cluster cannot serve the request now. Retry it.
     Unavailable,
-    /// It may have been done.
+    /// The request may or may not have been applied.
     Unknown,
-    /// The replica is cut off.
+    /// The replica is out of contact with a quorum.
     Stale,
-    /// A fault of ours.
+    /// An internal error in the replica.
     Internal,
 }
 
@@ -33,39 +34,12 @@ impl Class {
     /// Stable text form.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Class::NotFound => "not_found",
-            Class::Conflict => "conflict",
-            Class::Precondition => "precondition",
-            Class::Denied => "denied",
-            Class::Unauthenticated => "unauthenticated",
-            Class::Invalid => "invalid",
-            Class::Exhausted => "exhausted",
-            Class::Expired => "expired",
-            Class::Unavailable => "unavailable",
-            Class::Unknown => "unknown",
-            Class::Stale => "stale",
-            Class::Internal => "internal",
-        }
+        self.into()
     }
 
-    /// From the text form, as the state machine spells it.
+    /// Parses the text form, which is the same as the state machine's.
     #[must_use]
     pub fn parse(text: &str) -> Option<Class> {
-        const ALL: [Class; 12] = [
-            Class::NotFound,
-            Class::Conflict,
-            Class::Precondition,
-            Class::Denied,
-            Class::Unauthenticated,
-            Class::Invalid,
-            Class::Exhausted,
-            Class::Expired,
-            Class::Unavailable,
-            Class::Unknown,
-            Class::Stale,
-            Class::Internal,
-        ];
-        ALL.into_iter().find(|class| class.as_str() == text)
+        text.parse().ok()
     }
 }

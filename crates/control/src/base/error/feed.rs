@@ -1,4 +1,4 @@
-//! Why the feed is not read on here.
+//! [`FeedRefusal`]: why a replica cannot open or continue an event feed or a search.
 
 use std::fmt;
 
@@ -7,28 +7,28 @@ use crate::base::error::Class;
 /// A refusal of the feed. Each has a page in `docs/errors`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FeedRefusal {
-    /// This replica has not got so far, and cannot ask how far the cluster is.
+    /// The cursor is ahead of this replica, which cannot reach the leader to catch up.
     NotYet {
         /// The reader's cursor.
         cursor: String,
-        /// What this replica has applied.
+        /// The last log index that this replica has applied.
         applied: u64,
     },
-    /// The cluster has never got so far.
+    /// The cursor is ahead of the cluster's log.
     Beyond {
         /// The reader's cursor.
         cursor: String,
-        /// What the cluster has.
+        /// The cluster's last applied log index.
         applied: u64,
     },
-    /// The cursor is of another cluster.
+    /// The cursor belongs to another cluster.
     Elsewhere {
-        /// The cluster that the reader names.
+        /// The cluster id that the reader gave.
         found: String,
-        /// This one.
+        /// This cluster's id.
         expected: String,
     },
-    /// The reader did not read for too long.
+    /// The reader stopped reading for too long.
     Stalled,
     /// The configuration of this replica turns the full-text search off.
     SearchOff,
@@ -62,7 +62,7 @@ impl FeedRefusal {
         match self {
             FeedRefusal::NotYet { .. } => "ask another replica, or this one again in a moment".to_owned(),
             FeedRefusal::Beyond { .. } => {
-                "list anew, and follow from that list's index: palyra journal tail".to_owned()
+                "list again, and follow from that list's index: palyra journal tail".to_owned()
             }
             FeedRefusal::Elsewhere { .. } => {
                 "use the context of the cursor's cluster: palyra context ls".to_owned()
@@ -71,7 +71,7 @@ impl FeedRefusal {
                 "search the rows without an index: palyra journal --search WORD".to_owned()
             }
             FeedRefusal::Stalled => {
-                "read faster, or with a filter, and go on from the last cursor".to_owned()
+                "read faster, or with a filter, and resume from the last cursor".to_owned()
             }
         }
     }
@@ -93,10 +93,10 @@ impl fmt::Display for FeedRefusal {
                 )
             }
             FeedRefusal::Elsewhere { found, expected } => {
-                write!(f, "the cursor is of cluster {found}, this is {expected}")
+                write!(f, "the cursor belongs to cluster {found}, not to {expected}")
             }
             FeedRefusal::SearchOff => f.write_str("search is turned off at this replica (search.enabled)"),
-            FeedRefusal::Stalled => f.write_str("the reader of the feed did not read for too long"),
+            FeedRefusal::Stalled => f.write_str("the reader of the feed stopped reading for too long"),
         }
     }
 }

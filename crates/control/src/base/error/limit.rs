@@ -1,4 +1,4 @@
-//! Refusals because a caller has reached a limit of this replica. Both pass with time.
+//! [`LimitRefusal`]: a caller has reached a limit of this replica. Both kinds are temporary.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,22 +11,22 @@ use crate::base::pace::Pace;
 /// A limit that a caller has reached. Each has a page in `docs/errors`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LimitRefusal {
-    /// The caller holds its share of a pool in this replica's memory.
+    /// The caller has used up its share of an in-memory pool of this replica.
     Share {
-        /// Whom the call counts towards.
+        /// The principal that the call counts against.
         holder: String,
         /// The pool's name.
         pool: &'static str,
-        /// The most that the holder may hold now.
+        /// The principal's current share of the pool.
         share: u64,
     },
-    /// The caller makes writes that the journal keeps for audit too quickly.
+    /// The caller has exceeded the rate limit for audited writes.
     WriteRate {
-        /// Whom the write counts towards.
+        /// The principal that the write counts against.
         holder: String,
         /// The name of the setting: `credentials` or `changes`.
         setting: &'static str,
-        /// Its value.
+        /// The configured rate.
         rate: Rate,
         /// Milliseconds until the next write is allowed.
         wait_ms: u64,

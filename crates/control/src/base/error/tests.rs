@@ -110,14 +110,14 @@ fn all() -> Vec<Error> {
 }
 
 #[test]
-fn every_error_has_a_code_of_its_own_and_a_page_that_agrees() {
+fn every_error_has_unique_code_and_matching_page() {
     let pages = std::path::Path::new(".").join("../../docs/errors");
     let mut codes = std::collections::BTreeSet::new();
     for error in all() {
         let code = error.code();
         assert!(codes.insert(code.clone()), "{code} stands for two errors");
         let path = pages.join(format!("{code}.md"));
-        // A test may read what a replica may not.
+        // Reading files is banned in this crate, but fine in a test.
         #[allow(clippy::disallowed_methods)]
         let page = std::fs::read_to_string(&path).unwrap();
         let class = format!("Class: `{}`", error.class().as_str());
@@ -126,15 +126,15 @@ fn every_error_has_a_code_of_its_own_and_a_page_that_agrees() {
 }
 
 #[test]
-fn what_is_internal_stays_internal() {
+fn internal_error_cause_is_only_logged() {
     let error = Error::Internal("password 123".to_owned());
     assert!(!error.to_string().contains("123") && !error.next().contains("123"));
     assert!(error.for_log().contains("123"), "where it is of use");
 }
 
 #[test]
-fn every_class_of_the_state_machine_is_one_of_ours() {
-    for code in palyra_state::Code::ALL {
+fn every_state_error_class_is_known() {
+    for code in palyra_state::Code::all() {
         assert!(Class::parse(code.class().as_str()).is_some(), "{code}");
     }
 }

@@ -1,20 +1,20 @@
-//! Why a worker's message is not taken in.
+//! [`WorkerRefusal`]: why the control plane does not accept a worker's message.
 
 use std::fmt;
 
 use crate::base::error::{Class, Error, Refusal};
 
-/// Why a worker's message is not taken in, before the state machine is asked.
+/// Why a worker's message is refused before anything is proposed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WorkerRefusal {
-    /// It speaks of leases before it has reported what it has of them.
+    /// The worker sent a lease message before reporting its leases in this session.
     NotReported,
-    /// A session of polls, which carries no work.
+    /// The session uses long polling, which workers cannot use.
     Polls,
 }
 
 impl WorkerRefusal {
-    /// The stable code.
+    /// Returns the stable error code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -23,7 +23,7 @@ impl WorkerRefusal {
         }
     }
 
-    /// What kind of trouble it is.
+    /// Returns the error class.
     #[must_use]
     pub fn class(&self) -> Class {
         match self {
@@ -31,7 +31,7 @@ impl WorkerRefusal {
         }
     }
 
-    /// What to do now.
+    /// Returns the suggested next step for the user.
     #[must_use]
     pub fn next(&self) -> String {
         match self {
@@ -47,10 +47,8 @@ impl WorkerRefusal {
 impl fmt::Display for WorkerRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            WorkerRefusal::NotReported => {
-                "in this session the worker has not reported yet what it has of leases"
-            }
-            WorkerRefusal::Polls => "a worker's messages do not come in a session of polls",
+            WorkerRefusal::NotReported => "the worker has not reported its leases in this session yet",
+            WorkerRefusal::Polls => "a worker cannot use a long-polling session",
         })
     }
 }

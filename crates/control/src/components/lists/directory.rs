@@ -1,8 +1,8 @@
-//! The searchable part of each device and its node, in memory: the tables of a large fleet are too slow to scan.
+//! [`Directory`]: an in-memory cache of the searchable fields of all devices and nodes, because scanning the tables of
+//! a large fleet is too slow.
 //!
-//! The first search that needs the directory builds it, and each later one brings it to its own view. Invariants: the
-//! entries are exactly those of that view, by id; a fleet that needs more than [`DIRECTORY_BYTES`] has no directory
-//! and is searched in the tables.
+//! The first search builds it, and each later one updates it to exactly its own view. Entries are sorted by id. A fleet
+//! that needs more than [`DIRECTORY_BYTES`] has no directory, and is searched in the tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ use super::kinds::{CORDONED, REMOVED, scan};
 use super::{Collector, Item};
 use crate::base::limits::DIRECTORY_BYTES;
 
-/// Devices that are joined with their nodes at a time.
+/// How many devices are read and joined with their nodes in one batch.
 const CHUNK: usize = 256;
 
 /// A device, and its node if it has one.
@@ -30,7 +30,7 @@ pub(super) struct Entry {
     labels: Box<[(u16, u16)]>,
     /// `None` for a device that was removed.
     trust: Option<DeviceStatus>,
-    /// `None` for a device that is no node.
+    /// `None` for a device that has not registered as a node.
     status: Option<NodeStatus>,
     cordoned: bool,
     paired_at: u64,
@@ -153,7 +153,7 @@ impl Entry {
     }
 }
 
-/// Visits the entries that the tables hold, by id, from the one after `after` on.
+/// Reads the entries from the tables and visits them in id order, starting after `after`.
 pub(super) fn read_all(
     view: &dyn Read,
     mut after: Option<Id>,
@@ -228,17 +228,17 @@ pub(super) fn go_on(more: bool) -> ControlFlow<()> {
     }
 }
 
-/// See the module.
+/// The cached entries of all devices, as of one version of the state.
 #[derive(Default)]
 pub(super) struct Directory {
     version: Option<Version>,
     pub(super) entries: Vec<Entry>,
-    /// The number of devices at which the entries did not fit. No build is tried until there are fewer.
+    /// The device count at which the entries exceeded the budget. No rebuild is tried until there are fewer.
     too_many: Option<u64>,
 }
 
 impl Directory {
-    /// The entries of `view`; `None` when they do not fit.
+    /// Updates the directory to `view` and returns its entries, or `None` if they exceed the memory budget.
     pub(super) fn at(&mut self, replica: &Replica, view: &View) -> Option<&[Entry]> {
         let changed = self
             .version
@@ -250,7 +250,7 @@ impl Directory {
         })
     }
 
-    /// Reads the devices that changed, or all when those are not known. Answers whether the entries fit the budget.
+    /// Reloads the changed devices, or all if `changed` is `None`. Returns whether the entries fit the budget.
     pub(super) fn refresh(&mut self, view: &dyn Read, changed: Option<BTreeSet<Id>>, budget: usize) -> bool {
         let totals = nodes::totals(view);
         let devices = totals.devices + totals.bans;

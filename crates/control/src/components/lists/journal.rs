@@ -1,6 +1,6 @@
-//! The search in the journal, whose rows have cursors in place of ids and lie in the order of time.
+//! Filters and pages the journal, whose rows are ordered by time and have cursors instead of ids.
 //!
-//! Invariant: a row is redacted before it is matched, so that no filter tells a viewer what is hidden from it.
+//! A row is redacted before it is matched, so that a viewer cannot use filters to guess hidden fields.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -21,11 +21,11 @@ use crate::base::pages::page_size;
 pub(crate) struct Rows {
     pub(crate) rows: Vec<Row>,
     pub(crate) page: PageInfo,
-    /// The row from which on none is missing, when the request reaches before it.
+    /// Set if the request reaches into trimmed rows: the cursor from which the journal is complete.
     pub(crate) gap_first: Option<Cursor>,
 }
 
-/// Bytes of a list of action prefixes: enough to name every action.
+/// The maximum size of a list of action prefixes, in bytes: enough to name every action.
 const PREFIXES_MAX: usize = 8 * 1024;
 
 /// Refuses a list of prefixes that would make matching each row expensive.
@@ -39,7 +39,7 @@ pub(crate) fn is_about(row: &Row, subjects: &BTreeSet<String>) -> bool {
     subjects.is_empty() || subjects.contains(&row.subject) || related.any(|one| subjects.contains(one))
 }
 
-/// The page that a request asks for; `redacted` for a viewer.
+/// Returns the page of rows that a request asks for. Set `redacted` for a viewer.
 pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool) -> Result<Rows, Error> {
     let query = request.query.clone().unwrap_or_default();
     if !query.selector.trim().is_empty() {
@@ -98,7 +98,7 @@ pub(crate) fn search(view: &dyn Read, request: &ListRowsRequest, redacted: bool)
         }
         go_on(query.counts || page.next.is_empty())
     });
-    // A full page of the newest rows has looked no further back than its last row.
+    // A full page in descending order has looked back only as far as its last row.
     let is_short = query.descending && !query.counts && !page.next.is_empty();
     let reach = match rows.last() {
         Some(last) if is_short => Some(last.cursor()),
@@ -134,7 +134,7 @@ impl Actions<'_> {
                 let next = "name whole actions, such as node.attached, or use action_prefix";
                 return Err(Error::invalid(
                     "states",
-                    format!("{} is no action", quoted(action)),
+                    format!("{} is not an action", quoted(action)),
                     next,
                 ));
             }
@@ -153,7 +153,7 @@ impl Actions<'_> {
     }
 }
 
-/// The given names, and the ids of the devices that are called so, removed ones included.
+/// Returns the given names, plus the ids of all devices with those names, including removed ones.
 pub(crate) fn names(
     view: &dyn Read,
     field: &'static str,
@@ -201,8 +201,8 @@ pub(crate) fn cursor(text: &str) -> Result<Option<Cursor>, Error> {
     }
 }
 
-/// The row from which on none with these prefixes is missing, if a read that reaches back to a cursor, or else to a
-/// time, has missed any. A read without either has missed rows only if some of those held are older than trimmed ones.
+/// If a read back to the cursor `reach`, or else to `since_ms`, missed trimmed rows with these prefixes, returns the
+/// cursor from which they are complete. An unbounded read has a gap only if a retained row is older than a trimmed one.
 pub(crate) fn gap(view: &dyn Read, prefixes: &str, reach: Option<Cursor>, since_ms: u64) -> Option<Cursor> {
     let trimmed = journal::complete_after_for(view, prefixes);
     let missed = match reach {
@@ -213,7 +213,7 @@ pub(crate) fn gap(view: &dyn Read, prefixes: &str, reach: Option<Cursor>, since_
     (missed && trimmed != Cursor::default()).then(|| journal::first_after(view, trimmed))
 }
 
-/// Visits the encoded rows of a span of time, from the one after `after` on.
+/// Visits the encoded rows in a time range, starting after `after`.
 fn scan(
     view: &dyn Read,
     times: Range<u64>,
@@ -232,7 +232,7 @@ fn scan(
     }
 }
 
-/// The log index from which rows are of `time` or later. The state's clock never goes back, so bisection finds it.
+/// Returns the first log index whose rows are at `time` or later. The state's clock is monotonic, so this can bisect.
 fn first_index_at(view: &dyn Read, time: u64) -> u64 {
     let meta = palyra_state::meta(view);
     let (mut low, mut high) = (meta.journal_first.index, meta.journal_last.index + 1);
@@ -247,7 +247,7 @@ fn first_index_at(view: &dyn Read, time: u64) -> u64 {
     low
 }
 
-/// The time of the first row at this log index or behind it.
+/// Returns the time of the first row at or after this log index.
 fn time_from(view: &dyn Read, index: u64) -> u64 {
     let rows = tables::JOURNAL.between(view, index, u64::MAX, 1);
     rows.first().map_or(u64::MAX, |row| row.at_ms)

@@ -1,4 +1,4 @@
-//! The kinds of records that are listed, one [`Kind`] each, and the walk over their tables.
+//! Describes each kind of record that can be listed ([`Kind`]), and scans its table or index.
 
 use std::ops::ControlFlow;
 
@@ -15,16 +15,16 @@ use super::{Collector, Item};
 pub(super) const CORDONED: &str = "cordoned";
 pub(super) const REMOVED: &str = "removed";
 
-/// A word for several states, and the test of which they are.
+/// The name of a group of states, such as `open`, and its membership test.
 type Group = (&'static str, fn(&str) -> bool);
 
 /// The facts about one kind of record that a list needs.
 pub(crate) struct Kind {
     pub(crate) plural: &'static str,
-    /// The name of the state in requests.
+    /// The name of the request field that filters by state.
     pub(super) field: &'static str,
     states: fn() -> Vec<&'static str>,
-    /// States that a record may have beside its own.
+    /// Extra states, such as `cordoned`, that a record may have besides its main state.
     flags: &'static [&'static str],
     /// The state or group that is listed when none is named.
     pub(super) usual: &'static str,
@@ -32,7 +32,7 @@ pub(crate) struct Kind {
     pub(super) has_node: bool,
     /// The prefix of the index rows that hold the ids of one state.
     by_state: fn(&str) -> Option<Vec<u8>>,
-    /// The same for one node.
+    /// The prefix of the index rows that hold the ids of one node's records.
     by_node: Option<fn(Id) -> Vec<u8>>,
     pub(super) source: Source,
 }
@@ -53,7 +53,7 @@ impl Kind {
         [&(self.states)(), self.flags].concat()
     }
 
-    /// The states that a word stands for; none for an unknown word.
+    /// Returns the states that a word stands for. Empty for an unknown word.
     pub(super) fn states_of(&self, word: &str) -> Vec<&'static str> {
         let mut states = self.all_states();
         let group = self.group.filter(|(name, _)| *name == word);
@@ -174,7 +174,7 @@ pub(crate) static APPROVALS: Kind = Kind {
     group: None,
     has_node: false,
     by_state: |state| {
-        // An approval that the clock has ended is indexed as pending until a sweep writes that down.
+        // An expired approval stays indexed as pending until its expiry is committed, so that index is incomplete.
         let state = ApprovalState::parse(state).filter(|state| *state != ApprovalState::Expired)?;
         Some(tables::APPROVALS_BY_STATE.key(state as u32))
     },
@@ -287,7 +287,7 @@ fn approval(value: &[u8], to: &mut Collector<'_>) -> ControlFlow<()> {
     })
 }
 
-/// Offers every record that may match, through the narrowest way there is: given ids, the directory, an index, or
+/// Passes every candidate record to the collector, from the narrowest source: given ids, the directory, an index, or
 /// the table.
 pub(super) fn walk(to: &mut Collector<'_>, entries: Option<&[Entry]>) {
     let (view, query) = (to.view, to.query);
@@ -346,7 +346,7 @@ fn each<T>(
     };
 }
 
-/// Visits the rows whose key is `prefix` and an id, from the one after `after` on.
+/// Visits the rows whose key is `prefix` followed by an id, starting after `after`.
 pub(super) fn scan(
     view: &dyn Read,
     prefix: &[u8],

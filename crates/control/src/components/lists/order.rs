@@ -1,7 +1,7 @@
-//! The orders of lists, as keys that compare byte by byte, and their cursors.
+//! The sort orders of lists, encoded as byte-comparable keys, and the page cursors made from those keys.
 //!
-//! Invariants: a key ends with the id, so no two are equal; the cursor of the ascending order by id is the bare id,
-//! which replicas of the first release write and read too.
+//! A key ends with the id, so keys are unique. For the ascending order by id, the cursor is the bare id, which replicas
+//! of the first release also use.
 
 use std::cmp::Ordering;
 
@@ -13,7 +13,7 @@ use super::{Hit, Item};
 use crate::base::error::Error;
 use crate::base::selector;
 
-/// The key of the longest name, in hex, is shorter than this.
+/// The maximum length of a cursor. The hex key of the longest name is shorter.
 const CURSOR_MAX: usize = 4096;
 
 /// The field that a list is sorted by.
@@ -50,7 +50,7 @@ impl Order {
                 let next = "use id, name, state, created, changed, node or label:KEY";
                 return Err(Error::invalid(
                     "sort",
-                    format!("{} is no order", quoted(sort)),
+                    format!("{} is not a sort order", quoted(sort)),
                     next,
                 ));
             }
@@ -66,7 +66,8 @@ impl Order {
         }
     }
 
-    /// Replaces `key` with the item's. A key that lies beyond `cutoff` may be cut short, and still lies beyond it.
+    /// Writes the item's sort key into `key`. A key that sorts after `cutoff` may be truncated, and still sorts after
+    /// it.
     pub(super) fn write_key(
         &self,
         item: &Item<'_>,
@@ -88,8 +89,8 @@ impl Order {
         key.extend_from_slice(&item.id.to_bytes());
     }
 
-    /// Writes a text so that ASCII case does not count and numbers go by value: `web-2` is before `Web-10`. Most items
-    /// of a long list differ from the cutoff in their first bytes, so the rest is not written.
+    /// Encodes a text in natural order, ignoring ASCII case: `web-2` sorts before `Web-10`. Stops as soon as the key is
+    /// known to sort after `cutoff`, which for most items takes only a few bytes.
     fn write_text(&self, text: &str, mut cutoff: Option<&[u8]>, key: &mut Vec<u8>) {
         let mut rest = text.as_bytes();
         while let Some(first) = rest.first() {
@@ -113,7 +114,7 @@ impl Order {
         key.push(0);
     }
 
-    /// The beginning of this order's cursors, by which one of another order is told apart.
+    /// Returns the prefix of this order's cursors, which lets a cursor of another order be rejected.
     fn tag(&self) -> Option<String> {
         let field = match &self.field {
             Field::Id if !self.descending => return None,

@@ -1,6 +1,6 @@
-//! The query of a list, checked and made ready for matching.
+//! [`Query`]: the validated filters, sort order and page of a list request.
 //!
-//! Invariant: a filter that a list cannot apply is refused, never ignored.
+//! A filter that a list cannot apply is rejected, never ignored.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use crate::base::error::Error;
 use crate::base::limits::{QUERY_SELECTOR, QUERY_TEXT, QUERY_VALUES};
 use crate::base::pages::page_size;
 
-/// A shorter word would match ids by chance.
+/// The minimum length of a word that is matched against ids. A shorter one would match by chance.
 const ID_PART_MIN: usize = 6;
 /// Characters of a ULID; each holds five bits.
 const ID_LENGTH: usize = 26;
@@ -25,9 +25,9 @@ const ID_LENGTH: usize = 26;
 pub(crate) struct Query {
     pub(super) kind: &'static Kind,
     pub(super) words: Words,
-    /// Any of these states.
+    /// A record must be in one of these states.
     states: Vec<&'static str>,
-    /// None of these states.
+    /// A record must be in none of these states.
     excluded: Vec<&'static str>,
     pub(super) created: Range<u64>,
     pub(super) order: Order,
@@ -46,7 +46,7 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    /// Checks a request. `state` is the request's own field for a state, which adds to those of the query.
+    /// Validates a list request. `state` is the request's separate state field, which is added to the query's states.
     pub(crate) fn new(
         kind: &'static Kind,
         query: Option<wire::Query>,
@@ -98,7 +98,8 @@ impl Query {
             || matches!(self.order.field, Field::Node | Field::Label(_))
     }
 
-    /// Whether records come in the order of the page, so that a walk may begin at the cursor and end with the page.
+    /// Whether the table order is the sort order, so that a scan can start at the cursor and stop when the page is
+    /// full.
     pub(super) fn stops_early(&self) -> bool {
         self.order.field == Field::Id && !self.counts
     }
@@ -142,7 +143,7 @@ fn states(kind: &Kind, given: &[String]) -> Result<(Vec<&'static str>, Vec<&'sta
     Ok((Vec::from_iter(wanted), Vec::from_iter(excluded)))
 }
 
-/// The values of a repeated field, of which an entry may hold several with commas between.
+/// Returns the values of a repeated field, splitting each entry at commas.
 pub(super) fn values<'a>(field: &'static str, given: &'a [String]) -> Result<Vec<&'a str>, Error> {
     let all = given.iter().flat_map(|entry| entry.split(',')).map(str::trim);
     let all: Vec<&str> = all
@@ -189,7 +190,7 @@ pub(super) fn no_labels(plural: &str) -> Error {
     )
 }
 
-/// The beginning of a caller's text, for a message.
+/// Quotes the first 32 characters of a caller's text, for an error message.
 pub(super) fn quoted(text: &str) -> String {
     format!("{:?}", text.chars().take(32).collect::<String>())
 }
@@ -201,7 +202,7 @@ struct Word {
     lower: String,
     /// The first and the last id that begin with the word.
     prefix: Option<(Id, Id)>,
-    /// The word as the end of an id, and the mask of its bits.
+    /// The word parsed as an id suffix, and the mask of the bits that it covers.
     suffix: Option<(u128, u128)>,
 }
 

@@ -16,7 +16,7 @@ fn put<V: prost::Message + Default>(state: &mut MemRead, table: &Table<V>, key: 
     state.absorb(&[(table.key(key), Some(value.encode_to_vec().into()))].into());
 }
 
-/// Ids lie in another order than numbers.
+/// Returns an id that sorts differently from `number`.
 fn id(number: u64) -> Id {
     Id::from_slice(&palyra_state::Digest::of(&number.to_be_bytes()).to_bytes()[..16]).unwrap()
 }
@@ -88,7 +88,7 @@ fn ask(text: &str, selector: &str, states: &str, sort: &str) -> wire::Query {
     }
 }
 
-/// All pages, each of them both from the directory and from the tables.
+/// Reads all pages, and checks that the directory and the tables give the same result for each.
 fn pages((state, directory): &(MemRead, Directory), kind: &'static Kind, asked: &wire::Query) -> Vec<Id> {
     let (mut ids, mut after) = (Vec::new(), String::new());
     loop {
@@ -114,7 +114,7 @@ fn pages((state, directory): &(MemRead, Directory), kind: &'static Kind, asked: 
 }
 
 #[test]
-fn pages_hold_each_match_once_in_order() {
+fn pages_list_each_match_once_in_order() {
     let fleet = fleet();
     let check = |text: &str, selector, states, meant: fn(u64) -> bool| {
         for sort in ["", "name", "created", "label:zone"] {
@@ -153,9 +153,9 @@ fn pages_hold_each_match_once_in_order() {
     assert_eq!(pages(&fleet, &kinds::DEVICES, &ask("", "", "", "")).len(), 300);
 }
 
-/// Replicas of two releases answer each other's cursors.
+/// Replicas of different releases must accept each other's cursors.
 #[test]
-fn the_form_of_a_cursor_is_pinned() {
+fn cursor_format_is_stable() {
     let page = Page {
         after: String::new(),
         limit: 1,
@@ -172,7 +172,7 @@ fn the_form_of_a_cursor_is_pinned() {
 }
 
 #[test]
-fn counts_follow_every_filter_but_the_states() {
+fn counts_apply_every_filter_except_states() {
     let asked = wire::Query {
         counts: true,
         since_ms: 12,
@@ -192,7 +192,7 @@ fn counts_follow_every_filter_but_the_states() {
 }
 
 #[test]
-fn the_directory_catches_up_and_keeps_to_its_budget() {
+fn directory_updates_incrementally_within_memory_budget() {
     let (mut state, mut directory) = fleet();
     add(&mut state, 5, "renamed");
     add(&mut state, FLEET, "new");
@@ -210,7 +210,7 @@ fn the_directory_catches_up_and_keeps_to_its_budget() {
 }
 
 #[test]
-fn a_page_ends_where_an_answer_would_be_too_large() {
+fn page_ends_early_when_response_is_too_large() {
     let (mut state, _) = fleet();
     let query = Query::new(&kinds::NODES, None, None, "").unwrap();
     let mut found = collect(&state, 0, None, &query);
@@ -224,11 +224,11 @@ fn a_page_ends_where_an_answer_would_be_too_large() {
 }
 
 #[test]
-fn a_query_that_cannot_be_applied_is_refused() {
+fn invalid_query_is_rejected() {
     let by_name = format!("name.asc.{}", "00".repeat(17));
     for (kind, asked, after, cause) in [
         (&kinds::NODES, ask("", "", "onlin", ""), "", "no status of nodes"),
-        (&kinds::NODES, ask("", "", "", "size"), "", "no order"),
+        (&kinds::NODES, ask("", "", "", "size"), "", "not a sort order"),
         (&kinds::NODES, ask("", "a in (b", "", ""), "", "not closed"),
         (&kinds::NODES, ask(&"x".repeat(257), "", "", ""), "", "256 bytes"),
         (&kinds::NODES, ask("", "", "", "state"), &by_name, "no cursor"),
@@ -248,7 +248,7 @@ fn a_query_that_cannot_be_applied_is_refused() {
 }
 
 #[test]
-fn the_journal_is_searched_as_its_reader_sees_it() {
+fn journal_search_matches_only_what_caller_may_see() {
     let (mut state, mut meta) = (MemRead::new(), Meta::default());
     (
         meta.journal_trimmed.index,

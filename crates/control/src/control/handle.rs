@@ -1,0 +1,107 @@
+//! [`Handle`]: the part of the control plane that a new domain may use.
+//!
+//! A domain in `extras` writes its calls and its loop as functions that take a handle. The handle cannot be turned
+//! back into a [`Control`], so the domain cannot reach sessions, keys or another domain. If a domain needs more, add a
+//! method here.
+
+use std::any::{Any, TypeId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use palyra_proto::common::v1::{ReadInfo, ReadOptions};
+use palyra_replica::{Feed, View};
+use palyra_state::{Command, Cursor, Id, Read};
+
+use super::{Control, Written};
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::sync::Mutex;
+
+/// The in-memory state of the domains that use a handle: one value for each type.
+pub(super) type Locals = Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>;
+
+/// Proposals, reads, the feed, time, ids and shutdown. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Handle(Control);
+
+impl Control {
+    pub(crate) fn handle(&self) -> Handle {
+        Handle(self.clone())
+    }
+}
+
+impl Handle {
+    /// Proposes a caller's command and waits for its outcome. An empty `request_id` gets a fresh id.
+    pub(crate) async fn propose(
+        &self,
+        caller: &Caller,
+        request_id: &str,
+        command: impl Into<Command>,
+    ) -> Result<Written, Error> {
+        let request_id = self.0.request_id(request_id)?;
+        self.0.propose(request_id, caller.actor(), command).await
+    }
+
+    /// Proposes a command as the system, waits until it is applied here, and returns how many records it changed.
+    pub(crate) async fn as_system(&self, command: impl Into<Command>) -> Result<usize, Error> {
+        self.0.as_system(command).await
+    }
+
+    /// Returns a view with the requested consistency. Default: linearizable.
+    pub(crate) async fn read(&self, options: Option<ReadOptions>) -> Result<(View, ReadInfo), Error> {
+        self.0.read(options).await
+    }
+
+    /// Returns a view of this replica's state, which may be stale.
+    pub(crate) fn view(&self) -> View {
+        self.0.replica().view()
+    }
+
+    /// Follows the journal from the row after `after`.
+    #[expect(dead_code, reason = "for new domains")]
+    pub(crate) fn feed(&self, after: Cursor) -> Feed {
+        self.0.replica().feed(after)
+    }
+
+    /// Returns a new ULID.
+    #[expect(dead_code, reason = "for new domains")]
+    pub(crate) fn fresh_id(&self) -> Id {
+        self.0.fresh_id()
+    }
+
+    /// Returns the log time, which deadlines are compared with. It is never before the clock of `view`.
+    pub(crate) fn now_ms(&self, view: &dyn Read) -> u64 {
+        self.0.now_ms(view)
+    }
+
+    /// Measures cluster wall time by asking the voters.
+    pub(crate) async fn measure_wall_time(&self) -> Result<u64, Error> {
+        self.0.measure_wall_time().await
+    }
+
+    /// Estimates cluster wall time from the last measurement.
+    pub(crate) fn wall_time_estimate(&self) -> u64 {
+        self.0.wall_time_estimate()
+    }
+
+    /// Whether this replica is the leader and in contact with a quorum.
+    pub(crate) fn acts_as_leader(&self) -> bool {
+        self.0.acts_as_leader()
+    }
+
+    /// Sleeps for `duration`. Returns false, at once, if this replica stops.
+    pub(crate) async fn pause(&self, duration: Duration) -> bool {
+        self.0.pause(duration).await
+    }
+
+    /// Returns this replica's only value of type `T`, created on first use. A domain keeps its in-memory state here.
+    pub(crate) fn local<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        let mut locals = self.0.inner.locals.lock();
+        let local = locals
+            .entry(TypeId::of::<T>())
+            .or_insert_with(|| Arc::new(T::default()));
+        // The key is the value's type, so the downcast succeeds.
+        Arc::clone(local).downcast().unwrap_or_default()
+    }
+}

@@ -1,0 +1,62 @@
+//! The core domains, grouped by subject. Each module adds its calls to `Control`.
+//!
+//! The core domains may use each other and the machinery (`base`, `components`, `control`), but not `extras`.
+
+pub(crate) mod events;
+pub(crate) mod journal;
+
+/// The replicas themselves: bootstrap, membership, status, backups and diagnostics.
+pub(crate) mod cluster {
+    pub(crate) mod backup;
+    pub(crate) mod bootstrap;
+    pub(crate) mod debug;
+    pub(crate) mod join;
+    pub(crate) mod peers;
+    pub(crate) mod removal;
+    pub(crate) mod status;
+    pub(crate) mod wall_time;
+}
+
+/// Authentication: operators, devices, their certificates and tokens, and the CA.
+pub(crate) mod identity {
+    pub(crate) mod access;
+    pub(crate) mod admit;
+    pub(crate) mod ca;
+    pub(crate) mod certificates;
+    pub(crate) mod console;
+    pub(crate) mod devices;
+    pub(crate) mod pairing;
+    pub(crate) mod readmit;
+    pub(crate) mod revocation;
+    pub(crate) mod sign_in;
+    pub(crate) mod tokens;
+}
+
+/// Connected nodes: registration, sessions and liveness.
+pub(crate) mod nodes {
+    pub(crate) mod drain;
+    pub(crate) mod endpoints;
+    pub(crate) mod info;
+    pub(crate) mod liveness;
+    pub(crate) mod poll;
+    pub(crate) mod registration;
+    pub(crate) mod sessions;
+}
+
+/// The vault, its key encryption key, and the egress proxies that inject secrets.
+pub(crate) mod secrets {
+    pub(crate) mod egress;
+    pub(crate) mod rekey;
+    pub(crate) mod vault;
+}
+
+/// Jobs and runs, and the approvals, policies and limits that govern them.
+pub(crate) mod work {
+    pub(crate) mod approvals;
+    pub(crate) mod bulk;
+    pub(crate) mod dispatch;
+    pub(crate) mod policy;
+    pub(crate) mod report;
+    pub(crate) mod shares;
+    pub(crate) mod workers;
+}

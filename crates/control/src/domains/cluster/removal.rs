@@ -1,0 +1,131 @@
+//! Removes a replica permanently, in three steps: demote it, mark its record as removed, drop it from the Raft group.
+//!
+//! The order matters, because an operator may stop the replica as soon as its record is marked. If it were still a
+//! voter and another voter were down, the cluster would lose its quorum and could not even finish the removal.
+//!
+//! The leader's reconciler does the last step. An interrupted removal leaves a learner, which the reconciler promotes
+//! again.
+
+use palyra_proto::cluster::v1 as wire;
+use palyra_replica::{PeerError, Refusal as PeerRefusal};
+use palyra_state::cluster::{self, RemoveReplica};
+
+use crate::base::caller::Caller;
+use crate::base::error::{Error, Refusal};
+use crate::components::peer_messages::{Answer, Call, TakeVote};
+use crate::control::Control;
+use crate::domains::cluster::status::{is_voter, takes_part};
+
+/// How many leader changes a removal tolerates. A leader that is being removed first transfers leadership.
+const TRIES: u32 = 4;
+
+/// Checks that the remaining voters have a live majority with one to spare, or with `force` a bare majority. A
+/// membership change that they cannot commit would block all writes.
+fn check_majority(replica_id: u64, left: &[&wire::ReplicaStatus], force: bool) -> Result<(), Refusal> {
+    let alive = left.iter().filter(|replica| takes_part(replica)).count();
+    let spare = usize::from(!force);
+    if alive > left.len() / 2 + spare {
+        return Ok(());
+    }
+    Err(Refusal::WouldLoseMajority {
+        replica_id,
+        voters_left: left.len() as u64,
+        alive: alive as u64,
+    })
+}
+
+impl Control {
+    /// Removes a replica permanently. The replica may be stopped once this returns. Requires the admin role.
+    ///
+    /// Fails with [`Refusal::WouldLoseMajority`] (`force` overrides it only while a bare majority remains), or with
+    /// [`Error::Unavailable`] if the demotion does not commit in time. After an error the replica is still a member.
+    pub async fn remove_replica(
+        &self,
+        caller: &Caller,
+        request: wire::RemoveReplicaRequest,
+    ) -> Result<wire::RemoveReplicaResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        self.barrier().await?;
+        let replica_id = request.replica_id;
+        let records = cluster::replicas(&self.replica().view());
+        let replicas = self.replica_statuses(records).await;
+        let (going, left): (Vec<_>, Vec<_>) = replicas
+            .iter()
+            .filter(is_voter)
+            .partition(|replica| replica.id == replica_id);
+        // The state machine rejects the removal of the last voter.
+        if !going.is_empty() && !left.is_empty() {
+            check_majority(replica_id, &left, request.force)?;
+            self.take_vote(replica_id).await?;
+        }
+        let written = self
+            .propose(request_id, caller.actor(), RemoveReplica { replica_id })
+            .await?;
+        Ok(wire::RemoveReplicaResponse {
+            write: Some(written.info),
+        })
+    }
+
+    /// Asks the leader to demote a replica to learner, and retries if the leader changes.
+    async fn take_vote(&self, replica_id: u64) -> Result<(), Error> {
+        let mut last = Error::Unavailable { leader_hint: None };
+        for _ in 0..TRIES {
+            match self.ask_for_vote(replica_id).await {
+                Err(error @ Error::Unavailable { .. }) => last = error,
+                decided => return decided,
+            }
+            self.barrier().await?;
+        }
+        Err(last)
+    }
+
+    async fn ask_for_vote(&self, replica_id: u64) -> Result<(), Error> {
+        let leader = self.replica().leader();
+        let unavailable = Error::Unavailable { leader_hint: leader };
+        match leader {
+            None => Err(unavailable),
+            Some(leader) if leader == self.replica_id() => {
+                let taken = self.take_vote_here(replica_id).await;
+                taken.map_err(|error| {
+                    tracing::warn!(
+                        replica_id,
+                        cause = error.for_log(),
+                        "a replica keeps its vote for now"
+                    );
+                    unavailable
+                })
+            }
+            Some(leader) => {
+                let call = Call::TakeVote(TakeVote { replica_id });
+                match self.call_peer(leader, call, self.timings().call_timeout).await {
+                    Ok(Answer::VoteTaken(answer)) if answer.problem.is_empty() => Ok(()),
+                    // The leader runs an older release. Its reconciler removes the replica once the record is marked.
+                    Err(PeerError::Refused {
+                        refusal: PeerRefusal::Unsupported,
+                        ..
+                    }) => Ok(()),
+                    answer => {
+                        tracing::warn!(replica_id, leader, ?answer, "a replica keeps its vote for now");
+                        Err(unavailable)
+                    }
+                }
+            }
+        }
+    }
+
+    /// Demotes a replica, on the leader. To demote itself, the leader transfers leadership and returns `Unavailable`,
+    /// so that the caller asks the next leader.
+    pub(crate) async fn take_vote_here(&self, replica_id: u64) -> Result<(), Error> {
+        if replica_id == self.replica_id() {
+            self.hand_over_here(0).await?;
+            return Err(Error::Unavailable { leader_hint: None });
+        }
+        self.leaving().note(replica_id);
+        let demoted = self.replica().demote(replica_id);
+        let demoted = self.change(replica_id, "demote", demoted).await;
+        if demoted.is_err() {
+            self.leaving().forget(replica_id);
+        }
+        demoted
+    }
+}

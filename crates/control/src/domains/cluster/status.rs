@@ -1,0 +1,358 @@
+//! Cluster status, leadership transfer and manual snapshots.
+//!
+//! The status works without a quorum and reports that. A replica that does not respond is shown as unreachable.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use palyra_pki::PeerIdentity;
+use palyra_platform as platform;
+use palyra_proto::cluster::v1 as wire;
+use palyra_state::cluster::{self, Replica as Record, ReplicaStatus};
+use palyra_state::{Read, access, approvals, dispatch, identity, nodes, pairing};
+
+use crate::base::caller::Caller;
+use crate::base::convert::millis;
+use crate::base::error::Error;
+use crate::components::disk::DiskReport;
+use crate::components::peer_messages::{Answer, AskStatus, Call, HandOver, OwnStatus};
+use crate::control::Control;
+
+/// How long the status waits for another replica's response.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1_000);
+
+/// How many removed replicas the status lists: enough to resume the replacement of every member.
+const REMOVED: usize = palyra_state::limits::REPLICAS;
+
+/// Whether a replica counts towards a majority. Responding is not enough: it must be in contact with a quorum.
+pub(crate) fn takes_part(replica: &wire::ReplicaStatus) -> bool {
+    replica.reachable && replica.contact_age_ms <= replica.max_staleness_ms
+}
+
+pub(crate) fn is_voter(replica: &&wire::ReplicaStatus) -> bool {
+    replica.status == ReplicaStatus::Voter.as_str()
+}
+
+impl Control {
+    /// Returns the cluster status as this replica sees it. Needs no quorum, but is unavailable before bootstrap.
+    pub async fn cluster_status(
+        &self,
+        _peer: &PeerIdentity,
+        _request: wire::StatusRequest,
+    ) -> Result<wire::StatusResponse, Error> {
+        let view = self.replica().view();
+        let feature_level = cluster::cluster(&view)
+            .ok_or(Error::Unavailable { leader_hint: None })?
+            .feature_level;
+        let replicas = self.replica_statuses(cluster::replicas(&view)).await;
+        let control = self.clone();
+        let work = platform::blocking(move || control.work_report()).await;
+        let status = self.replica().status();
+        let voters: Vec<&wire::ReplicaStatus> = replicas.iter().filter(is_voter).collect();
+        let present = voters.iter().filter(|replica| takes_part(replica)).count();
+        let majority = voters.len() / 2 + 1;
+        Ok(wire::StatusResponse {
+            cluster_id: self.present_id().to_string(),
+            founding_id: self
+                .restored_as()
+                .map_or_else(String::new, |_| self.cluster_id().to_string()),
+            backups: Some(self.backup_status(&view)),
+            journal: Some(crate::domains::journal::retention::status(&view)),
+            trust_domain: self.trust_domain().to_string(),
+            leader_id: status.leader.unwrap_or(0),
+            term: status.term,
+            feature_level,
+            voters: count(voters.len()),
+            failures_tolerated: count(present.saturating_sub(majority)),
+            removed: removed(&view),
+            fleet: Some(fleet(&view)),
+            work: Some(work.status),
+            warnings: self
+                .staleness_warning(&view)
+                .map(|warning| format!("{}: {warning}; {}", warning.code(), warning.next()))
+                .into_iter()
+                .chain(crate::domains::cluster::backup::warning(
+                    &view,
+                    self.now_ms(&view),
+                ))
+                .chain(self.kek_warning(&view))
+                .chain(self.schedule_warnings())
+                .chain(work.warnings)
+                .chain(crate::domains::work::shares::place_warnings(&view))
+                .chain(admin_warning(&view, self.now_ms(&view)))
+                .chain(replicas.iter().flat_map(condition_warnings))
+                .chain(crate::domains::journal::retention::warnings(
+                    &view,
+                    self.now_ms(&view),
+                ))
+                .collect(),
+            read: Some(self.read_info(view.index())),
+            replicas,
+        })
+    }
+
+    /// Requests the status of each replica that is not removed.
+    pub(crate) async fn replica_statuses(&self, mut records: Vec<Record>) -> Vec<wire::ReplicaStatus> {
+        records.retain(|record| record.status() != ReplicaStatus::Removed);
+        join_all(records.into_iter().map(|record| self.replica_status(record))).await
+    }
+
+    async fn replica_status(&self, record: Record) -> wire::ReplicaStatus {
+        let answer = if record.id == self.replica_id() {
+            Some(self.own_status())
+        } else {
+            let asked = self.call_peer(record.id, Call::Status(AskStatus {}), STATUS_TIMEOUT);
+            match platform::timeout(STATUS_TIMEOUT, asked).await {
+                Ok(Ok(Answer::Status(status))) => Some(status),
+                _ => None,
+            }
+        };
+        let reachable = answer.is_some();
+        let status = answer.unwrap_or_else(|| OwnStatus {
+            role: "unreachable".to_owned(),
+            wall_ms: platform::wall_ms(),
+            ..OwnStatus::default()
+        });
+        let certificate = identity::certificate_by_fingerprint(&self.replica().view(), record.certificate);
+        wire::ReplicaStatus {
+            reachable,
+            role: status.role,
+            last_log_index: status.last_log_index,
+            applied_index: status.applied_index,
+            snapshot_index: status.snapshot_index,
+            contact_age_ms: status.contact_age_ms,
+            version: status.version,
+            state_hash: status.state_hash,
+            clock_skew_ms: status.wall_ms.abs_diff(platform::wall_ms()),
+            sessions: status.sessions,
+            max_staleness_ms: status.max_staleness_ms,
+            draining: status.draining,
+            attaches_waiting: status.attaches_waiting,
+            renewal_entries: status.renewal_entries,
+            leases_renewed: status.leases_renewed,
+            renewals_refused: status.renewals_refused,
+            certificate_not_after_ms: match record.certificate_not_after {
+                0 => certificate.map_or(0, |certificate| certificate.not_after),
+                said => said,
+            },
+            // A replica announces its feature level together with its staleness limit, at its first startup.
+            feature_level: if record.max_staleness_ms == 0 {
+                0
+            } else {
+                record.understands()
+            },
+            id: record.id,
+            status: record.status().as_str().to_owned(),
+            name: record.name,
+            peer_addr: record.addresses.peer,
+            node_addr: record.addresses.node,
+            enrol_addr: record.addresses.enrol,
+            metrics_addr: record.addresses.metrics,
+            quic_addr: record.addresses.quic,
+            http_addr: record.addresses.http,
+            disk_free_bytes: status.disk_free_bytes,
+            disk_bytes: status.disk_bytes,
+            disk_free_inodes: status.disk_free_inodes,
+            disk_inodes: status.disk_inodes,
+            diverged_index: status.diverged_index,
+            disk_sync_us: status.disk_sync_us,
+            conditions: status.conditions,
+        }
+    }
+
+    /// Returns this replica's own status.
+    pub(crate) fn own_status(&self) -> OwnStatus {
+        let status = self.replica().status();
+        let renewals = self.renewal_counts();
+        let (disk, diverged_at) = (self.disk(), self.replica().diverged_at());
+        let conditions = diverged_at
+            .map(|_| "Diverged")
+            .into_iter()
+            .chain(disk.conditions());
+        OwnStatus {
+            role: diverged_at
+                .map_or(status.role.as_str(), |_| "diverged")
+                .to_owned(),
+            last_log_index: status.last_log,
+            applied_index: status.applied,
+            snapshot_index: status.snapshot,
+            contact_age_ms: millis(self.quorum_age()),
+            version: self.version().to_owned(),
+            state_hash: status.state_hash.to_string(),
+            wall_ms: platform::wall_ms(),
+            sessions: self.registry().count() as u64,
+            max_staleness_ms: millis(self.staleness()),
+            draining: self.is_draining() && diverged_at.is_none(),
+            attaches_waiting: self.admission().waiting() as u64,
+            renewal_entries: renewals.entries,
+            leases_renewed: renewals.renewed,
+            renewals_refused: renewals.refused,
+            disk_free_bytes: disk.available_bytes,
+            disk_bytes: disk.size_bytes,
+            disk_free_inodes: disk.available_inodes,
+            disk_inodes: disk.inodes,
+            diverged_index: diverged_at.unwrap_or(0),
+            disk_sync_us: disk.sync_us,
+            conditions: conditions.map(str::to_owned).collect(),
+        }
+    }
+
+    /// Transfers leadership and returns the new leader. If `to` is 0, the most up-to-date voter is chosen.
+    ///
+    /// Fails with [`Error::Unavailable`] if no replica takes over in time.
+    pub async fn transfer_leader(
+        &self,
+        _caller: &Caller,
+        request: wire::TransferLeaderRequest,
+    ) -> Result<wire::TransferLeaderResponse, Error> {
+        self.hand_over(request.to).await?;
+        // The new leader is known only after it has committed an entry.
+        self.barrier().await?;
+        let leader = self.replica().leader();
+        Ok(wire::TransferLeaderResponse {
+            leader_id: leader.ok_or(Error::Unavailable { leader_hint: None })?,
+        })
+    }
+
+    /// Transfers leadership, or asks the leader to do so.
+    async fn hand_over(&self, to: u64) -> Result<(), Error> {
+        let leader = self
+            .replica()
+            .leader()
+            .ok_or(Error::Unavailable { leader_hint: None })?;
+        if leader == self.replica_id() {
+            return self.hand_over_here(to).await;
+        }
+        let call = Call::HandOver(HandOver { to });
+        match self.call_peer(leader, call, self.timings().call_timeout).await {
+            Ok(Answer::HandedOver(answer)) if answer.problem.is_empty() => Ok(()),
+            Ok(Answer::HandedOver(answer)) => Err(no_hand_over(answer.problem)),
+            Ok(_) | Err(_) => Err(Error::Unavailable {
+                leader_hint: Some(leader),
+            }),
+        }
+    }
+
+    /// Transfers leadership from this replica, which must be the leader.
+    pub(crate) async fn hand_over_here(&self, to: u64) -> Result<(), Error> {
+        let target = (to != 0).then_some(to);
+        self.replica()
+            .transfer_leader(target)
+            .await
+            .map_err(|error| no_hand_over(error.to_string()))
+    }
+
+    /// Triggers a snapshot on this replica without waiting. Returns a log index that the snapshot will include.
+    pub async fn trigger_snapshot(
+        &self,
+        _caller: &Caller,
+        _request: wire::TriggerSnapshotRequest,
+    ) -> Result<wire::TriggerSnapshotResponse, Error> {
+        let index = self.replica().view().index();
+        self.replica().trigger_snapshot().await;
+        Ok(wire::TriggerSnapshotResponse { index })
+    }
+}
+
+fn removed(view: &dyn Read) -> Vec<wire::RemovedReplica> {
+    let mut records = cluster::replicas(view);
+    records.retain(|record| record.status() == ReplicaStatus::Removed);
+    records.sort_by_key(|record| record.removed_at);
+    let to_wire = |record: Record| wire::RemovedReplica {
+        id: record.id,
+        name: record.name,
+        node_addr: record.addresses.node,
+    };
+    records.into_iter().rev().take(REMOVED).map(to_wire).collect()
+}
+
+fn condition_warnings(replica: &wire::ReplicaStatus) -> impl Iterator<Item = String> {
+    let (name, index) = (&replica.name, replica.diverged_index);
+    let (free, size) = (replica.disk_free_bytes >> 20, replica.disk_bytes >> 20);
+    let sync_ms = replica.disk_sync_us / 1_000;
+    replica.conditions.iter().filter_map(move |condition| {
+        let (code, text) = match condition.as_str() {
+            "Diverged" => (
+                "E1510",
+                format!("has diverged at index {index} and serves nobody; palyra cluster replace {name}"),
+            ),
+            "DiskLow" if replica.disk_free_bytes < DiskReport::BACKUP_RESERVE => (
+                "E1511",
+                format!("has {free} of {size} MiB left, too little to take a backup; free some space"),
+            ),
+            "DiskLow" => ("E1511", format!("has {free} of {size} MiB left; free some space")),
+            "DiskFull" => (
+                "E1512",
+                format!("has {free} of {size} MiB left and takes no new work; free some space"),
+            ),
+            "InodesLow" => (
+                "E1514",
+                format!(
+                    "has {} of {} inodes left; delete files on that file system (df -i)",
+                    replica.disk_free_inodes, replica.disk_inodes
+                ),
+            ),
+            "DiskSlow" => (
+                "E1513",
+                format!("waits {sync_ms} ms for each sync; give it a faster disk"),
+            ),
+            "DiskStalled" => (
+                "E1513",
+                "gets no answer from its disk; see dmesg there".to_owned(),
+            ),
+            _ => return None,
+        };
+        Some(format!("{code}: {name} {text}"))
+    })
+}
+
+fn admin_warning(view: &dyn Read, now: u64) -> Option<String> {
+    if access::last_admin_certificate(view, now).is_some() {
+        return None;
+    }
+    let next = "as root on a replica's machine: palyrad admin-recover --data-dir DIR";
+    Some(format!("E0204: no admin can get in; {next}"))
+}
+
+fn no_hand_over(problem: String) -> Error {
+    Error::invalid(
+        "to",
+        problem,
+        "name a voter that is up: palyra cluster status shows them",
+    )
+}
+
+pub(crate) fn fleet(view: &dyn Read) -> wire::FleetCounts {
+    let totals = nodes::totals(view);
+    wire::FleetCounts {
+        nodes: totals.nodes,
+        online: totals.online,
+        suspect: totals.suspect,
+        gone: totals.gone,
+        pending_approvals: approvals::totals(view).pending,
+        pending_pairings: pairing::pending(view, platform::wall_ms()).len() as u64,
+        open_dispatches: dispatch::totals(view).open,
+    }
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reachable_replica_without_quorum_contact_does_not_count() {
+        let replica = |reachable, contact_age_ms| wire::ReplicaStatus {
+            reachable,
+            contact_age_ms,
+            max_staleness_ms: 5_000,
+            ..wire::ReplicaStatus::default()
+        };
+        assert!(takes_part(&replica(true, 120)));
+        assert!(!takes_part(&replica(true, u64::MAX)) && !takes_part(&replica(true, 5_001)));
+        assert!(!takes_part(&replica(false, 0)));
+    }
+}

@@ -1,0 +1,175 @@
+//! Handlers with which nodes register their capabilities, and operators list and inspect nodes.
+
+use std::collections::BTreeMap;
+
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use palyra_proto::common::v1::WriteInfo;
+use palyra_proto::node::v1 as wire;
+use palyra_proto::node::v1::get_nodes_response::Answer;
+use palyra_state::access::Role;
+use palyra_state::nodes::{self as records, Capability, Register};
+use palyra_state::{Code, Id, Reject, Reply, tables};
+
+use crate::base::caller::{Answers, Caller, Origin};
+use crate::base::error::Error;
+use crate::base::{convert, selector};
+use crate::components::endpoints::Endpoint;
+use crate::components::lists::{Query, kinds};
+use crate::control::Control;
+use crate::domains::nodes::info::node_info;
+use crate::domains::nodes::liveness::LastSeen;
+
+/// How many requests of one `get_nodes` stream are processed concurrently.
+const LOOKS: usize = 4;
+
+/// A node's description of itself.
+#[derive(Debug, Clone, Default)]
+pub struct Registration {
+    /// A ULID that stays the same across retries. If empty, a fresh one is used.
+    pub request_id: String,
+    /// Operating system and architecture, `linux/x86_64`.
+    pub platform: String,
+    /// Version of the agent.
+    pub agent_version: String,
+    /// The capabilities that the node offers.
+    pub capabilities: Vec<Capability>,
+    /// Free-form labels.
+    pub labels: BTreeMap<String, String>,
+    /// How long the node may be offline before it counts as gone. 0 means the cluster's default, and `limits::NEVER`
+    /// means no limit.
+    pub lost_after_ms: u64,
+    /// How many jobs the node runs at a time. 0 means the cluster's maximum.
+    pub max_concurrency: u32,
+    /// How many jobs may be queued for the node. 0 means the cluster's maximum.
+    pub queue_limit: u32,
+}
+
+/// The response to a [`Registration`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Registered {
+    /// A counter that rises with each change of the registration.
+    pub generation: u64,
+    /// The addresses of the replicas.
+    pub endpoints: Vec<Endpoint>,
+    /// The log entry that recorded the registration.
+    pub write: WriteInfo,
+}
+
+impl Control {
+    /// Records a node's registration. The caller must already be admitted as that node.
+    pub async fn register(&self, caller: &Caller, registration: Registration) -> Result<Registered, Error> {
+        let (generation, write) = self.record_registration(caller, registration).await?;
+        Ok(Registered {
+            generation,
+            endpoints: self.endpoints(),
+            write,
+        })
+    }
+
+    /// Like [`Control::register`], but returns only the generation and the log entry, without the endpoints.
+    pub(crate) async fn record_registration(
+        &self,
+        caller: &Caller,
+        registration: Registration,
+    ) -> Result<(u64, WriteInfo), Error> {
+        let device_id = node_id(caller)?;
+        let request_id = self.request_id(&registration.request_id)?;
+        let command = Register {
+            device_id,
+            platform: registration.platform,
+            agent_version: registration.agent_version,
+            capabilities: registration.capabilities,
+            labels: registration.labels,
+            lost_after: registration.lost_after_ms,
+            max_concurrency: registration.max_concurrency,
+            queue_limit: registration.queue_limit,
+        };
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        let Reply::Registered(registered) = written.reply else {
+            return Err(self.unexpected_reply("nodes.register"));
+        };
+        self.fresh_after(written.receipt)?;
+        Ok((registered.generation, written.info))
+    }
+
+    /// Returns one page of the matching nodes. Fails with [`Error::Invalid`] for a bad query or page.
+    pub async fn list_nodes(
+        &self,
+        _caller: &Caller,
+        request: wire::ListNodesRequest,
+    ) -> Result<wire::ListNodesResponse, Error> {
+        let mut query = Query::new(
+            &kinds::NODES,
+            request.query,
+            request.page.as_ref(),
+            &request.status,
+        )?;
+        let (view, info) = self.read(request.read).await?;
+        query.selector = query.selector.and(request.labels.into());
+        let mut found = self.search(&view, query).await;
+        let records = found.records(&view, &tables::NODES);
+        let seen = self.last_seen(&records).await;
+        let nodes = records
+            .into_iter()
+            .zip(seen)
+            .map(|(node, seen)| node_info(&view, node, seen))
+            .collect();
+        Ok(wire::ListNodesResponse {
+            nodes,
+            page: Some(found.page),
+            read: Some(info),
+        })
+    }
+
+    /// Returns one node, by device id, id prefix or name.
+    pub async fn get_node(
+        &self,
+        _caller: &Caller,
+        request: wire::GetNodeRequest,
+    ) -> Result<wire::GetNodeResponse, Error> {
+        let (view, info) = self.read(request.read).await?;
+        let id = selector::node(&view, &request.device_id)?;
+        let node = records::node(&view, id).ok_or_else(|| Reject::new(Code::NodeUnknown, [&id]))?;
+        let seen = self.last_seen(std::slice::from_ref(&node)).await;
+        let seen = seen.first().copied().unwrap_or(LastSeen::Never);
+        Ok(wire::GetNodeResponse {
+            node: Some(node_info(&view, node, seen)),
+            read: Some(info),
+        })
+    }
+
+    /// Serves [`Control::get_node`] for a stream of requests, in order. The caller is authorised again for each.
+    pub fn get_nodes(
+        &self,
+        origin: Origin,
+        requests: BoxStream<'static, Result<wire::GetNodeRequest, Error>>,
+    ) -> Answers<wire::GetNodesResponse> {
+        let control = self.clone();
+        let answers = requests.map(move |request| {
+            let (control, admitted) = (
+                control.clone(),
+                control.admit_operator(&origin.peer, Role::Viewer),
+            );
+            async move {
+                let answer = match control.get_node(&admitted?, request?).await {
+                    Ok(found) => Answer::Found(found),
+                    Err(error) => Answer::Refused(convert::detail(&error, control.replica_id())),
+                };
+                Ok(wire::GetNodesResponse { answer: Some(answer) })
+            }
+        });
+        answers.buffered(LOOKS).boxed()
+    }
+}
+
+/// Returns the device id of a caller that was admitted as a node.
+fn node_id(caller: &Caller) -> Result<Id, Error> {
+    match caller {
+        Caller::Node { device_id, .. } => Ok(*device_id),
+        other => Err(Error::Internal(format!(
+            "{:?} was let into a node's call",
+            other.actor()
+        ))),
+    }
+}

@@ -1,0 +1,233 @@
+//! The vault: handlers with which admins store secrets, and the unsealing of secrets for the egress proxy.
+//!
+//! A value is validated and sealed before anything is proposed. No response to an operator and no error contains a
+//! value. Each version has its own data key.
+
+mod input;
+#[cfg(test)]
+mod tests;
+
+use palyra_pki::seal::SealError;
+use palyra_pki::{Kek, Purpose};
+use palyra_platform as platform;
+use palyra_proto::vault::v1 as wire;
+use palyra_state::vault::{self, Secret, SetSecret, Version};
+use palyra_state::{Code, Id, Read, Reject, Reply, limits};
+use zeroize::Zeroizing;
+
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::components::keks::HeldKeks;
+use crate::control::Control;
+
+const _: () = assert!(limits::SECRET_VALUE + palyra_pki::seal::OVERHEAD <= limits::SEALED_MAX);
+
+/// The current version of a secret, unsealed and ready to inject into a request.
+pub(crate) struct Opened {
+    /// Exact names in lower-case ASCII without a final dot, or canonical IP addresses without brackets.
+    pub(crate) hosts: Vec<String>,
+    /// The header's name, in the case that it was given in.
+    pub(crate) header: String,
+    /// The header's text before the value.
+    pub(crate) prefix: String,
+    /// The header's text after the value.
+    pub(crate) suffix: String,
+    pub(crate) value: Zeroizing<Vec<u8>>,
+    /// Whether the secret may be sent over plain `http://`.
+    pub(crate) plain: bool,
+}
+
+impl Control {
+    /// Unseals a secret returned by [`vault::secrets_of_run`], keeping the hosts listed in that record.
+    pub(crate) fn open_secret(&self, view: &dyn Read, secret: &Secret) -> Result<Opened, Error> {
+        open(self.keks(), view, secret)
+    }
+
+    /// Derives secret bytes for one lease, the same on every replica and across a rekey. Fails until the first secret
+    /// is set.
+    pub(crate) fn lease_seed(&self, view: &dyn Read, lease: Id) -> Result<Zeroizing<[u8; 32]>, Error> {
+        seed(self.keks(), view, lease)
+    }
+
+    /// Creates a secret or a new version. Fails with [`Error::Invalid`] for a value, host or header that HTTP forbids.
+    pub async fn set_secret(
+        &self,
+        caller: &Caller,
+        request: wire::SetSecretRequest,
+    ) -> Result<wire::SetSecretResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        // A value that is set after a rekey must not enter the log under the old key.
+        self.barrier().await?;
+        let command = seal(&self.kek()?, request)?;
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        let Reply::SecretSet(set) = written.reply else {
+            return Err(self.unexpected_reply("vault.set_secret"));
+        };
+        Ok(wire::SetSecretResponse {
+            version: set.version,
+            write: Some(written.info),
+        })
+    }
+
+    /// Lists all secrets, without their values.
+    pub async fn list_secrets(
+        &self,
+        _caller: &Caller,
+        request: wire::ListSecretsRequest,
+    ) -> Result<wire::ListSecretsResponse, Error> {
+        let (view, read) = self.read(request.read).await?;
+        Ok(wire::ListSecretsResponse {
+            secrets: vault::secrets(&view).iter().map(secret_info).collect(),
+            read: Some(read),
+        })
+    }
+
+    /// Returns a secret and its versions, without values. Fails with [`Code::NoSuchSecret`].
+    pub async fn get_secret(
+        &self,
+        _caller: &Caller,
+        request: wire::GetSecretRequest,
+    ) -> Result<wire::GetSecretResponse, Error> {
+        let (view, read) = self.read(request.read).await?;
+        let secret = vault::secret(&view, &request.name)
+            .ok_or_else(|| Reject::new(Code::NoSuchSecret, [&request.name]))?;
+        let versions = secret.versions.iter().rev();
+        Ok(wire::GetSecretResponse {
+            secret: Some(secret_info(&secret)),
+            versions: versions.map(|one| version_info(&secret, one)).collect(),
+            read: Some(read),
+        })
+    }
+
+    /// Makes another version of a secret the current one.
+    pub async fn use_secret_version(
+        &self,
+        caller: &Caller,
+        request: wire::UseSecretVersionRequest,
+    ) -> Result<wire::UseSecretVersionResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let command = vault::UseVersion {
+            name: request.name,
+            version: request.version,
+            reason: request.reason,
+        };
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::UseSecretVersionResponse {
+            write: Some(written.info),
+        })
+    }
+
+    /// Deletes a version's value. Fails with [`Code::NoSuchSecret`] or [`Code::NoSuchSecretVersion`].
+    pub async fn destroy_secret_version(
+        &self,
+        caller: &Caller,
+        request: wire::DestroySecretVersionRequest,
+    ) -> Result<wire::DestroySecretVersionResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let command = vault::DestroyVersion {
+            name: request.name,
+            version: request.version,
+            reason: request.reason,
+        };
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::DestroySecretVersionResponse {
+            write: Some(written.info),
+        })
+    }
+
+    /// Deletes a secret. Fails with [`Code::NoSuchSecret`].
+    pub async fn remove_secret(
+        &self,
+        caller: &Caller,
+        request: wire::RemoveSecretRequest,
+    ) -> Result<wire::RemoveSecretResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let command = vault::RemoveSecret {
+            name: request.name,
+            reason: request.reason,
+        };
+        let written = self.propose(request_id, caller.actor(), command).await?;
+        Ok(wire::RemoveSecretResponse {
+            write: Some(written.info),
+        })
+    }
+}
+
+impl From<SealError> for Error {
+    fn from(error: SealError) -> Error {
+        Error::Internal(error.to_string())
+    }
+}
+
+fn seal(kek: &Kek, mut request: wire::SetSecretRequest) -> Result<SetSecret, Error> {
+    let given = Zeroizing::new(std::mem::take(&mut request.value));
+    let (value, context) = (input::value(&given)?.as_bytes(), request.name.as_bytes());
+    let rng = &mut platform::fill_random;
+    let (data_key, seed) = (Kek::generate(rng), Kek::generate(rng));
+    Ok(SetSecret {
+        binding: input::binding(&request)?,
+        key_sealed: kek.wrap(Purpose::DataKey, context, &data_key, rng)?.into(),
+        value_sealed: data_key.seal(Purpose::SecretValue, context, value, rng)?.into(),
+        seed_sealed: kek.wrap(Purpose::LeaseSeed, &[], &seed, rng)?.into(),
+        name: request.name,
+        replaces: request.version,
+        reason: request.reason,
+    })
+}
+
+fn open(keks: &HeldKeks, view: &dyn Read, secret: &Secret) -> Result<Opened, Error> {
+    let found = secret
+        .live()
+        .zip(vault::sealed_value(view, secret, secret.current));
+    let (version, sealed) =
+        found.ok_or_else(|| Reject::new(Code::NoSuchSecretVersion, [&secret.name, &secret.current]))?;
+    let (binding, context) = (&version.binding, secret.name.as_bytes());
+    let data_key = Kek::from_bytes(&keks.open(view, Purpose::DataKey, context, &version.key_sealed)?)?;
+    let (prefix, suffix) = binding
+        .template
+        .split_once(vault::PLACEHOLDER)
+        .unwrap_or_default();
+    Ok(Opened {
+        hosts: binding.hosts.clone(),
+        header: binding.header.clone(),
+        prefix: prefix.to_owned(),
+        suffix: suffix.to_owned(),
+        value: data_key.open(Purpose::SecretValue, context, &sealed)?,
+        plain: binding.plain,
+    })
+}
+
+fn seed(keks: &HeldKeks, view: &dyn Read, lease: Id) -> Result<Zeroizing<[u8; 32]>, Error> {
+    let key = keks.open(view, Purpose::LeaseSeed, &[], &vault::keks(view).seed_sealed)?;
+    Ok(Kek::from_bytes(&key)?.derive(&lease.to_bytes()))
+}
+
+fn secret_info(secret: &Secret) -> wire::SecretInfo {
+    wire::SecretInfo {
+        name: secret.name.clone(),
+        current: secret
+            .version(secret.current)
+            .map(|one| version_info(secret, one)),
+        last_used_at_ms: secret.last_used_at,
+    }
+}
+
+fn version_info(secret: &Secret, version: &Version) -> wire::SecretVersion {
+    let status = match version.destroyed_at {
+        0 if version.number == secret.current => "active",
+        0 => "superseded",
+        _ => "destroyed",
+    };
+    let binding = version.binding.clone();
+    wire::SecretVersion {
+        version: version.number,
+        status: status.to_owned(),
+        header: format!("{}: {}", binding.header, binding.template),
+        hosts: binding.hosts,
+        tools: binding.tools,
+        plain: binding.plain,
+        set_at_ms: version.set_at,
+        set_by: version.set_by.clone(),
+        destroyed_at_ms: version.destroyed_at,
+    }
+}

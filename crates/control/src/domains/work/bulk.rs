@@ -1,0 +1,377 @@
+//! Bulk actions: runs the command of a single action once for each selected record.
+//!
+//! A dry run applies the command to a view and discards the writes. A retried request changes no target twice. An empty
+//! selection never means all. A call fails if the selection is invalid, or with [`Error::Unknown`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use palyra_proto::bulk::v1::{BulkRequest, BulkResponse, BulkResult};
+use palyra_proto::common::v1::{self as common, Page};
+use palyra_replica::View;
+use palyra_state::{
+    Actor, Code, Command, Digest, Envelope, Id, Position, Read, Reject, dispatch, identity, limits, nodes,
+    runs, workers,
+};
+
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::limits::BULK_PROPOSALS;
+use crate::base::{convert, selector};
+use crate::components::lists::{Hit, Kind, Query, kinds};
+use crate::control::Control;
+
+const CHANGED: &str = "changed";
+const UNCHANGED: &str = "unchanged";
+const SKIPPED: &str = "skipped";
+const REFUSED: &str = "refused";
+
+/// The kind of record that a bulk action applies to.
+struct Targets {
+    kind: &'static Kind,
+    resolve: fn(&dyn Read, &str) -> Result<Id, Error>,
+    /// The states that are selected when the request names neither states nor ids.
+    usual: &'static str,
+}
+
+static NODES: Targets = Targets {
+    kind: &kinds::NODES,
+    resolve: selector::node,
+    usual: "all",
+};
+static DEVICES: Targets = Targets {
+    kind: &kinds::DEVICES,
+    resolve: selector::device,
+    usual: "trusted",
+};
+static WORKERS: Targets = Targets {
+    kind: &kinds::WORKERS,
+    resolve: selector::worker,
+    usual: "all",
+};
+static JOBS: Targets = Targets {
+    kind: &kinds::JOBS,
+    resolve: selector::dispatch_id,
+    usual: "open",
+};
+static RUNS: Targets = Targets {
+    kind: &kinds::RUNS,
+    resolve: selector::run_id,
+    usual: "open",
+};
+
+/// Makes the command for one target.
+type Make = fn(Id, &BulkRequest) -> Command;
+
+impl Control {
+    /// Cordons the selected nodes, so that they get no new work.
+    pub async fn cordon_nodes(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
+        let make: Make = |device_id, request| {
+            let reason = request.reason.clone();
+            nodes::Cordon { device_id, reason }.into()
+        };
+        self.bulk(caller, request, &NODES, make).await
+    }
+
+    /// Uncordons the selected nodes.
+    pub async fn uncordon_nodes(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
+        let make: Make = |device_id, request| {
+            let reason = request.reason.clone();
+            nodes::Uncordon { device_id, reason }.into()
+        };
+        self.bulk(caller, request, &NODES, make).await
+    }
+
+    /// Asks the selected devices to rotate their certificates.
+    pub async fn rotate_devices(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
+        let make: Make = |device_id, request| {
+            let reason = request.reason.clone();
+            identity::RotateDevice {
+                device_id,
+                reason,
+                deadline_ms: request.deadline_ms,
+            }
+            .into()
+        };
+        self.bulk(caller, request, &DEVICES, make).await
+    }
+
+    /// Drains the selected workers.
+    pub async fn drain_workers(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
+        let make: Make = |worker_id, request| {
+            let reason = request.reason.clone();
+            workers::Drain {
+                worker_id,
+                reason,
+                deadline_ms: request.deadline_ms,
+                force: request.force,
+            }
+            .into()
+        };
+        self.bulk(caller, request, &WORKERS, make).await
+    }
+
+    /// Cancels the drain of the selected workers.
+    pub async fn release_workers(
+        &self,
+        caller: &Caller,
+        request: BulkRequest,
+    ) -> Result<BulkResponse, Error> {
+        let make: Make = |worker_id, request| {
+            let reason = request.reason.clone();
+            workers::Release { worker_id, reason }.into()
+        };
+        self.bulk(caller, request, &WORKERS, make).await
+    }
+
+    /// Quarantines the selected workers.
+    pub async fn quarantine_workers(
+        &self,
+        caller: &Caller,
+        request: BulkRequest,
+    ) -> Result<BulkResponse, Error> {
+        let make: Make = |worker_id, request| {
+            let reason = request.reason.clone();
+            workers::Quarantine { worker_id, reason }.into()
+        };
+        self.bulk(caller, request, &WORKERS, make).await
+    }
+
+    /// Cancels the selected jobs.
+    pub async fn cancel_jobs(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
+        let make: Make = |dispatch_id, request| {
+            let reason = request.reason.clone();
+            dispatch::Cancel { dispatch_id, reason }.into()
+        };
+        self.bulk(caller, request, &JOBS, make).await
+    }
+
+    /// Cancels the selected runs.
+    pub async fn cancel_runs(&self, caller: &Caller, request: BulkRequest) -> Result<BulkResponse, Error> {
+        let make: Make = |run_id, request| {
+            let reason = request.reason.clone();
+            runs::CancelRun { run_id, reason }.into()
+        };
+        self.bulk(caller, request, &RUNS, make).await
+    }
+
+    async fn bulk(
+        &self,
+        caller: &Caller,
+        request: BulkRequest,
+        targets: &Targets,
+        make: Make,
+    ) -> Result<BulkResponse, Error> {
+        let request_id = self.request_id(&request.request_id)?;
+        let (view, mut read) = self.read(None).await?;
+        self.check_level(&make(Id::ZERO, &request))?;
+        let query = selection(&view, &request, targets)?;
+        let named = query.ids.clone().unwrap_or_default();
+        let found = self.search(&view, query).await;
+        let dry_run = request.dry_run;
+        if !dry_run && request.page.is_none() && !found.page.next.is_empty() {
+            let (total, plural) = (found.page.total, targets.kind.plural);
+            let cause = format!(
+                "{total} {plural} match, and one call acts on {}",
+                limits::PAGE_MAX
+            );
+            return Err(Error::invalid(
+                "query",
+                cause,
+                "send `page`, and continue with `page.next` of each response",
+            ));
+        }
+        let plan = Plan {
+            now: self.now_ms(&view),
+            view,
+            actor: caller.actor(),
+            served_by: self.replica_id(),
+            request_id,
+            request,
+            make,
+        };
+        let mut steps = self
+            .lists()
+            .in_turn(move || plan.steps(found.hits, named))
+            .await?;
+        if !dry_run {
+            let proposals = stream::iter(steps).map(|step| self.propose_step(step));
+            // Report any error as an unknown outcome, because other targets may already be changed.
+            let unknown = |_| Error::Unknown {
+                request_id: request_id.to_string(),
+            };
+            steps = proposals
+                .buffered(BULK_PROPOSALS)
+                .try_collect()
+                .await
+                .map_err(unknown)?;
+        }
+        read.index = steps.iter().map(|step| step.index).fold(read.index, u64::max);
+        let count = |outcome: &str| steps.iter().filter(|step| step.result.outcome == outcome).count() as u64;
+        let outcomes =
+            [CHANGED, UNCHANGED, SKIPPED, REFUSED].map(|outcome| (outcome.to_owned(), count(outcome)));
+        Ok(BulkResponse {
+            results: steps.into_iter().map(|step| step.result).collect(),
+            outcomes: BTreeMap::from(outcomes),
+            dry_run,
+            page: Some(found.page),
+            read: Some(read),
+        })
+    }
+
+    async fn propose_step(&self, mut step: Step) -> Result<Step, Error> {
+        let Some(envelope) = step.envelope.take() else {
+            return Ok(step);
+        };
+        match self
+            .propose(envelope.request_id, envelope.actor, envelope.command)
+            .await
+        {
+            Ok(written) => step.index = written.index,
+            Err(Error::Rejected(reject)) => step.refuse(reject, self.replica_id()),
+            Err(error) => return Err(error),
+        }
+        Ok(step)
+    }
+}
+
+/// Validates the selection of a request, and returns the query that finds its targets.
+fn selection(view: &dyn Read, request: &BulkRequest, targets: &Targets) -> Result<Query, Error> {
+    let given = request.query.clone().unwrap_or_default();
+    let blank = |text: &String| text.chars().all(|c| c == ',' || c.is_whitespace());
+    let has_states = !given.states.iter().all(blank);
+    let has_filter = ![&given.text, &given.selector, &request.node]
+        .into_iter()
+        .all(blank);
+    let has_ids = !request.ids.is_empty();
+    if !(has_states || has_filter || has_ids || given.since_ms != 0 || given.until_ms != 0 || request.all) {
+        return Err(Error::invalid(
+            "query",
+            "nothing is selected",
+            "send ids, a filter, or `all`",
+        ));
+    }
+    if !given.sort.is_empty() || given.descending {
+        return Err(Error::invalid(
+            "sort",
+            "a selection is always sorted by id",
+            "leave out sort and descending",
+        ));
+    }
+    if request.ids.len() > limits::PAGE_MAX || (has_ids && request.page.is_some()) {
+        let cause = format!(
+            "a call takes at most {} ids, and no page with them",
+            limits::PAGE_MAX
+        );
+        return Err(Error::invalid("ids", cause, "send them in several calls"));
+    }
+    let state = match (has_states, has_ids) {
+        (true, _) => "",
+        (false, true) => "all",
+        (false, false) => targets.usual,
+    };
+    let whole = Page {
+        after: String::new(),
+        limit: limits::PAGE_MAX as u32,
+    };
+    let counted = common::Query {
+        counts: true,
+        ..given
+    };
+    let mut query = Query::new(
+        targets.kind,
+        Some(counted),
+        request.page.as_ref().or(Some(&whole)),
+        state,
+    )?;
+    query.node = selector::node_if_named(view, &request.node)?;
+    if has_ids {
+        let ids = request.ids.iter().map(|name| (targets.resolve)(view, name));
+        query.ids = Some(ids.collect::<Result<_, _>>()?);
+    }
+    Ok(query)
+}
+
+/// The action on one target.
+#[derive(Default)]
+struct Step {
+    result: BulkResult,
+    /// The entry to propose, if the target needs one.
+    envelope: Option<Envelope>,
+    /// The log index of that entry, once it is committed.
+    index: u64,
+}
+
+impl Step {
+    fn refuse(&mut self, reject: Reject, served_by: u64) {
+        let already = matches!(
+            reject.kind(),
+            Code::NotDraining | Code::DispatchEnded | Code::RunEnded
+        );
+        self.result.outcome = if already { UNCHANGED } else { REFUSED }.to_owned();
+        self.result.error = (!already).then(|| convert::detail(&reject.into(), served_by));
+        self.result.leases_ended = 0;
+    }
+}
+
+/// The inputs for computing the steps of a bulk action.
+struct Plan {
+    view: View,
+    now: u64,
+    actor: Actor,
+    served_by: u64,
+    request_id: Id,
+    request: BulkRequest,
+    make: Make,
+}
+
+impl Plan {
+    /// Returns a step for each matching record, and for each requested id that did not match.
+    fn steps(&self, hits: Vec<Hit>, named: BTreeSet<Id>) -> Result<Vec<Step>, Reject> {
+        let mut all: BTreeMap<Id, Option<Hit>> = named.into_iter().map(|id| (id, None)).collect();
+        all.extend(hits.into_iter().map(|hit| (hit.id, Some(hit))));
+        all.into_iter().map(|(id, hit)| self.step(id, hit)).collect()
+    }
+
+    fn step(&self, id: Id, hit: Option<Hit>) -> Result<Step, Reject> {
+        let envelope = Envelope::new(
+            self.request_id_of(id),
+            self.actor.clone(),
+            (self.make)(id, &self.request),
+        );
+        let position = Position {
+            term: 0,
+            index: self.view.index() + 1,
+        };
+        let applied = palyra_state::apply(&self.view, position, self.now, &envelope, &[]);
+        let mut step = Step::default();
+        step.result.id = id.to_string();
+        match applied.reply {
+            // A bad reason or deadline is the fault of the request, not of one target.
+            Err(reject) if reject.class() == palyra_state::Class::Invalid => return Err(reject),
+            Err(reject) => step.refuse(reject, self.served_by),
+            Ok(_) if applied.duplicate => step.result.outcome = CHANGED.to_owned(),
+            Ok(_) if hit.is_none() => step.result.outcome = SKIPPED.to_owned(),
+            Ok(_) if applied.rows.is_empty() => step.result.outcome = UNCHANGED.to_owned(),
+            Ok(_) => {
+                let ended = applied.rows.iter().filter(|row| row.action == "lease.ending");
+                step.result.leases_ended = ended.count() as u32;
+                step.result.outcome = CHANGED.to_owned();
+                step.envelope = Some(envelope);
+            }
+        }
+        if let Some(hit) = hit {
+            (step.result.name, step.result.state) = (hit.name, hit.state.to_owned());
+        }
+        Ok(step)
+    }
+
+    /// Derives the request id for one target. It keeps the timestamp of the caller's id, which deduplication expires
+    /// by.
+    fn request_id_of(&self, target: Id) -> Id {
+        let mut bytes = self.request_id.to_bytes();
+        let digest = Digest::of(&[bytes, target.to_bytes()].concat());
+        bytes[6..].copy_from_slice(&digest.to_bytes()[..10]);
+        Id::from_bytes(bytes)
+    }
+}

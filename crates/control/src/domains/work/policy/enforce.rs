@@ -1,0 +1,242 @@
+//! Enforces the access policy: attaches a policy decision to each job and run, and issues permits for waiting runs.
+//!
+//! A denial is proposed like any other decision, because only `apply` knows whether the request is a duplicate. In a
+//! cluster that never had a policy, this module starts no task and no thread.
+
+use std::sync::Arc;
+
+use palyra_platform as platform;
+use palyra_policy::{Action, Decision};
+use palyra_state::dispatch::Submit;
+use palyra_state::policy::{self, Permit, PolicyDecision, Principal, Resource};
+use palyra_state::runs::{self, StartRun};
+use palyra_state::{Actor, Code, Command, Id, Read, approvals, cluster, limits, schedules, tasks, workers};
+
+use crate::base::error::Error;
+use crate::base::refusals::with_names;
+use crate::components::evaluator::{Evaluator, Usage};
+use crate::control::{Control, Written};
+
+/// How often one request may be evaluated. A retry is needed only if the policy, the role or the node changed.
+const ATTEMPTS: usize = 4;
+/// After a search for permits, the leader rests this many times as long, so that denied runs cannot keep it busy.
+const REST: u32 = 9;
+
+/// A command that the access policy applies to.
+pub(crate) trait Governed: Into<Command> + Clone + Send + 'static {
+    /// Evaluates the policy and stores the decision in the command.
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal);
+}
+
+impl Governed for Submit {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        let usage = Usage {
+            principal,
+            action: Action::Invoke,
+            name: self.capability.clone(),
+        };
+        self.policy_decision = Resource::of(view, self.device_id).map(|node| {
+            let decision = evaluator.decide(&usage, &node);
+            policy_decision(evaluator, usage, Some((node, decision)))
+        });
+    }
+}
+
+impl Governed for StartRun {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        let usage = Usage {
+            principal,
+            action: Action::Run,
+            name: self.tool.clone(),
+        };
+        let found = evaluator.find_worker(view, &usage, &self.labels, self.min_evidence());
+        self.policy_decision = Some(policy_decision(evaluator, usage, found));
+    }
+}
+
+impl Governed for approvals::CreateGrant {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        if let Some(run) = &mut self.run {
+            run.judge(view, evaluator, principal);
+        }
+    }
+}
+
+impl Governed for schedules::Set {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        if let Some(target) = &mut self.spec.target {
+            judge_target(target, view, evaluator, principal);
+        }
+    }
+}
+
+/// These commands start work as the schedule's owner, so the policy must allow the caller too.
+macro_rules! governed_by_schedule {
+    ($($command:ty),*) => {$(
+        impl Governed for $command {
+            fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+                let found = schedules::schedule(view, &self.name).filter(|_| cluster::has_level_5(view));
+                self.policy_decision = found.and_then(|it| it.spec.target).and_then(|mut target| {
+                    judge_target(&mut target, view, evaluator, principal);
+                    target.policy_decision().take()
+                });
+            }
+        }
+    )*};
+}
+governed_by_schedule!(schedules::Trigger, schedules::Backfill, schedules::Resume);
+
+impl Governed for tasks::Start {
+    fn judge(&mut self, view: &dyn Read, evaluator: &Evaluator, principal: Principal) {
+        for target in self.spec.tools.iter_mut().filter_map(|tool| tool.target.as_mut()) {
+            judge_target(target, view, evaluator, principal.clone());
+        }
+    }
+}
+
+/// Stores the policy decision in a job or run.
+pub(crate) fn judge_target(
+    target: &mut schedules::Target,
+    view: &dyn Read,
+    evaluator: &Evaluator,
+    principal: Principal,
+) {
+    match target {
+        schedules::Target::Job(job) => job.judge(view, evaluator, principal),
+        schedules::Target::Run(run) => run.judge(view, evaluator, principal),
+    }
+}
+
+/// Builds the decision record. A run with no worker to evaluate is allowed to wait: it gets no lease without a permit.
+fn policy_decision(
+    evaluator: &Evaluator,
+    usage: Usage,
+    found: Option<(Resource, Decision)>,
+) -> Box<PolicyDecision> {
+    let (node, decision) = found.unzip();
+    let (allowed, reason) = match decision {
+        None => (true, String::new()),
+        Some(decision) if decision.allowed => (true, decision.rules.join(", ")),
+        Some(decision) => (false, decision.reason()),
+    };
+    Box::new(PolicyDecision {
+        version: evaluator.version,
+        principal: usage.principal,
+        target: node.map(|node| node.target()),
+        allowed,
+        reason,
+    })
+}
+
+impl Control {
+    /// Runs `body` on a blocking thread, with a view and the policy of that view.
+    pub(crate) async fn evaluate<T: Send + 'static>(
+        &self,
+        body: impl FnOnce(&dyn Read, &Evaluator) -> T + Send + 'static,
+    ) -> T {
+        let turn = Arc::clone(&self.policies().evaluating).acquire_owned().await;
+        let control = self.clone();
+        platform::blocking(move || {
+            let _turn = turn;
+            let view = control.replica().view();
+            body(&view, &control.policies().evaluator(&view))
+        })
+        .await
+    }
+
+    /// Proposes a command with its policy decision. If `apply` finds the decision stale, evaluates again and retries.
+    pub(crate) async fn propose_governed(
+        &self,
+        request_id: Id,
+        actor: Actor,
+        command: impl Governed,
+    ) -> Result<Written, Error> {
+        for _ in 0..ATTEMPTS {
+            let mut command = command.clone();
+            if self.replica().look(policy::head).in_force {
+                let actor = actor.clone();
+                let judged = self.evaluate(move |view, evaluator| {
+                    if let Some(principal) = Principal::of(view, &actor).filter(|_| evaluator.in_force()) {
+                        command.judge(view, evaluator, principal);
+                    }
+                    command
+                });
+                command = Box::pin(judged).await;
+            }
+            match self.propose(request_id, actor.clone(), command).await {
+                Err(Error::Rejected(reject)) if reject.kind() == Code::VerdictStale => self.barrier().await?,
+                Err(Error::Rejected(reject)) => return Err(with_names(&self.replica().view(), reject).into()),
+                outcome => return outcome,
+            }
+        }
+        Err(Error::Busy {
+            what: "changes of the access policy or of the node",
+        })
+    }
+
+    /// Starts a pass that permits free workers for waiting runs. The pass has its own task, because the expiry of
+    /// leases must not wait for Cedar.
+    pub(crate) fn permit_waiting_runs(&self) {
+        if self.replica().look(policy::head).version == 0 {
+            return;
+        }
+        let Ok(turn) = Arc::clone(&self.policies().placing).try_acquire_owned() else {
+            return;
+        };
+        let control = self.clone();
+        platform::spawn(async move {
+            let (permits, took) = control
+                .evaluate(|view, evaluator| {
+                    let began = platform::now();
+                    (missing_permits(view, evaluator), began.elapsed())
+                })
+                .await;
+            let idle = permits.is_empty();
+            for permit in permits {
+                if let Err(error) = control.as_system(permit).await {
+                    tracing::debug!(%error, "waiting runs get their permits in the next pass");
+                    break;
+                }
+            }
+            drop(control);
+            if idle {
+                platform::sleep(took * REST).await;
+            }
+            drop(turn);
+        })
+        .detach();
+    }
+}
+
+/// For the first run of each queue, oldest first, returns permits for the suitable free workers.
+fn missing_permits(view: &dyn Read, evaluator: &Evaluator) -> Vec<Permit> {
+    let now = palyra_state::clock(view);
+    let mut permits = Vec::new();
+    for run in runs::queue_heads(view) {
+        let Some(principal) = run.principal.as_deref().cloned() else {
+            continue;
+        };
+        let usage = Usage {
+            principal,
+            action: Action::Run,
+            name: run.tool.clone(),
+        };
+        let workers: Vec<_> = workers::candidates(view, &run.tool, limits::WORKERS as usize)
+            .into_iter()
+            .filter(|id| {
+                workers::worker(view, *id).is_some_and(|worker| runs::suits(view, now, &worker, &run))
+            })
+            .filter_map(|id| Resource::of(view, id))
+            .filter(|node| evaluator.decide(&usage, node).allowed)
+            .map(|node| node.target())
+            .take(limits::SELECTION_LABELS)
+            .collect();
+        permits.extend(workers.chunks(limits::PERMIT_BATCH).map(|workers| Permit {
+            version: evaluator.version,
+            principal: usage.principal.clone(),
+            tool: run.tool.clone(),
+            workers: workers.to_vec(),
+        }));
+    }
+    permits
+}

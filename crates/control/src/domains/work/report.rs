@@ -1,0 +1,201 @@
+//! The report on work that needs attention, for the cluster status and the metrics: schedules that cannot start or keep
+//! failing, nodes that are gone, approvals that wait, and recent failures.
+//!
+//! It is made from this replica's own state, so it needs no quorum.
+
+use palyra_proto::cluster::v1::WorkStatus;
+use palyra_state::approvals::{self, ApprovalState};
+use palyra_state::identity::{self, DeviceStatus};
+use palyra_state::nodes::{self, NodeStatus};
+use palyra_state::{Read, dispatch, limits, schedules};
+
+use crate::components::work::{Finished, WorkReport};
+use crate::control::Control;
+use crate::extras::schedules::health;
+
+/// A report that reads more records than this is cached, because clients and the console poll the status.
+const UNCACHED_RECORDS: u64 = 256;
+/// A warning names this many schedules or nodes.
+const NAMED: usize = 3;
+/// An approval that has waited this long is a warning: a quarter of the default time until it expires.
+const APPROVAL_PATIENCE: u64 = 15 * limits::MINUTE;
+
+/// The records that one warning is about: their count, and descriptions of the first few.
+#[derive(Default)]
+struct Group {
+    count: u64,
+    named: Vec<String>,
+}
+
+impl Group {
+    fn add(&mut self, text: impl FnOnce() -> String) {
+        self.count += 1;
+        if self.named.len() < NAMED {
+            // In a warning, the first semicolon separates the cause from the remedy.
+            self.named.push(text().replace(';', ","));
+        }
+    }
+
+    fn warning(&self, code: &str, noun: &str, state: &str, next: &str) -> Option<String> {
+        let subject = match self.count {
+            0 => return None,
+            1 => format!("1 {noun} is"),
+            count => format!("{count} {noun}s are"),
+        };
+        let more = if self.count > NAMED as u64 { ", ..." } else { "" };
+        Some(format!(
+            "{code}: {subject} {state}: {}{more}; {next}",
+            self.named.join(", ")
+        ))
+    }
+}
+
+impl Control {
+    /// The jobs, runs and tasks of the whole cluster that finished since this replica started.
+    #[must_use]
+    pub fn finished_work(&self) -> Finished {
+        self.work().finished()
+    }
+
+    /// The work that needs attention. It may block, and in a large cluster it may be ten seconds old.
+    #[must_use]
+    pub fn work_report(&self) -> WorkReport {
+        let view = self.replica().view();
+        let now = self.now_ms(&view);
+        let make = || {
+            let mut report = WorkReport::default();
+            self.report_schedules(&view, &mut report);
+            report_nodes(&view, &mut report);
+            report_approvals(&view, now, &mut report);
+            report
+        };
+        let records = schedules::count(&view) + nodes::totals(&view).gone + approvals::totals(&view).pending;
+        let mut report = if records > UNCACHED_RECORDS {
+            self.work().cached(make)
+        } else {
+            make()
+        };
+        let status = &mut report.status;
+        [status.failed_jobs, status.failed_runs, status.failed_tasks] = self.work().recent_failures(now);
+        report
+    }
+
+    fn report_schedules(&self, view: &dyn Read, report: &mut WorkReport) {
+        let status = &mut report.status;
+        status.schedules = schedules::count(view);
+        if status.schedules == 0 {
+            return;
+        }
+        let mut groups = [
+            ("E1712", "blocked", &mut status.schedules_blocked),
+            ("E1713", "failing", &mut status.schedules_failing),
+            ("E1714", "paused", &mut status.schedules_auto_paused),
+            ("E1715", "unapproved", &mut status.schedules_unapproved),
+        ]
+        .map(|row| (row, Group::default()));
+        let evaluator = self.policies().evaluator(view);
+        let mut checker = self.checker(view, &evaluator);
+        for it in health::all(view) {
+            let found = checker.health(&it);
+            let group = groups.iter_mut().find(|((_, state, _), _)| *state == found.state);
+            if let Some((_, group)) = group.filter(|_| !found.problem.is_empty()) {
+                group.add(|| format!("{} ({})", it.name, found.problem));
+            }
+        }
+        for ((code, state, count), group) in groups {
+            *count = group.count;
+            let next = format!("palyra schedule ls --state {state}");
+            report
+                .warnings
+                .extend(group.warning(code, "schedule", state, &next));
+        }
+    }
+}
+
+/// A node that was revoked or cordoned is expected to be away, so it is counted and causes no warning.
+fn report_nodes(view: &dyn Read, report: &mut WorkReport) {
+    let (mut missing, mut after) = (Group::default(), None);
+    loop {
+        let page = nodes::by_status(view, NodeStatus::Gone, after, limits::PAGE_MAX);
+        let Some(last) = page.last() else { break };
+        after = Some(last.device_id);
+        for node in page {
+            match identity::device(view, node.device_id) {
+                Some(device) if device.status() == DeviceStatus::Trusted && node.cordon.is_none() => {
+                    missing.add(|| device.name);
+                }
+                _ => report.status.nodes_gone_expected += 1,
+            }
+        }
+    }
+    let next = "palyra node ls --status gone";
+    report
+        .warnings
+        .extend(missing.warning("E1530", "node", "gone", next));
+}
+
+fn report_approvals(view: &dyn Read, now: u64, report: &mut WorkReport) {
+    let mut late = Group::default();
+    let status: &mut WorkStatus = &mut report.status;
+    for it in approvals::approvals_by_state(view, ApprovalState::Pending, None, usize::MAX) {
+        let age = now.saturating_sub(it.requested_at);
+        status.oldest_approval_age_ms = status.oldest_approval_age_ms.max(age);
+        if age >= APPROVAL_PATIENCE {
+            late.add(|| format!("{} ({})", it.id, it.subject().as_str()));
+        }
+    }
+    let waiting = dispatch::by_state(
+        view,
+        dispatch::State::AwaitingLocalMediation,
+        None,
+        limits::PAGE_MAX,
+    );
+    status.jobs_awaiting_mediation = waiting.len() as u64;
+    let state = format!(
+        "waiting for more than {} minutes",
+        APPROVAL_PATIENCE / limits::MINUTE
+    );
+    let warning = late.warning("E1531", "approval", &state, "palyra approval ls");
+    report.warnings.extend(warning);
+}
+
+#[cfg(test)]
+mod tests {
+    use palyra_state::{Id, MemRead, tables};
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn approval_becomes_a_warning_after_fifteen_minutes() {
+        let id = Id::from_key(b"approval");
+        let approval = approvals::Approval {
+            id,
+            subject: approvals::Subject::Grant.into(),
+            requested_at: limits::HOUR,
+            ..Default::default()
+        };
+        let index = tables::APPROVALS_BY_STATE.key((ApprovalState::Pending as u32, id));
+        let view = MemRead::from_iter([
+            (tables::APPROVALS.key(id), approval.encode_to_vec().into()),
+            (index, bytes::Bytes::new()),
+        ]);
+        for (age, warnings) in [(APPROVAL_PATIENCE - 1, 0), (APPROVAL_PATIENCE, 1)] {
+            let mut report = WorkReport::default();
+            report_approvals(&view, limits::HOUR + age, &mut report);
+            assert_eq!(report.status.oldest_approval_age_ms, age);
+            assert_eq!(report.warnings.len(), warnings);
+        }
+    }
+
+    #[test]
+    fn warning_names_the_first_three_and_has_one_semicolon() {
+        let mut group = Group::default();
+        assert_eq!(group.warning("E1530", "node", "gone", "look"), None);
+        for name in ["a;b", "c", "d", "e"] {
+            group.add(|| name.to_owned());
+        }
+        let warning = group.warning("E1530", "node", "gone", "look").unwrap();
+        assert_eq!(warning, "E1530: 4 nodes are gone: a,b, c, d, ...; look");
+    }
+}

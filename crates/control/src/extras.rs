@@ -1,0 +1,61 @@
+//! Optional domains, built on the core: model calls, tasks, schedules and search.
+//!
+//! The core must not import from here, which the layers test checks. To add a domain, write its calls and its loop as
+//! functions that take a [`Handle`](crate::control::handle::Handle), as `search` and `models::upkeep` do. Then
+//! register it in this file: its module, its calls in `handlers!`, and its loop in [`Control::run_extras`].
+
+pub(crate) mod models;
+pub(crate) mod schedules;
+pub(crate) mod search;
+mod tasks;
+
+use palyra_proto::{journal::v1 as journal, model::v1 as model};
+
+use self::models::budgets;
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::control::Control;
+
+/// Wraps each function `(&Handle, &Caller, request)` in a method of the same name, which the table of calls names.
+macro_rules! handlers {
+    ($($module:ident::$name:ident($request:ty) -> $response:ty;)*) => {
+        impl Control {$(
+            pub(crate) async fn $name(&self, caller: &Caller, request: $request) -> Result<$response, Error> {
+                $module::$name(&self.handle(), caller, request).await
+            }
+        )*}
+    };
+}
+
+handlers! {
+    budgets::list_budgets(model::ListSettingsRequest) -> model::ListBudgetsResponse;
+    budgets::list_projects(model::ListSettingsRequest) -> model::ListProjectsResponse;
+    budgets::remove_budget(model::RemoveSettingRequest) -> model::SettingChange;
+    budgets::remove_project(model::RemoveSettingRequest) -> model::SettingChange;
+    budgets::set_budget(model::SetBudgetRequest) -> model::SettingChange;
+    budgets::set_project(model::SetProjectRequest) -> model::SettingChange;
+    search::search_record(journal::SearchRequest) -> journal::SearchResponse;
+}
+
+impl Control {
+    /// Runs the background loops of all extras until this replica stops.
+    pub async fn run_extras(self) {
+        tokio::join!(
+            Box::pin(self.clone().run_schedules()),
+            Box::pin(models::upkeep::run(self.handle())),
+            Box::pin(self.clone().run_tasks()),
+        );
+    }
+
+    /// Runs only the loop of model calls. The simulator uses this in place of [`Control::run_extras`].
+    pub async fn keep_model_calls(self) {
+        models::upkeep::run(self.handle()).await;
+    }
+
+    /// Installs the full-text index. Later calls have no effect.
+    pub fn search_with(&self, searcher: search::Searcher) {
+        let replica = self.replica().clone();
+        let index = self.handle().local::<search::Index>();
+        let _ = index.set(Box::new(move |search| searcher(replica.clone(), search)));
+    }
+}

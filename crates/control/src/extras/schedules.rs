@@ -1,0 +1,304 @@
+//! Handlers for schedules, which start a job or run at recurring times. `scheduler` fires the due occurrences.
+
+pub(crate) mod health;
+mod info;
+mod scheduler;
+
+use std::collections::BTreeSet;
+
+use palyra_calendar::Expression;
+use palyra_platform as platform;
+use palyra_proto::common::v1::PageInfo;
+use palyra_proto::schedule::v1 as wire;
+use palyra_state::schedules::{self, Overlap, Schedule, Spec, Target};
+use palyra_state::{Code, Command, Id, Read, Reject, limits};
+
+use crate::base::caller::Caller;
+use crate::base::error::Error;
+use crate::base::pages::{next_page, page_size};
+use crate::control::{Control, Written};
+use crate::domains::work::policy::enforce::Governed;
+use crate::domains::work::workers::runs::start_of;
+
+type Change = Result<wire::ScheduleChange, Error>;
+
+fn name_of(typed: &str) -> String {
+    typed.trim().to_lowercase()
+}
+
+fn known(view: &dyn Read, typed: &str) -> Result<Schedule, Error> {
+    let shown = format!(
+        "{:?}",
+        typed.chars().take(limits::SHORT_NAME_MAX).collect::<String>()
+    );
+    schedules::schedule(view, &name_of(typed))
+        .ok_or_else(|| Reject::new(Code::NoSuchSchedule, [&shown]).into())
+}
+
+/// Parses a schedule expression on a blocking thread, because proving that a date never occurs takes long.
+async fn parse_expression(text: String, zone: String) -> Result<Expression, Error> {
+    palyra_calendar::zone(&zone).map_err(|cause| {
+        Error::invalid(
+            "zone",
+            cause,
+            "try it: palyra schedule next @daily --zone Europe/Prague",
+        )
+    })?;
+    let parsed = platform::blocking(move || Expression::parse(&text, &zone)).await;
+    parsed.map_err(|cause| {
+        Error::invalid(
+            "rhythm",
+            cause,
+            "try it: palyra schedule next '30 2 * * *' --zone UTC",
+        )
+    })
+}
+
+impl Control {
+    /// Creates or replaces a schedule that runs as the caller. A bad expression, zone or target is [`Error::Invalid`].
+    pub async fn create_schedule(&self, caller: &Caller, request: wire::CreateScheduleRequest) -> Change {
+        let request_id = self.request_id(&request.request_id)?;
+        let rhythm = parse_expression(request.rhythm, request.zone).await?;
+        let overlap = match request
+            .overlap
+            .to_lowercase()
+            .replace(['-', '_', ' '], "")
+            .as_str()
+        {
+            "" | "forbid" => Overlap::Forbid,
+            "replace" => Overlap::Replace,
+            "queueone" => Overlap::QueueOne,
+            _ => {
+                return Err(Error::invalid(
+                    "overlap",
+                    "it is unknown",
+                    "use forbid, replace or queue-one",
+                ));
+            }
+        };
+        let target = match (request.job, request.run) {
+            (Some(job), None) => Target::Job(self.submit_of(&job).await?),
+            (None, Some(run)) => Target::Run(start_of(run, Id::ZERO)?),
+            _ => {
+                return Err(Error::invalid(
+                    "job",
+                    "a schedule has either a job or a run",
+                    "give one of them",
+                ));
+            }
+        };
+        let spec = Spec {
+            rhythm: rhythm.text().to_owned(),
+            zone: rhythm.zone_name().to_owned(),
+            overlap: overlap.into(),
+            start_within: if request.start_within_ms == 0 {
+                limits::HOUR
+            } else {
+                request.start_within_ms
+            },
+            pause_after: request.pause_after,
+            target: Some(target),
+        };
+        let (name, wall_ms) = (name_of(&request.name), self.measure_wall_time().await?);
+        let (old_next_at, old_missed) = if request.replace {
+            self.due_occurrences(&name, wall_ms).await?
+        } else {
+            (0, 0)
+        };
+        let set = schedules::Set {
+            name: name.clone(),
+            spec,
+            replace: request.replace,
+            old_next_at,
+            old_missed,
+            wall_ms,
+            next_at: rhythm.next_after(wall_ms).unwrap_or(0),
+        };
+        let written = Box::pin(self.propose_governed(request_id, caller.actor(), set)).await?;
+        self.schedule_after(&name, written).await
+    }
+
+    /// Returns a schedule's first due occurrence and how many more are due, or zeros if none is due.
+    async fn due_occurrences(&self, name: &str, wall_ms: u64) -> Result<(u64, u64), Error> {
+        self.barrier().await?;
+        let found = schedules::schedule(&self.replica().view(), name);
+        let count = move || {
+            let it = found.filter(|it| it.paused.is_empty() && it.next_at <= wall_ms)?;
+            let rhythm = Expression::parse(&it.spec.rhythm, &it.spec.zone).ok()?;
+            Some((it.next_at, rhythm.newest(it.next_at, wall_ms).1))
+        };
+        Ok(platform::blocking(count).await.unwrap_or_default())
+    }
+
+    async fn schedule_after(&self, name: &str, written: Written) -> Change {
+        self.applied(written.receipt).await?;
+        let view = self.replica().view();
+        let found = Vec::from_iter(known(&view, name).ok());
+        Ok(wire::ScheduleChange {
+            schedule: self.schedule_infos(view, found).await.pop(),
+            write: Some(written.info),
+        })
+    }
+
+    async fn change_schedule(
+        &self,
+        caller: &Caller,
+        request_id: &str,
+        name: &str,
+        command: Command,
+    ) -> Change {
+        let written = self
+            .propose(self.request_id(request_id)?, caller.actor(), command)
+            .await?;
+        self.schedule_after(name, written).await
+    }
+
+    /// Like [`Control::change_schedule`], for a command that starts work and so needs a policy decision.
+    async fn start_schedule(
+        &self,
+        caller: &Caller,
+        request_id: &str,
+        name: &str,
+        command: impl Governed,
+    ) -> Change {
+        let request_id = self.request_id(request_id)?;
+        let written = Box::pin(self.propose_governed(request_id, caller.actor(), command)).await?;
+        self.schedule_after(name, written).await
+    }
+
+    async fn with_expression(&self, name: &str) -> Result<(Schedule, Expression), Error> {
+        self.barrier().await?;
+        let it = known(&self.replica().view(), name)?;
+        let rhythm = parse_expression(it.spec.rhythm.clone(), it.spec.zone.clone()).await?;
+        Ok((it, rhythm))
+    }
+
+    /// Starts a schedule's work once, immediately.
+    pub async fn run_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+        let command = schedules::Trigger {
+            name: name_of(&request.name),
+            reason: request.reason,
+            wall_ms: self.measure_wall_time().await?,
+            policy_decision: None,
+        };
+        self.start_schedule(caller, &request.request_id, &request.name, command)
+            .await
+    }
+
+    /// Pauses a schedule.
+    pub async fn pause_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+        let command = schedules::Pause {
+            name: name_of(&request.name),
+            reason: request.reason,
+        };
+        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+            .await
+    }
+
+    pub(crate) async fn remove_schedule(&self, caller: &Caller, request: wire::ScheduleRequest) -> Change {
+        let command = schedules::Remove {
+            name: name_of(&request.name),
+            reason: request.reason,
+        };
+        self.change_schedule(caller, &request.request_id, &request.name, command.into())
+            .await
+    }
+
+    /// Resumes a paused schedule.
+    pub async fn resume_schedule(&self, caller: &Caller, request: wire::ResumeScheduleRequest) -> Change {
+        let (it, rhythm) = self.with_expression(&request.name).await?;
+        let wall_ms = self.measure_wall_time().await?;
+        let command = schedules::Resume {
+            revision: it.revision,
+            rewind: request.rewind,
+            name: it.name,
+            reason: request.reason,
+            wall_ms,
+            next_at: rhythm.next_after(wall_ms).unwrap_or(0),
+            policy_decision: None,
+        };
+        self.start_schedule(caller, &request.request_id, &request.name, command)
+            .await
+    }
+
+    /// Starts the occurrences that were skipped in a time range.
+    pub async fn backfill_schedule(&self, caller: &Caller, request: wire::BackfillScheduleRequest) -> Change {
+        let (it, rhythm) = self.with_expression(&request.name).await?;
+        let (from, to) = (
+            request.from_at_ms,
+            if request.to_at_ms == 0 {
+                u64::MAX
+            } else {
+                request.to_at_ms
+            },
+        );
+        let mut slots = BTreeSet::new();
+        for gap in &it.gaps {
+            let within = rhythm
+                .after(gap.from.max(from).saturating_sub(1))
+                .take_while(|slot| *slot <= gap.to.min(to));
+            // One more than the limit is enough for the state machine to reject the command.
+            slots.extend(within.take(limits::OCCURRENCES_WAITING + 1 - slots.len()));
+        }
+        let command = schedules::Backfill {
+            name: it.name,
+            occurrences: slots.into_iter().collect(),
+            revision: it.revision,
+            wall_ms: self.measure_wall_time().await?,
+            include_restored: request.include_restored,
+            policy_decision: None,
+        };
+        self.start_schedule(caller, &request.request_id, &request.name, command)
+            .await
+    }
+
+    /// Returns one schedule with its state and its last occurrences.
+    pub async fn get_schedule(
+        &self,
+        _: &Caller,
+        request: wire::GetScheduleRequest,
+    ) -> Result<wire::GetScheduleResponse, Error> {
+        let (view, read) = self.read(request.read).await?;
+        let found = vec![known(&view, &request.name)?];
+        Ok(wire::GetScheduleResponse {
+            schedule: self.schedule_infos(view, found).await.pop(),
+            read: Some(read),
+        })
+    }
+
+    /// Lists schedules. The state filter is applied after paging, so a page may be short and still have a successor.
+    pub async fn list_schedules(
+        &self,
+        _: &Caller,
+        request: wire::ListSchedulesRequest,
+    ) -> Result<wire::ListSchedulesResponse, Error> {
+        let state = name_of(&request.state);
+        if !state.is_empty() && !health::STATES.contains(&state.as_str()) {
+            return Err(Error::invalid(
+                "state",
+                "it is unknown",
+                format!("use one of {}", health::STATES.join(", ")),
+            ));
+        }
+        let ((view, read), limit) = (self.read(request.read).await?, page_size(request.page.as_ref()));
+        let mut found = schedules::schedules(&view, &request.page.unwrap_or_default().after, limit + 1);
+        let next = next_page(&mut found, limit, |it| it.name.clone());
+        let brief = self
+            .schedule_infos(view, found)
+            .await
+            .into_iter()
+            .map(|mut it| wire::ScheduleInfo {
+                input: String::new(),
+                slots: it.slots.pop().into_iter().collect(),
+                ..it
+            });
+        Ok(wire::ListSchedulesResponse {
+            schedules: brief.filter(|it| state.is_empty() || it.state == state).collect(),
+            page: Some(PageInfo {
+                next,
+                ..PageInfo::default()
+            }),
+            read: Some(read),
+        })
+    }
+}

@@ -1,0 +1,137 @@
+//! The leader's loop that fires due schedules. It polls the state and keeps no timers, so a new leader cannot lose or
+//! repeat one.
+
+use std::time::Duration;
+
+use palyra_calendar::Expression;
+use palyra_platform as platform;
+use palyra_state::limits;
+use palyra_state::policy::Principal;
+use palyra_state::schedules::{self, Fire, Firing, Schedule};
+
+use crate::base::error::Error;
+use crate::control::Control;
+use crate::control::background::{PAUSE_MIN, log_failure};
+use crate::domains::work::policy::enforce::Governed as _;
+
+/// The polling interval. It bounds how long a queued occurrence waits after the previous one ends.
+const LOOK: Duration = Duration::from_millis(250);
+/// How long a measurement of cluster wall time is reused.
+const MEASURE: Duration = Duration::from_secs(3);
+/// The maximum backoff after rejected proposals: well below the smallest lateness limit of a schedule.
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
+
+impl Control {
+    /// Fires due occurrences while this replica is the leader, until it stops.
+    pub async fn run_schedules(self) {
+        let (mut measured, mut planned_term) = (None::<platform::Instant>, 0);
+        let next_due = || self.replica().look(schedules::next_due);
+        let (mut pause, mut backoff) = (LOOK, LOOK);
+        while !self.is_stopping() {
+            platform::sleep(std::mem::replace(&mut pause, LOOK)).await;
+            if next_due().is_none() {
+                continue;
+            }
+            if measured.is_none_or(|at| at.elapsed() > MEASURE) {
+                measured = self.measure_wall_time().await.ok().map(|_| platform::now());
+            }
+            if measured.is_none() || !self.acts_as_leader() {
+                continue;
+            }
+            let term = self.replica().status().term;
+            if term != planned_term && self.replan().await.is_ok() {
+                planned_term = term;
+            }
+            let due = schedules::due(&self.replica().view(), self.wall_time_estimate());
+            let (is_idle, fired) = (due.is_empty(), self.fire(due).await);
+            if is_idle || fired.as_ref().is_ok_and(|count| *count > 0) {
+                let ahead = next_due()
+                    .unwrap_or(u64::MAX)
+                    .saturating_sub(self.wall_time_estimate());
+                pause = Duration::from_millis(ahead).clamp(PAUSE_MIN, LOOK);
+                backoff = LOOK;
+            } else {
+                (pause, backoff) = (backoff, (backoff * 2).min(BACKOFF_MAX));
+            }
+            log_failure("schedules", fired);
+        }
+    }
+
+    /// Recomputes every schedule's next occurrence, in case this release has different time zone data.
+    async fn replan(&self) -> Result<(), Error> {
+        let mut after = String::new();
+        loop {
+            let batch = schedules::schedules(&self.replica().view(), &after, limits::FIRE_BATCH);
+            let Some(last) = batch.last() else { return Ok(()) };
+            after.clone_from(&last.name);
+            self.fire(batch).await?;
+        }
+    }
+
+    /// Proposes the firings that these schedules need now, and returns how many schedules changed.
+    async fn fire(&self, batch: Vec<Schedule>) -> Result<usize, Error> {
+        if batch.is_empty() {
+            return Ok(0);
+        }
+        let wall_ms = self.wall_time_estimate();
+        let planned = self.evaluate(move |view, evaluator| {
+            let mut firings = Vec::new();
+            for it in batch {
+                let Some(mut firing) = plan(&it, wall_ms) else {
+                    continue;
+                };
+                if let Some(principal) = Principal::of(view, &it.actor()).filter(|_| evaluator.in_force()) {
+                    let mut set = schedules::Set {
+                        spec: it.spec,
+                        ..Default::default()
+                    };
+                    set.judge(view, evaluator, principal);
+                    firing.policy_decision = set
+                        .spec
+                        .target
+                        .and_then(|mut target| target.policy_decision().take());
+                }
+                firings.push(firing);
+            }
+            firings
+        });
+        let firings = planned.await;
+        if firings.is_empty() {
+            Ok(0)
+        } else {
+            self.as_system(Fire { wall_ms, firings }).await
+        }
+    }
+}
+
+/// The firing that a schedule needs now, if any.
+fn plan(it: &Schedule, wall_ms: u64) -> Option<Firing> {
+    let mut firing = Firing {
+        name: it.name.clone(),
+        revision: it.revision,
+        settled_at: it.settled_at,
+        next_at: it.next_at,
+        ..Firing::default()
+    };
+    if it.paused.is_empty() {
+        firing.unreadable = find_occurrences(it, wall_ms, &mut firing)
+            .err()
+            .unwrap_or_default();
+    }
+    let has_news = firing.next_at != it.next_at || !firing.unreadable.is_empty();
+    (has_news || !it.waiting.is_empty() || it.is_just_restored()).then_some(firing)
+}
+
+fn find_occurrences(it: &Schedule, wall_ms: u64, firing: &mut Firing) -> Result<(), String> {
+    let rhythm = Expression::parse(&it.spec.rhythm, &it.spec.zone)?;
+    let next_after = |at| rhythm.next_after(at).ok_or("its rhythm has no further slot");
+    firing.next_at = next_after(it.settled_at)?;
+    if firing.next_at == it.next_at && it.next_at <= wall_ms {
+        (firing.occurrence, firing.missed) = rhythm.newest(it.next_at, wall_ms);
+        if palyra_fault::planted("all-slots-caught-up") {
+            (firing.occurrence, firing.missed) = (it.next_at, 0);
+        }
+        firing.next_at = next_after(firing.occurrence)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,265 @@
+//! Chooses a task's next step as a pure function of its tape (event history), so that any replica can resume it.
+
+use std::collections::VecDeque;
+
+use palyra_openai::{items, text, text_of};
+use palyra_state::Digest;
+use palyra_state::schedules::Target;
+use palyra_state::tasks::{Entry, Kind, Spec, Tool};
+use serde_json::{Value, json};
+
+use crate::base::json;
+
+/// The maximum length of a function name in the OpenAI API, in bytes.
+const NAME_MAX: usize = 64;
+
+/// A tape entry that is not committed yet.
+#[derive(Debug, PartialEq)]
+pub(super) struct Step {
+    pub(super) kind: Kind,
+    pub(super) tool: String,
+    pub(super) text: String,
+}
+
+impl Step {
+    pub(super) fn new(kind: Kind, tool: &str, text: impl Into<String>) -> Step {
+        Step {
+            kind,
+            tool: tool.to_owned(),
+            text: text.into(),
+        }
+    }
+}
+
+/// What the driver does next.
+#[derive(Debug, PartialEq)]
+pub(super) enum Next {
+    Record(Step),
+    /// Sends this chat to the model.
+    Ask(Value),
+    /// Waits for the decision on a run, and records its start.
+    AwaitApproval(Step),
+    /// Waits for the job or run of this tool.
+    AwaitResult(String),
+}
+
+/// A form of `name` that every provider accepts for a function: at most 64 letters, digits, `-` and `_`, beginning with
+/// a letter or `_`.
+pub(super) fn function_name(name: &str) -> String {
+    let mut valid = name.replace(|one: char| !one.is_ascii_alphanumeric() && one != '-', "_");
+    if !valid.starts_with(|one: char| one.is_ascii_alphabetic() || one == '_') {
+        valid.insert(0, '_');
+    }
+    if valid.len() > NAME_MAX {
+        let digest = Digest::of(name.as_bytes()).to_string();
+        valid = format!("{valid:.55}_{digest:.8}");
+    }
+    valid
+}
+
+/// The arguments of a function call as a program's input, or why they cannot be one.
+fn arguments_of(function: &Value) -> Result<&str, String> {
+    let given = Some(text(&function["arguments"]).trim()).filter(|given| !given.is_empty());
+    let given = given.unwrap_or("{}");
+    serde_json::from_str::<Value>(given).map_err(|cause| format!("the arguments are no JSON: {cause}"))?;
+    json::check("arguments", given.as_bytes()).map_err(|error| error.to_string())?;
+    Ok(given)
+}
+
+/// The model's message as it is sent back. Providers refuse a history with an invalid function name or with arguments
+/// that are not a JSON object, even if their own model wrote it. The tape keeps the original.
+fn for_history(mut message: Value) -> Value {
+    let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut);
+    for call in calls.into_iter().flatten().filter_map(Value::as_object_mut) {
+        let function = call.entry("function").or_insert(Value::Null);
+        let arguments = match arguments_of(function) {
+            Ok(object) if object.starts_with('{') => object.to_owned(),
+            Ok(other) => format!(r#"{{"input":{other}}}"#),
+            Err(_) => "{}".to_owned(),
+        };
+        if !function.is_object() {
+            *function = json!({});
+        }
+        function["name"] = function_name(text(&function["name"])).into();
+        function["arguments"] = arguments.into();
+    }
+    message
+}
+
+/// The messages so far, and the tool calls that have no result yet.
+fn conversation(tape: &[Entry]) -> (Vec<Value>, VecDeque<Value>) {
+    let (mut messages, mut pending) = (Vec::new(), VecDeque::<Value>::new());
+    for entry in tape {
+        messages.push(match entry.kind() {
+            Kind::Instructions => json!({"role": "system", "content": entry.text}),
+            Kind::Prompt => json!({"role": "user", "content": entry.text}),
+            Kind::ModelAnswer => {
+                let message: Value = serde_json::from_str(&entry.text).unwrap_or_default();
+                pending = items(&message["tool_calls"]).iter().cloned().collect();
+                for_history(message)
+            }
+            Kind::ToolResult => {
+                let call = pending.pop_front().unwrap_or_default();
+                // Some providers refuse an empty message.
+                let content = if entry.text.trim().is_empty() {
+                    "(no output)"
+                } else {
+                    &entry.text
+                };
+                json!({"role": "tool", "tool_call_id": call["id"], "content": content})
+            }
+            _ => continue,
+        });
+    }
+    (messages, pending)
+}
+
+pub(super) fn next(model: &str, spec: &Spec, tape: &[Entry]) -> Next {
+    let (messages, pending) = conversation(tape);
+    let last = tape
+        .iter()
+        .rfind(|entry| entry.kind() != Kind::Claimed)
+        .cloned()
+        .unwrap_or_default();
+    let turns = tape
+        .iter()
+        .filter(|entry| matches!(entry.kind(), Kind::ModelAnswer | Kind::ModelError))
+        .count();
+    Next::Record(match (last.kind(), pending.front()) {
+        (Kind::Approval, _) => return Next::AwaitApproval(Step::new(Kind::Run, &last.tool, last.text)),
+        (Kind::Job, _) if palyra_fault::planted("job-started-again") && tape.last() != Some(&last) => {
+            Step::new(Kind::ModelError, "", "the job was lost with its driver")
+        }
+        (Kind::Job | Kind::Run, _) => return Next::AwaitResult(last.tool),
+        // A model call before a claim belonged to the previous driver. It is recorded and made again.
+        (Kind::ModelCall, _) if tape.last() == Some(&last) => return Next::Ask(chat(model, spec, &messages)),
+        (Kind::ModelAnswer, None) => Step::new(
+            Kind::Succeeded,
+            "",
+            messages
+                .last()
+                .map(|answer| text_of(&answer["content"]))
+                .unwrap_or_default(),
+        ),
+        // Fail instead of calling a tool whose result the model would never see.
+        (kind, _) if turns >= spec.max_turns as usize => {
+            let cause = match kind {
+                Kind::ModelError => format!("the last call failed: {}", last.text),
+                _ => "it still calls tools; raise --max-turns".to_owned(),
+            };
+            Step::new(
+                Kind::Failed,
+                "",
+                format!("the model has no answer after {turns} turns: {cause}"),
+            )
+        }
+        (_, Some(call)) => begin(spec, &call["function"]),
+        (_, None) => Step::new(Kind::ModelCall, "", model),
+    })
+}
+
+fn chat(model: &str, spec: &Spec, messages: &[Value]) -> Value {
+    let declared = |tool: &Tool| {
+        let schema = serde_json::from_str(&tool.schema)
+            .unwrap_or_else(|_| json!({"type": "object", "properties": {}}));
+        let description = schema["description"].as_str().unwrap_or(&tool.description);
+        json!({"type": "function", "function": {"name": tool.name, "description": description, "parameters": schema}})
+    };
+    let mut body = json!({"model": model, "messages": messages});
+    if !spec.tools.is_empty() {
+        body["tools"] = spec.tools.iter().map(declared).collect();
+    }
+    body
+}
+
+fn begin(spec: &Spec, function: &Value) -> Step {
+    // A prompt may name a tool without the `_` that `function_name` puts before a digit.
+    let called = text(&function["name"]);
+    let named = |name: &str| spec.tools.iter().find(|tool| tool.name == name);
+    let Some(tool) = named(called).or_else(|| named(&format!("_{called}"))) else {
+        let names: Vec<_> = spec.tools.iter().map(|tool| tool.name.as_str()).collect();
+        let offered = match names.as_slice() {
+            [] => "this task has no tools".to_owned(),
+            _ => format!("the tools are: {}", names.join(", ")),
+        };
+        let refusal = format!("refused: there is no such tool: \"{called:.100}\"; {offered}");
+        return Step::new(Kind::ToolResult, "", refusal);
+    };
+    match (arguments_of(function), &tool.target) {
+        (Err(cause), _) => {
+            // The history does not show these arguments, so the refusal does.
+            let given = text(&function["arguments"]);
+            Step::new(
+                Kind::ToolResult,
+                &tool.name,
+                format!("refused: {cause}; they began with: {given:.200}"),
+            )
+        }
+        (Ok(arguments), Some(Target::Job(_))) => Step::new(Kind::Job, &tool.name, arguments),
+        (Ok(arguments), _) => Step::new(Kind::Approval, &tool.name, arguments),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(max_turns: u32, entries: &[(Kind, &str)]) -> Next {
+        let tool = Tool {
+            name: "t".to_owned(),
+            target: Some(Target::Job(Default::default())),
+            ..Tool::default()
+        };
+        let entry = |(kind, text): &(Kind, &str)| Entry {
+            kind: (*kind).into(),
+            text: (*text).to_owned(),
+            ..Entry::default()
+        };
+        next(
+            "m",
+            &Spec {
+                tools: vec![tool],
+                max_turns,
+                ..Spec::default()
+            },
+            &entries.iter().map(entry).collect::<Vec<_>>(),
+        )
+    }
+
+    #[test]
+    fn tool_calls_of_one_answer_run_in_order() {
+        let calls = ["1", "2"].map(|id| json!({"id": id, "function": {"name": "t", "arguments": id}}));
+        let answer = json!({ "tool_calls": calls }).to_string();
+        let mut tape = vec![
+            (Kind::ModelCall, ""),
+            (Kind::ModelAnswer, answer.as_str()),
+            (Kind::ToolResult, "one"),
+        ];
+        assert_eq!(after(9, &tape), Next::Record(Step::new(Kind::Job, "t", "2")));
+        assert!(matches!(
+            after(1, &tape),
+            Next::Record(Step {
+                kind: Kind::Failed,
+                ..
+            })
+        ));
+        tape.extend([(Kind::ToolResult, "two"), (Kind::ModelCall, "")]);
+        let Next::Ask(chat) = after(9, &tape) else {
+            panic!("the model is not asked")
+        };
+        assert_eq!(
+            chat["messages"][2],
+            json!({"role": "tool", "tool_call_id": "2", "content": "two"})
+        );
+    }
+
+    #[test]
+    fn new_driver_repeats_model_call_but_not_job() {
+        let claimed_after = |kind| after(1, &[(kind, ""), (Kind::Claimed, "")]);
+        assert_eq!(
+            claimed_after(Kind::ModelCall),
+            Next::Record(Step::new(Kind::ModelCall, "", "m"))
+        );
+        assert_eq!(claimed_after(Kind::Job), Next::AwaitResult(String::new()));
+    }
+}

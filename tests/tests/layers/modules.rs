@@ -1,0 +1,189 @@
+//! Checks the imports between the modules of `control` and `state`, by reading their source text.
+//!
+//! The layers of `control` import only downwards, the core of both crates does not use the extras, and new extras in
+//! `control` use `Handle` instead of `Control`. The lists of exceptions may only shrink.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The layers of `control`, lowest first.
+const LAYERS: [&str; 7] = [
+    "base",
+    "components",
+    "control",
+    "domains",
+    "extras",
+    "loops",
+    "calls",
+];
+
+/// Files that list every domain, and so may name any extra.
+const REGISTRIES: &[&str] = &[
+    "control/src/lib.rs",
+    "state/src/machine/commands.rs",
+    "state/src/machine/tables.rs",
+    "state/src/lib.rs",
+];
+
+/// Core files that use an extra, with the module or method that they use.
+const CORE_USES_EXTRAS: &[&str] = &[
+    "control/src/domains/cluster/status.rs: schedule_warnings",
+    "control/src/domains/identity/devices.rs: schedules_that_need",
+    "control/src/domains/nodes/drain.rs: model_calls",
+    "control/src/domains/work/policy/enforce.rs: schedules",
+    "control/src/domains/work/policy/enforce.rs: tasks",
+    "control/src/domains/work/report.rs: checker",
+    "control/src/domains/work/report.rs: schedules",
+    "state/src/domains/approvals.rs: schedules",
+    "state/src/domains/approvals/decide.rs: schedules",
+    "state/src/domains/approvals/schedules.rs: schedules",
+    "state/src/domains/backup/restore.rs: schedules",
+    "state/src/domains/dispatch/rules.rs: schedules",
+    "state/src/domains/rights/kinds.rs: schedules",
+    "state/src/domains/rights/kinds.rs: tasks",
+    "state/src/domains/runs/ends.rs: schedules",
+    "state/src/domains/shares.rs: schedules",
+    "state/src/domains/shares.rs: tasks",
+    "state/src/machine/command.rs: models",
+    "state/src/machine/command.rs: schedules",
+];
+
+/// Files in `control/src/extras` that use `Control`.
+const EXTRAS_USE_CONTROL: &[&str] = &[
+    "models.rs",
+    "models/providers.rs",
+    "models/relay.rs",
+    "models/upstream.rs",
+    "schedules.rs",
+    "schedules/health.rs",
+    "schedules/info.rs",
+    "schedules/scheduler.rs",
+    "tasks.rs",
+    "tasks/driver.rs",
+    "tasks/supervisor.rs",
+];
+
+/// Returns the code of each file in a crate's `src`, without comment lines, by its path below `crates/`.
+fn sources(name: &str) -> BTreeMap<String, String> {
+    let files = walkdir::WalkDir::new(format!("../crates/{name}/src")).into_iter();
+    let read = |entry: walkdir::Result<walkdir::DirEntry>| {
+        let path = entry.unwrap().into_path();
+        let text = std::fs::read_to_string(&path).ok()?;
+        let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+        let path = path.strip_prefix("../crates").unwrap().to_str()?;
+        Some((path.to_owned(), code.collect::<Vec<_>>().join("\n")))
+    };
+    files.filter_map(read).collect()
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_')
+}
+
+/// Returns the first word after each occurrence of `prefix`.
+fn words_after<'a>(code: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    code.split(prefix).skip(1).filter_map(|rest| words(rest).next())
+}
+
+/// Returns the names that `code` uses as modules: every word before `::`, and every word of a `use` declaration.
+fn modules_used(code: &str) -> BTreeSet<&str> {
+    let qualifiers = code
+        .rsplit("::")
+        .skip(1)
+        .filter_map(|before| words(before).last());
+    let declarations = code
+        .split("use ")
+        .skip(1)
+        .filter_map(|rest| rest.split(';').next());
+    let imports = declarations.filter(|text| text.split([' ', '\n']).next().unwrap().contains("::"));
+    qualifiers.chain(imports.flat_map(words)).collect()
+}
+
+fn assert_frozen(found: &BTreeSet<String>, frozen: &[&str], rule: &str) {
+    let frozen: BTreeSet<String> = frozen.iter().map(ToString::to_string).collect();
+    let added: Vec<_> = found.difference(&frozen).collect();
+    assert!(added.is_empty(), "{rule}: {added:#?}");
+    let unused: Vec<_> = frozen.difference(found).collect();
+    assert!(
+        unused.is_empty(),
+        "remove these exceptions from the list: {unused:#?}"
+    );
+}
+
+#[test]
+fn control_layers_import_only_downwards() {
+    let layer = |name: &str| LAYERS.iter().position(|layer| *layer == name);
+    let mut seen = BTreeSet::new();
+    for (path, code) in sources("control") {
+        let top = words_after(&path, "src/").next().unwrap();
+        let Some(own) = layer(top) else {
+            assert_eq!(top, "lib", "{path} is in no layer");
+            continue;
+        };
+        seen.insert(own);
+        // `core_does_not_use_extras` checks the imports from `domains` to `extras`, against its list of exceptions.
+        for used in words_after(&code, "crate::").filter(|used| (top, *used) != ("domains", "extras")) {
+            assert!(
+                layer(used).is_some_and(|it| it <= own),
+                "{path} imports crate::{used}"
+            );
+        }
+    }
+    assert_eq!(seen.len(), LAYERS.len(), "a layer has no file");
+}
+
+#[test]
+fn core_does_not_use_extras() {
+    let files = sources("control").into_iter().chain(sources("state"));
+    let (extras, core): (Vec<_>, Vec<_>) = files.partition(|(path, _)| path.contains("/src/extras"));
+    let modules: BTreeSet<_> = extras
+        .iter()
+        .flat_map(|(path, _)| words_after(path, "/src/extras/"))
+        .collect();
+    // A method that an extra adds to `Control` can be called without an import.
+    let blocks = extras
+        .iter()
+        .flat_map(|(_, code)| code.split("\nimpl Control {").skip(1));
+    let methods: BTreeSet<_> = blocks
+        .flat_map(|block| words_after(block.split("\n}").next().unwrap(), " fn "))
+        .collect();
+    let mut found = BTreeSet::new();
+    for (path, code) in core
+        .iter()
+        .filter(|(path, _)| !REGISTRIES.contains(&path.as_str()))
+    {
+        let mut used = &modules_used(code) & &modules;
+        if path.starts_with("control/") {
+            let dense: String = code.split_whitespace().collect();
+            let is_called = |method: &&str| {
+                ["self", "control"]
+                    .iter()
+                    .any(|on| dense.contains(&format!("{on}.{method}(")))
+                    && !code.contains(&format!("fn {method}("))
+            };
+            used.extend(methods.iter().copied().filter(is_called));
+        }
+        found.extend(used.iter().map(|name| format!("{path}: {name}")));
+    }
+    assert_frozen(&found, CORE_USES_EXTRAS, "the core must not use an extra");
+}
+
+#[test]
+fn new_extras_use_handle_instead_of_control() {
+    let uses_control = |(path, code): (String, String)| {
+        let path = path.strip_prefix("control/src/extras/")?;
+        words(&code)
+            .any(|word| word.ends_with("Control"))
+            .then(|| path.to_owned())
+    };
+    let found = sources("control").into_iter().filter_map(uses_control).collect();
+    assert_frozen(&found, EXTRAS_USE_CONTROL, "take a `Handle` instead of `Control`");
+}
+
+#[test]
+fn modules_are_found_in_groups_and_paths() {
+    let code = "use crate::{\n    ca, models,\n};\nlet schedules = tasks::open(); // because search";
+    assert_eq!(
+        &modules_used(code) & &["models", "schedules", "search", "tasks"].into(),
+        ["models", "tasks"].into()
+    );
+}
