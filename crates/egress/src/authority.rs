@@ -1,10 +1,10 @@
-//! The certificates of a lease: its authority for the tool's bundle, and a cached leaf for each decrypted host.
+//! A lease's certificates: its CA for the tool's bundle, and a cached leaf for each decrypted host.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use palyra_pki::interception::LeaseAuthority;
-use palyra_state::allowlist::Host;
+use palyra_types::allowlist::Host;
 use rustls::ServerConfig;
 
 use crate::Terms;

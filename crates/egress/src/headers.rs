@@ -1,6 +1,6 @@
-//! The head of a message on its way from one hop to the next, and between HTTP/1.1 and HTTP/2.
+//! Rewrites request and response headers for the next hop, and between HTTP/1.1 and HTTP/2.
 //!
-//! Invariant: the framing that a peer sees is the proxy's own.
+//! Invariant: the proxy always generates the message framing itself, and never forwards a peer's.
 
 use http::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, HOST, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING,
@@ -9,7 +9,7 @@ use http::header::{
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, Version};
-use palyra_state::allowlist::Target;
+use palyra_types::allowlist::Target;
 
 pub(crate) static HOP_BY_HOP: [HeaderName; 9] = [
     CONNECTION,
@@ -52,7 +52,7 @@ pub(crate) fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// WebSocket is the only upgrade that is passed on: after `h2c`, requests would go by unjudged.
+/// Whether this is a WebSocket upgrade, the only kind forwarded. After `h2c`, requests would bypass the checks.
 pub(crate) fn is_websocket(headers: &HeaderMap) -> bool {
     has_token(headers, &UPGRADE, "websocket") && has_token(headers, &CONNECTION, "upgrade")
 }
@@ -62,7 +62,7 @@ pub(crate) fn set_websocket(headers: &mut HeaderMap) {
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
 }
 
-/// Rewrites a request whose names agree with `target` for the server's connection.
+/// Rewrites a request for the upstream connection. Its host names must already match `target`.
 pub(crate) fn rewrite(head: &mut Parts, target: &Target, http2: bool, has_body: bool) -> http::Result<()> {
     let headers = &mut head.headers;
     // The tool's spelling of the host is kept, because request signatures cover it.

@@ -1,6 +1,6 @@
-//! One lease at the proxy: its connections, its limits and its end.
+//! [`Lease`]: one lease's connections and limits at the proxy.
 //!
-//! Invariant: each task that holds a connection to a server stops when the lease ends.
+//! Invariant: every task that holds an upstream connection is cancelled when the lease ends.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -14,7 +14,7 @@ use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use palyra_state::allowlist::{Denial, Host, Target};
+use palyra_types::allowlist::{Denial, Host, Target};
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, oneshot};
@@ -28,18 +28,18 @@ use crate::network::Network;
 use crate::request::{self, Via};
 use crate::stream::{Side, Stream, Watched};
 use crate::upstream::Pool;
-use crate::{Cluster, Refusal, Terms, answer, authority};
+use crate::{Cluster, Refusal, Terms, authority, denial};
 
-/// The time that a last answer has to reach the tool.
+/// The time allowed for a final response to reach the tool.
 pub(crate) const GRACE: Duration = Duration::from_secs(2);
-/// The size of a message's head. Kerberos tickets and cookies fit.
+/// The maximum size of a message's headers. It is large enough for Kerberos tickets and cookies.
 pub(crate) const HEAD_MAX: u32 = 128 * 1024;
-/// So many connections beyond the limit are told why they are refused; further ones are closed at once.
+/// This many connections over the limit get an error response. Further ones are closed at once.
 const EXCESS_MAX: u32 = 64;
-/// Lookups of one lease at a time. Each blocks a thread of a pool that all leases share.
+/// The limit on a lease's concurrent DNS lookups. Each blocks a thread in a pool shared by all leases.
 const LOOKUPS_MAX: usize = 16;
 
-/// A handle of a lease. Dropping the last clone ends the lease.
+/// A handle to a lease. Dropping the last clone ends the lease.
 #[derive(Clone)]
 pub struct Lease {
     shared: Arc<Shared>,
@@ -58,12 +58,12 @@ impl Lease {
             requests: Gauge::default(),
             excess: Gauge::default(),
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
-            sent: Budget::new(answer::SENT, "max_sent_bytes"),
-            received: Budget::new(answer::RECEIVED, "max_received_bytes"),
+            sent: Budget::new(denial::SENT, "max_sent_bytes"),
+            received: Budget::new(denial::RECEIVED, "max_received_bytes"),
             pool: Pool::default(),
             leaves: Mutex::default(),
         };
-        // A closed tracker still takes tasks, and its `wait` returns whenever none is left.
+        // A closed tracker still accepts tasks, and its `wait` returns whenever it is empty.
         shared.reports.close();
         Lease {
             _end: Arc::new(shared.ended.clone().drop_guard()),
@@ -82,16 +82,16 @@ impl Lease {
             let lease = &self.shared;
             let limits = lease.terms().allowlist.limits();
             match lease.connections.take(limits.connections) {
-                Ok(_slot) => {
+                Ok(_permit) => {
                     let (_open, closed) = oneshot::channel();
-                    // The server's side times out first, so that the tool is told.
+                    // The upstream side times out first, so that the tool gets an error response.
                     let idle = Duration::from_millis(limits.idle_ms) + GRACE;
                     let stream = Stream::new(Watched::new(stream, idle, Side::Tool { _open }));
                     serve_http(lease, stream, Via::Proxy).await;
                     let _ = closed.await;
                 }
                 Err(denial) => {
-                    if let Ok(_slot) = lease.excess.take(EXCESS_MAX) {
+                    if let Ok(_permit) = lease.excess.take(EXCESS_MAX) {
                         let _ = timeout(GRACE, serve_http(lease, stream, Via::Excess(denial))).await;
                     }
                 }
@@ -99,12 +99,12 @@ impl Lease {
         })
     }
 
-    /// Cuts all connections and tunnels. A refusal that is under way still reaches the tool.
+    /// Closes all connections and tunnels. A denial that is being sent still reaches the tool.
     pub fn end(&self) {
         self.shared.ended.cancel();
     }
 
-    /// The certificate that the tool must trust, constrained to the hosts of the lease's present secrets.
+    /// The CA certificate that the tool must trust, constrained to the hosts of the lease's current secrets.
     ///
     /// # Errors
     /// When the terms have secrets but no seed.
@@ -186,7 +186,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// The present terms. Their byte limits hold for open connections from here on.
+    /// Returns the current terms, and applies their byte limits to open connections too.
     pub(crate) fn terms(&self) -> Arc<Terms> {
         let terms = self.cluster.terms();
         let limits = terms.allowlist.limits();
@@ -200,12 +200,12 @@ impl Shared {
         tokio::spawn(self.ended.clone().run_until_cancelled_owned(Box::pin(task)));
     }
 
-    /// Tells the cluster in a task of its own, which a tool cannot cancel by hanging up. The slot bounds such tasks.
+    /// Reports a denial to the cluster in a task that the tool cannot cancel. `permit` bounds the number of such tasks.
     pub(crate) fn report(
         &self,
         target: Option<&Target>,
         denial: &Denial,
-        slot: Option<Arc<Slot>>,
+        permit: Option<Arc<Permit>>,
     ) -> JoinHandle<()> {
         let refusal = Refusal {
             scheme: target.map(|target| target.scheme.clone()).unwrap_or_default(),
@@ -216,42 +216,42 @@ impl Shared {
         let cluster = Arc::clone(&self.cluster);
         self.reports.spawn(async move {
             cluster.refused(refusal).await;
-            drop(slot);
+            drop(permit);
         })
     }
 
-    /// Checks that no byte limit is passed, and that `upload` more bytes would pass none.
+    /// Checks that no byte limit is exceeded, even after sending `upload` more bytes.
     pub(crate) fn affords(&self, upload: u64) -> Result<(), Denial> {
         self.sent.affords(upload)?;
         self.received.affords(0)
     }
 }
 
-/// A count of things that are open.
+/// Counts open connections or requests.
 #[derive(Default)]
 pub(crate) struct Gauge(Arc<AtomicU32>);
 
 /// One unit of a [`Gauge`], given back on drop.
-pub(crate) struct Slot(Arc<AtomicU32>);
+pub(crate) struct Permit(Arc<AtomicU32>);
 
 impl Gauge {
-    pub(crate) fn take(&self, limit: u32) -> Result<Slot, Denial> {
-        let slot = Slot(Arc::clone(&self.0));
+    pub(crate) fn take(&self, limit: u32) -> Result<Permit, Denial> {
+        let permit = Permit(Arc::clone(&self.0));
         if self.0.fetch_add(1, Relaxed) >= limit {
             let message = format!("the lease is at its limit of {limit} open connections or requests");
-            return Err(Denial::new(answer::CONNECTIONS, "max_connections", message));
+            return Err(Denial::new(denial::CONNECTIONS, "max_connections", message));
         }
-        Ok(slot)
+        Ok(permit)
     }
 }
 
-impl Drop for Slot {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
 }
 
-/// The bytes of one direction.
+/// The byte count and limit for one direction.
 pub(crate) struct Budget {
     used: AtomicU64,
     limit: AtomicU64,
@@ -278,7 +278,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Counts bytes, also those that pass the limit: the budget then stays spent.
+    /// Adds bytes to the count even if they exceed the limit, so that the budget stays exhausted.
     pub(crate) fn charge(&self, bytes: usize) -> Result<(), Denial> {
         self.used.fetch_add(bytes as u64, Relaxed);
         self.affords(0)

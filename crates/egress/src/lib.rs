@@ -1,12 +1,13 @@
-//! The egress proxy: it judges, forwards and tunnels the requests of a lease's tool, and injects secrets into them.
+//! The egress proxy: checks a tool's requests against its lease's allowlist, forwards or tunnels them, and injects
+//! secrets. The caller owns the listener and implements [`Cluster`].
 //!
-//! What never lives here: listeners, and the cluster, which is behind [`Cluster`]. Invariants: only an address that
-//! was judged is dialled; a refusal is reported before it is answered; a secret is fetched for each request, after its
-//! server's certificate was verified; no connection to a server is shared between leases or outlives its lease.
+//! Invariants: only checked addresses are dialled; a denial is reported to the cluster before the tool sees it; a
+//! secret is fetched for each request, after the server's certificate is verified; upstream connections are never
+//! shared between leases and never outlive their lease.
 
-mod answer;
 mod authority;
 mod body;
+mod denial;
 mod headers;
 mod lease;
 mod network;
@@ -21,7 +22,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use palyra_state::allowlist::{Allowlist, Denial};
+use palyra_types::allowlist::{Allowlist, Denial};
 use rustls::pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
@@ -33,11 +34,11 @@ pub use secrets::Secret;
 /// How a proxy reaches servers.
 #[derive(Clone)]
 pub struct Options {
-    /// Looks names up.
+    /// The DNS resolver.
     pub resolver: Arc<dyn Resolver>,
     /// Connects to the addresses that were allowed.
     pub dialer: Arc<dyn Dialer>,
-    /// Roots that are trusted beside the system's. One that cannot be parsed is skipped.
+    /// Root CAs to trust in addition to the system's. Certificates that cannot be parsed are skipped.
     pub extra_roots: Vec<CertificateDer<'static>>,
 }
 
@@ -51,45 +52,45 @@ impl Default for Options {
     }
 }
 
-/// What a lease may do at present.
+/// A lease's current egress permissions.
 #[derive(Clone, Default)]
 pub struct Terms {
     /// Destinations and limits, in canonical form.
     pub allowlist: Allowlist,
     /// The lease's secrets without their values. Connections to their hosts are decrypted.
     pub secrets: Vec<Secret>,
-    /// The seed of the lease's authority. A lease with secrets needs one, and it never changes.
+    /// The seed of the lease's CA. It is required if the lease has secrets, and never changes.
     pub authority_seed: Option<Zeroizing<[u8; 32]>>,
-    /// The cluster's own listeners, which no allowlist opens.
+    /// The cluster's own addresses, which are denied whatever the allowlist says.
     pub forbidden: Vec<SocketAddr>,
 }
 
 /// A refused request. Scheme and host are empty and the port is 0 when they could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// In lower case.
+    /// The URL scheme, in lower case.
     pub scheme: String,
     /// A canonical name, or an address without brackets.
     pub host: String,
     /// The TCP port.
     pub port: u16,
-    /// The rule, and whether the refusal counts.
+    /// The violated rule, and whether the refusal counts against the worker.
     pub denial: Denial,
 }
 
-/// The cluster as one lease sees it.
+/// The proxy's interface to the cluster, for one lease.
 #[async_trait]
 pub trait Cluster: Send + Sync {
     /// The cached terms. Each request and each wake-up of a tunnel calls this; unchanged terms keep their `Arc`.
     fn terms(&self) -> Arc<Terms>;
 
-    /// The current secrets of a host, for one request that is about to be sent. A revoked secret is left out.
+    /// Fetches a host's current secrets for one request. Revoked secrets are left out.
     ///
     /// # Errors
-    /// A sentence that the tool gets with status 503.
+    /// A message that the tool receives with status 503.
     async fn secrets_for(&self, host: &str) -> Result<Vec<Secret>, String>;
 
-    /// Records a refusal. The answer waits for this call, which is never cancelled and so needs its own deadline.
+    /// Records a refusal. The tool's response waits for this call, which is never cancelled and needs its own timeout.
     async fn refused(&self, refusal: Refusal);
 }
 
@@ -104,7 +105,7 @@ impl Proxy {
         Proxy(Arc::new(Network::new(options)))
     }
 
-    /// Begins a lease. Its byte counts last as long as any clone of the result.
+    /// Starts serving a lease. Its byte counts are kept as long as any clone of the result exists.
     #[must_use]
     pub fn lease(&self, id: &str, cluster: Arc<dyn Cluster>) -> Lease {
         Lease::new(id, Arc::clone(&self.0), cluster)

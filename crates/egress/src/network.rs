@@ -1,6 +1,6 @@
-//! From a name to a socket: one lookup, the verdict on its answers, and a connection to one of them.
+//! Resolves a name once, checks all its addresses against the allowlist, and connects to one of them.
 //!
-//! Invariant: a [`Dialer`] gets addresses only, so nothing can resolve a name a second time.
+//! Invariant: a [`Dialer`] receives only addresses, so DNS rebinding cannot bypass the check.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use palyra_state::allowlist::{Denial, Target};
+use palyra_types::allowlist::{Denial, Target};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -17,16 +17,16 @@ use tokio_rustls::TlsConnector;
 
 use crate::lease::Shared;
 use crate::stream::{Side, Stream, Watched};
-use crate::{Options, Terms, answer};
+use crate::{Options, Terms, denial};
 
-/// The time for each of lookup, connection and TLS handshake. A resolver's second server is asked within it.
+/// The timeout for each of lookup, connect and TLS handshake. It leaves time to try a second DNS server.
 const STEP_MAX: Duration = Duration::from_secs(15);
 /// The head start of one address over the next (RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
-/// Addresses of one family that are tried. All answers are judged.
+/// The number of addresses tried per IP family. All addresses are checked, even those not tried.
 const TRIED_MAX: usize = 4;
 
-/// Looks names up.
+/// Resolves host names to IP addresses.
 #[async_trait]
 pub trait Resolver: Send + Sync {
     /// All addresses of a name, the preferred one first.
@@ -36,7 +36,7 @@ pub trait Resolver: Send + Sync {
 /// Opens TCP connections.
 #[async_trait]
 pub trait Dialer: Send + Sync {
-    /// Connects to an address that the verdict has allowed.
+    /// Connects to an address that the allowlist has permitted.
     async fn dial(&self, address: SocketAddr) -> io::Result<TcpStream>;
 }
 
@@ -89,7 +89,7 @@ impl Network {
         }
     }
 
-    /// Races the addresses, with the families in turn, so that a dead one costs a moment only.
+    /// Connects to the addresses in a staggered race, alternating IP families, so a dead address adds little delay.
     async fn race(&self, addresses: &[IpAddr], port: u16) -> io::Result<TcpStream> {
         let (preferred, others): (Vec<IpAddr>, Vec<IpAddr>) = addresses
             .iter()
@@ -127,7 +127,8 @@ async fn lookup(lease: &Shared, target: &Target) -> Result<Vec<IpAddr>, Denial> 
             .acquire_owned()
             .await
             .map_err(io::Error::other)?;
-        // The system's lookup keeps its thread when the tool hangs up, so the task keeps the permit as long.
+        // A system lookup keeps its thread after the tool disconnects, so a separate task holds the permit until it
+        // returns.
         let task = tokio::spawn(async move {
             let _permit = permit;
             resolver.resolve(name.as_str()).await
@@ -146,7 +147,7 @@ pub(crate) async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io:
     timeout(STEP_MAX, step).await?
 }
 
-/// A target with the answers of its one lookup.
+/// A target and the addresses from its single DNS lookup.
 #[derive(Clone)]
 pub(crate) struct Route {
     pub(crate) target: Target,
@@ -154,7 +155,7 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Resolves a target whose name is allowed, and judges the answers.
+    /// Resolves a target whose name is allowed, and checks the resulting addresses.
     pub(crate) async fn resolve(
         lease: &Shared,
         terms: &Terms,
@@ -174,7 +175,7 @@ impl Route {
     }
 
     pub(crate) fn judge_addresses(&self, terms: &Terms) -> Result<(), Denial> {
-        // Planted: a listed name is allowed wherever it points.
+        // Mutant: a listed name is allowed wherever it points.
         if palyra_fault::planted("verdict-on-name-alone") {
             return Ok(());
         }
@@ -193,21 +194,21 @@ impl Route {
             let message = format!("{host}:{port} is a listener of the cluster");
             return Err(terms
                 .allowlist
-                .deny(host, answer::OWN_LISTENER, "address", message));
+                .deny(host, denial::OWN_LISTENER, "address", message));
         }
         Ok(())
     }
 
     /// Connects. The stream counts against the lease's byte limits, and closes when it is idle.
     pub(crate) async fn dial(self: &Arc<Self>, lease: &Arc<Shared>, terms: &Terms) -> Result<Stream, Denial> {
-        // Planted: the name is resolved again for the connection.
+        // Mutant: the name is resolved again for the connection.
         let addresses = if palyra_fault::planted("second-lookup") {
             &lookup(lease, &self.target).await?
         } else {
             &self.addresses
         };
         let socket = in_time(lease.network.race(addresses, self.target.port)).await;
-        let socket = socket.map_err(|error| answer::upstream(&self.target, &error))?;
+        let socket = socket.map_err(|error| denial::upstream(&self.target, &error))?;
         let idle = Duration::from_millis(terms.allowlist.limits().idle_ms);
         let side = Side::Server {
             lease: Arc::clone(lease),

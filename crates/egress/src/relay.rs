@@ -1,6 +1,6 @@
-//! The copying of a tunnel's or a WebSocket's bytes in both directions.
+//! Copies a tunnel's or a WebSocket's bytes in both directions.
 //!
-//! Invariants: an idle relay holds no buffer; no byte passes once the terms refuse the route.
+//! Invariants: an idle relay holds no buffer; no bytes are forwarded once the terms deny the route.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -16,7 +16,7 @@ use crate::lease::Shared;
 use crate::network::Route;
 use crate::stream::Stream;
 
-/// A chunk spreads the cost of two system calls and still fits the processor's cache.
+/// The copy buffer's size: large enough to amortise two system calls, small enough for the CPU cache.
 const CHUNK: usize = 128 * 1024;
 
 thread_local! {
@@ -59,14 +59,14 @@ pub(crate) async fn relay(lease: &Shared, route: &Route, mut tool: Stream, mut s
 enum Direction {
     #[default]
     Reading,
-    /// The bytes are what the receiver has not taken yet; a flush follows them.
+    /// Holds the bytes that the receiver has not accepted yet. A flush follows them.
     Writing(Bytes),
     Closing,
     Closed,
 }
 
 impl Direction {
-    /// Makes one step. A closed direction is pending for ever.
+    /// Advances this direction by one read or write. A closed direction stays pending.
     fn step(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,6 +1,6 @@
-//! One request of the tool: its target, the verdict, and the way to the server and back.
+//! Handles one request from the tool: finds its target, checks it, and forwards it.
 //!
-//! Invariants: every request is judged, also on a connection that is kept; no redirect is followed.
+//! Invariants: every request is checked, also on a reused connection; redirects are never followed.
 
 use std::io;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use hyper::body::{Body as _, Incoming};
 use hyper::ext::ReasonPhrase;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use palyra_state::allowlist::{Denial, Host, Target, split_authority};
+use palyra_types::allowlist::{Denial, Host, Target, split_authority};
 use tokio::sync::Notify;
 
 use crate::body::Body;
-use crate::lease::{Shared, Slot};
+use crate::lease::{Permit, Shared};
 use crate::network::Route;
 use crate::secrets::{self, Injected};
 use crate::stream::Stream;
 use crate::tunnel::{self, Tunnel};
 use crate::upstream::{Connection, Offer};
-use crate::{Terms, answer, headers, relay};
+use crate::{Terms, denial, headers, relay};
 
-/// The wait for a server's `100 Continue`, which an old server never sends. curl waits as long.
+/// How long to wait for `100 Continue`, which old servers never send. curl uses the same timeout.
 const CONTINUE_MAX: Duration = Duration::from_secs(1);
 
 /// The kind of connection that a request came on.
@@ -47,11 +47,11 @@ pub(crate) async fn handle(lease: &Arc<Shared>, via: &Via, request: Request<Inco
     let (target, tunnel) = match via {
         Via::Proxy => (target(terms, &head), None),
         Via::Tunnel(tunnel) => (Ok(tunnel.route.target.clone()), Some(&**tunnel)),
-        Via::Excess(denial) => return answer::response(denial, None, as_json),
+        Via::Excess(denial) => return denial::response(denial, None, as_json),
     };
-    let slot = match lease.requests.take(terms.allowlist.limits().connections) {
-        Ok(slot) => Arc::new(slot),
-        Err(denial) => return answer::response(&denial, None, as_json),
+    let permit = match lease.requests.take(terms.allowlist.limits().connections) {
+        Ok(permit) => Arc::new(permit),
+        Err(denial) => return denial::response(&denial, None, as_json),
     };
     let denial = match &target {
         Ok(target) => {
@@ -60,7 +60,7 @@ pub(crate) async fn handle(lease: &Arc<Shared>, via: &Via, request: Request<Inco
                 terms,
                 target,
                 tunnel,
-                slot: &slot,
+                permit: &permit,
             };
             match lease
                 .ended
@@ -69,18 +69,18 @@ pub(crate) async fn handle(lease: &Arc<Shared>, via: &Via, request: Request<Inco
             {
                 Some(Ok(response)) => return response,
                 Some(Err(denial)) => denial,
-                None => answer::ended(),
+                None => denial::ended(),
             }
         }
         Err(denial) => denial.clone(),
     };
-    if answer::is_reported(&denial) {
-        let _ = lease.report(target.as_ref().ok(), &denial, Some(slot)).await;
+    if denial::is_reported(&denial) {
+        let _ = lease.report(target.as_ref().ok(), &denial, Some(permit)).await;
     }
-    answer::response(&denial, target.as_ref().ok(), as_json)
+    denial::response(&denial, target.as_ref().ok(), as_json)
 }
 
-/// The request line decides, never `Host` (RFC 9112, 3.2.2).
+/// Takes the target from the request line, never from `Host` (RFC 9112, 3.2.2).
 fn target(terms: &Terms, head: &Parts) -> Result<Target, Denial> {
     let form = || Denial::malformed("the request names no destination");
     let (host, port) = split_authority(head.uri.authority().ok_or_else(form)?.as_str())?;
@@ -92,7 +92,8 @@ fn target(terms: &Terms, head: &Parts) -> Result<Target, Denial> {
     Target::new(scheme, host, port)
 }
 
-/// A second name that differs from the target. It counts when a request for that name would.
+/// Denies a request whose second host name differs from its target. It counts against the worker if a direct request
+/// for that name would.
 pub(crate) fn misdirected(terms: &Terms, target: &Target, place: &str, other: Option<&Host>) -> Denial {
     let named = other.map_or("absent or malformed", Host::as_str);
     let message = format!("{place} ({named}) does not match {target}");
@@ -103,7 +104,7 @@ pub(crate) fn misdirected(terms: &Terms, target: &Target, place: &str, other: Op
                 .judge_host(other)
                 .is_err_and(|denial| denial.counts)
         }),
-        ..Denial::new(answer::MISDIRECTED, "origin", message)
+        ..Denial::new(denial::MISDIRECTED, "origin", message)
     }
 }
 
@@ -113,7 +114,7 @@ pub(crate) struct Exchange<'a> {
     pub(crate) terms: &'a Terms,
     pub(crate) target: &'a Target,
     pub(crate) tunnel: Option<&'a Tunnel>,
-    slot: &'a Arc<Slot>,
+    permit: &'a Arc<Permit>,
 }
 
 impl Exchange<'_> {
@@ -145,7 +146,7 @@ impl Exchange<'_> {
             if host == target.host && port.is_none_or(|port| port == target.port) {
                 continue;
             }
-            // Node names the proxy in the Host of a CONNECT, and that header is not passed on.
+            // Node.js puts the proxy's address in a CONNECT's Host header. That header is not forwarded, so allow it.
             let names_proxy = host
                 .address()
                 .map_or(host.as_str() == "localhost", |address| address.is_loopback());
@@ -161,7 +162,7 @@ impl Exchange<'_> {
         Ok(())
     }
 
-    /// Without TLS nothing negotiates HTTP/2, so it is spoken only where the tool knows that the server does.
+    /// Chooses the upstream HTTP version. Without TLS there is no ALPN, so HTTP/2 needs the tool's prior knowledge.
     fn offer(&self, head: &Parts) -> Offer {
         let grpc =
             || headers::tokens(&head.headers, &CONTENT_TYPE).any(|kind| kind.starts_with("application/grpc"));
@@ -220,7 +221,7 @@ impl Exchange<'_> {
             head.extensions.remove::<ReasonPhrase>();
         }
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
-            let unasked = || answer::upstream(target, &io::Error::other("it switched protocols unasked"));
+            let unasked = || denial::upstream(target, &io::Error::other("it switched protocols unasked"));
             self.join_websocket(route, upgrade.zip(upgraded).ok_or_else(unasked)?);
             headers::set_websocket(&mut head.headers);
             return Ok(Response::from_parts(head, Body::empty()));
@@ -229,13 +230,13 @@ impl Exchange<'_> {
             incoming,
             injected,
             lease: Arc::clone(lease),
-            _slot: Arc::clone(self.slot),
+            _permit: Arc::clone(self.permit),
         };
         Ok(Response::from_parts(head, body))
     }
 
     fn join_websocket(&self, route: Arc<Route>, (tool, server): (OnUpgrade, OnUpgrade)) {
-        let (lease, slot) = (Arc::clone(self.lease), Arc::clone(self.slot));
+        let (lease, permit) = (Arc::clone(self.lease), Arc::clone(self.permit));
         self.lease.spawn(async move {
             if let (Ok(tool), Ok(server)) = (tool.await, server.await) {
                 relay::relay(
@@ -246,12 +247,12 @@ impl Exchange<'_> {
                 )
                 .await;
             }
-            drop(slot);
+            drop(permit);
         });
     }
 }
 
-/// A future that ends when the server asks for the request's body.
+/// Returns a future that completes when the server sends `100 Continue`, or after [`CONTINUE_MAX`].
 fn continue_gate(request: &mut Request<Body>) -> BoxFuture<'static, ()> {
     let asked = Arc::new(Notify::new());
     let notify = Arc::clone(&asked);

@@ -1,7 +1,7 @@
-//! The injection of secrets into a request, and their removal from the response's headers and trailers.
+//! Injects secrets into requests, and redacts them from response headers and trailers.
 //!
-//! Invariants: a value is kept for one request only; it goes to the secret's own hosts only, whatever the cluster
-//! returns; no message or `Debug` output holds it.
+//! Invariants: a value is kept for one request only; it is sent only to the secret's own hosts, whatever the cluster
+//! returns; it never appears in a message or `Debug` output.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -10,23 +10,23 @@ use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, HOST};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use palyra_state::allowlist::{Denial, Host, Target};
+use palyra_types::allowlist::{Denial, Host, Target};
 use zeroize::Zeroizing;
 
 use crate::headers::HOP_BY_HOP;
 use crate::lease::Shared;
-use crate::{Terms, answer};
+use crate::{Terms, denial};
 
 const REDACTED: &str = "[redacted]";
 /// Web frameworks take the method from these headers.
 const METHOD_OVERRIDES: [&str; 3] = ["x-http-method", "x-http-method-override", "x-method-override"];
-/// A shorter value would match the names of ordinary headers by chance.
+/// The minimum length of a secret that is searched for in header names. Shorter ones would match by chance.
 const IN_NAME_MIN: usize = 8;
 
 /// One version of a secret, and the header that carries it.
 #[derive(Clone, Default)]
 pub struct Secret {
-    /// Its name in the vault.
+    /// The secret's name in the vault.
     pub name: String,
     /// The version of the value.
     pub version: u64,
@@ -36,11 +36,11 @@ pub struct Secret {
     pub header: String,
     /// The text in front of the value, such as `Bearer `.
     pub prefix: String,
-    /// The text behind the value.
+    /// The text after the value.
     pub suffix: String,
-    /// Empty in [`Terms`].
+    /// The secret's value. Empty in [`Terms`].
     pub value: Zeroizing<Vec<u8>>,
-    /// Whether it may travel without TLS.
+    /// Whether the secret may be sent without TLS.
     pub plain: bool,
 }
 
@@ -60,7 +60,7 @@ impl Secret {
             return Ok(());
         }
         let message = format!("{} has a secret that is sent over TLS only", target.host);
-        Err(Denial::new(answer::PLAIN_SECRET, "secret", message))
+        Err(Denial::new(denial::PLAIN_SECRET, "secret", message))
     }
 
     fn to_header(&self) -> Option<(HeaderName, HeaderValue)> {
@@ -80,7 +80,7 @@ impl Secret {
     }
 }
 
-/// Whether a request gets secrets. A request that would expose one is refused.
+/// Whether secrets must be injected into this request. Denies a request that would expose one.
 pub(crate) fn are_due(terms: &Terms, target: &Target, head: &Parts) -> Result<bool, Denial> {
     let mut due = terms
         .secrets
@@ -99,7 +99,7 @@ pub(crate) fn are_due(terms: &Terms, target: &Target, head: &Parts) -> Result<bo
         .chain([head.method.as_str().as_bytes()]);
     if methods.any(|method| contains(method, b"TRACE") || contains(method, b"TRACK")) {
         let message = format!("TRACE would echo the secret of {}", target.host);
-        return Err(Denial::new(answer::TRACE, "secret", message));
+        return Err(Denial::new(denial::TRACE, "secret", message));
     }
     Ok(true)
 }
@@ -114,8 +114,8 @@ impl Injected {
             .cluster
             .secrets_for(target.host.as_str())
             .await
-            .map_err(answer::no_secret)?;
-        // Planted: a cached value stands in when the cluster gives none.
+            .map_err(denial::no_secret)?;
+        // Mutant: a cached value is used when the cluster returns none.
         if palyra_fault::planted("secret-after-revocation") {
             static CACHE: OnceLock<Vec<Secret>> = OnceLock::new();
             let cached = CACHE.get_or_init(|| secrets.clone());
@@ -134,13 +134,13 @@ impl Injected {
         self.0.is_empty()
     }
 
-    /// Sets each secret's header, in place of what the tool sent under that name.
+    /// Sets each secret's header, replacing any value that the tool sent.
     pub(crate) fn insert(&self, headers: &mut HeaderMap) -> Result<(), Denial> {
         for secret in &self.0 {
             headers.remove(&secret.header);
         }
         for secret in &self.0 {
-            let unusable = |cause| answer::no_secret(format!("the secret {} {cause}", secret.name));
+            let unusable = |cause| denial::no_secret(format!("the secret {} {cause}", secret.name));
             let (name, value) = secret
                 .to_header()
                 .ok_or_else(|| unusable("makes no valid header"))?;
@@ -151,7 +151,7 @@ impl Injected {
         Ok(())
     }
 
-    /// Cleans a request's trailers, which some servers merge into its headers.
+    /// Removes `Host` and the secrets' headers from a request's trailers, which some servers merge into the headers.
     pub(crate) fn remove_overrides(&self, trailers: &mut HeaderMap) {
         trailers.remove(HOST);
         for secret in &self.0 {
@@ -168,7 +168,7 @@ impl Injected {
             }
             for (_, value) in headers.iter_mut().filter(|(name, _)| **name != CONTENT_LENGTH) {
                 let text = value.as_bytes();
-                // The whole value goes: the place of a match would tell which of many reflected guesses is right.
+                // Redact the whole header value: the position of a match would reveal which reflected guess is right.
                 if contains(text, secret)
                     || (text.contains(&b'%') && contains(&percent_decoded(text), secret))
                 {

@@ -1,6 +1,6 @@
-//! Byte streams: one erased type for all of them, and the wrapper that enforces idle time and byte limits.
+//! [`Stream`], a type-erased byte stream, and [`Watched`], which enforces the idle timeout and byte limits.
 //!
-//! Invariant: bytes are counted on the server's socket, so heads, TLS records and tunnels all count.
+//! Invariant: bytes are counted on the upstream socket, so headers, TLS records and tunnels all count.
 
 use std::io;
 use std::pin::Pin;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use palyra_state::allowlist::Denial;
+use palyra_types::allowlist::Denial;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep};
@@ -72,7 +72,7 @@ impl AsyncWrite for Stream {
 
 /// The peer of a [`Watched`] stream.
 pub(crate) enum Side {
-    /// The sender's drop tells `Lease::serve` that the stream is closed.
+    /// Dropping the sender notifies `Lease::serve` that the stream is closed.
     Tool {
         _open: oneshot::Sender<()>,
     },
@@ -82,7 +82,7 @@ pub(crate) enum Side {
     },
 }
 
-/// A stream that fails when it is idle or passes a byte limit. One task polls both of its directions.
+/// A stream that fails when it is idle or exceeds a byte limit. One task must poll both directions.
 pub(crate) struct Watched<S> {
     io: S,
     side: Side,
@@ -102,7 +102,7 @@ impl<S> Watched<S> {
         }
     }
 
-    /// The timer is moved only when it fires, so that traffic costs no timer operation.
+    /// Turns a pending poll into an error after the idle timeout. The timer is reset only when it fires, to save work.
     fn or_idle<T>(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if poll.is_ready() {
             return poll;
@@ -149,7 +149,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        // The charge precedes the write, so that parallel connections cannot pass the limit together.
+        // Charge before writing, so that parallel connections cannot exceed the limit together.
         if let Side::Server { lease, route } = &self.side {
             lease
                 .sent

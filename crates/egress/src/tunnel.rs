@@ -1,6 +1,7 @@
-//! CONNECT. The tool's first bytes decide: TLS is relayed, or decrypted if the host has a secret; all else is HTTP.
+//! Handles CONNECT. If the tool starts TLS, it is relayed, or decrypted if the host has a secret. Anything else is
+//! parsed as HTTP.
 //!
-//! Invariant: no byte reaches the server before the TLS name or the `Host` header has matched CONNECT's target.
+//! Invariant: no byte reaches the server until the TLS server name or the `Host` header matches CONNECT's target.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use http::request::Parts;
 use http::{Response, Version};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use palyra_state::allowlist::{Denial, Host, Target};
+use palyra_types::allowlist::{Denial, Host, Target};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -21,7 +22,7 @@ use crate::lease::{GRACE, Shared, serve_http};
 use crate::network::{Route, in_time};
 use crate::request::{Exchange, Via, misdirected};
 use crate::stream::Stream;
-use crate::{Terms, answer, authority, relay};
+use crate::{Terms, authority, denial, relay};
 
 /// The content type of a TLS handshake record.
 const HANDSHAKE: u8 = 22;
@@ -38,7 +39,7 @@ pub(crate) struct Tunnel {
     pub(crate) socket: Mutex<Option<Stream>>,
 }
 
-/// What becomes of TLS in a tunnel.
+/// How TLS inside a tunnel is handled.
 enum Mode {
     Relay(Stream),
     Decrypt(Arc<ServerConfig>),
@@ -50,7 +51,7 @@ enum Opening {
     Malformed,
 }
 
-/// CONNECT has no scheme, and Node, gRPC and WebSocket clients use it for `http` too. The real one is judged later.
+/// Guesses a CONNECT's scheme, since Node.js, gRPC and WebSocket clients tunnel `http` too. It is checked again later.
 pub(crate) fn presumed_scheme(terms: &Terms, port: u16) -> &'static str {
     let list = &terms.allowlist;
     match (list.schemes.as_slice(), port) {
@@ -71,24 +72,24 @@ pub(crate) async fn open(exchange: &Exchange<'_>, mut head: Parts) -> Result<Res
         .extensions
         .remove::<OnUpgrade>()
         .ok_or_else(|| Denial::malformed("CONNECT takes no body"))?;
-    let slot = (head.version == Version::HTTP_2)
+    let permit = (head.version == Version::HTTP_2)
         .then(|| lease.connections.take(limits.connections))
         .transpose()?;
     let route = Route::resolve(lease, terms, target).await?;
     let mode = if terms.secrets.iter().any(|secret| secret.is_for(&target.host)) {
-        Mode::Decrypt(authority::server_config(lease, terms, &target.host).map_err(answer::no_secret)?)
+        Mode::Decrypt(authority::server_config(lease, terms, &target.host).map_err(denial::no_secret)?)
     } else {
-        // The connection precedes the 200, which is the last chance to tell the tool that the server is down.
+        // Connect before sending 200, which is the last chance to report that the server is down.
         Mode::Relay(route.dial(lease, terms).await?)
     };
     let lease = Arc::clone(lease);
-    // This task watches the lease's end itself, because a refusal inside the tunnel must outlive it.
+    // This task handles cancellation itself, because a denial inside the tunnel must be delivered after the lease ends.
     tokio::spawn(async move {
         let first_bytes = Box::pin(timeout(Duration::from_millis(limits.idle_ms), inspect(upgrade)));
         if let Some(Ok(Some((tool, opening)))) = lease.ended.run_until_cancelled(first_bytes).await {
             carry(&lease, Route::clone(&route), mode, tool, opening).await;
         }
-        drop(slot);
+        drop(permit);
     });
     Ok(Response::new(Body::empty()))
 }
@@ -151,7 +152,7 @@ async fn carry(lease: &Arc<Shared>, mut route: Route, mode: Mode, tool: Stream, 
 
 fn judge_opening(terms: &Terms, target: &Target, opening: Opening) -> Result<(), Denial> {
     let name = match opening {
-        // Each request inside gets a verdict of its own.
+        // Each request inside the tunnel is checked separately.
         Opening::Plain => return Ok(()),
         Opening::Malformed => {
             return Err(Denial::malformed(
@@ -169,10 +170,10 @@ fn judge_opening(terms: &Terms, target: &Target, opening: Opening) -> Result<(),
     }
 }
 
-/// The proxy has no certificate to answer under. A TLS client reads the alert, and a trace shows the response.
+/// Denies a TLS tunnel, for which the proxy has no certificate: sends a TLS alert, then a text that traces will show.
 async fn refuse(lease: &Shared, target: &Target, denial: &Denial, mut tool: Stream) {
     let _ = lease.report(Some(target), denial, None).await;
-    let (status, text) = (answer::status(denial), answer::text(denial, Some(target)));
+    let (status, text) = (denial::status(denial), denial::text(denial, Some(target)));
     let response = format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n{text}");
     let write = async {
         tool.write_all(&[&ACCESS_DENIED, response.as_bytes()].concat())

@@ -1,7 +1,7 @@
-//! HTTP connections to servers, and the pool of a lease.
+//! Upstream HTTP connections, and each lease's connection pool.
 //!
-//! Invariants: a connection serves one origin; a request is repeated only if it was never sent, or if it is idempotent,
-//! has no body, and met a kept connection that was closing.
+//! Invariants: a connection serves one origin; a request is retried only if it was never sent, or if it is idempotent,
+//! has no body, and failed on a reused connection.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -11,11 +11,11 @@ use http::{Request, Response};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::TokioIo;
-use palyra_state::allowlist::{Denial, Target};
+use palyra_types::allowlist::{Denial, Target};
 use rustls::pki_types::ServerName;
 
-use crate::answer;
 use crate::body::Body;
+use crate::denial;
 use crate::lease::{HEAD_MAX, Shared, lock};
 use crate::network::{Route, in_time};
 use crate::request::Exchange;
@@ -40,7 +40,7 @@ pub(crate) struct Connection {
     reused: bool,
 }
 
-/// Connections in the order of their last use. One that still carries a response is here too, but is not ready.
+/// Pooled connections, least recently used first. One that is still streaming a response is listed but not ready.
 #[derive(Default)]
 pub(crate) struct Pool(Mutex<Vec<Connection>>);
 
@@ -67,7 +67,7 @@ impl Pool {
 }
 
 impl Connection {
-    /// The socket that CONNECT has opened, else a kept connection, else a new one.
+    /// Uses the socket that CONNECT opened, else a pooled connection, else a new one.
     pub(crate) async fn obtain(exchange: &Exchange<'_>, offer: Offer) -> Result<Connection, Denial> {
         let Exchange {
             lease,
@@ -171,7 +171,7 @@ impl Connection {
                 let again = error
                     .take_message()
                     .or(copy.map(|head| Request::from_parts(head, Body::empty())));
-                let Some(request) = again.filter(|_| denial.code == answer::UPSTREAM) else {
+                let Some(request) = again.filter(|_| denial.code == denial::UPSTREAM) else {
                     return Err(denial);
                 };
                 self = Box::pin(Connection::open(exchange, self.route, None, self.offer)).await?;
@@ -194,16 +194,16 @@ impl Connection {
     }
 }
 
-/// A connection that a limit or the lease's end has cut is not the server's failure.
+/// Maps an upstream error to a denial. A byte limit or the lease's end takes precedence as the cause.
 fn failure(exchange: &Exchange<'_>, error: &(dyn std::error::Error + 'static)) -> Denial {
     if exchange.lease.ended.is_cancelled() {
-        return answer::ended();
+        return denial::ended();
     }
     exchange
         .lease
         .affords(0)
         .err()
-        .unwrap_or_else(|| answer::upstream(exchange.target, error))
+        .unwrap_or_else(|| denial::upstream(exchange.target, error))
 }
 
 async fn handshake(
@@ -242,7 +242,7 @@ async fn handshake(
     Ok(Sender::Http1(sender))
 }
 
-/// hyper moves an HTTP/2 socket into a task of its own, which must end with the lease too.
+/// Spawns hyper's HTTP/2 connection tasks so that they are cancelled when the lease ends.
 #[derive(Clone)]
 struct LeaseExecutor(Arc<Shared>);
 

@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use async_trait::async_trait;
 use palyra_egress::{Cluster, Dialer, Lease, Options, Proxy, Refusal, Resolver, Secret, Terms};
 use palyra_pki::interception::LeaseAuthority;
-use palyra_state::allowlist::Allowlist;
+use palyra_types::allowlist::Allowlist;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -24,11 +24,11 @@ pub(crate) const DOWN: &str = "10.1.0.99";
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) terms: Arc<Terms>,
-    /// The answers of the next lookups; after them every name has 10.1.0.1.
+    /// The results of the next DNS lookups. After them, every name resolves to 10.1.0.1.
     pub(crate) answers: Vec<&'static str>,
     pub(crate) lookups: usize,
     pub(crate) dialled: Vec<String>,
-    /// `None` is a cluster that does not answer.
+    /// The secrets to return. `None` simulates an unavailable cluster.
     pub(crate) vault: Option<Vec<Secret>>,
     pub(crate) fetches: usize,
     pub(crate) refusals: Vec<Refusal>,
@@ -124,7 +124,7 @@ pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
         .expect("nothing happened")
 }
 
-/// Names under `example` are allowed, and `api.example` has a secret.
+/// A test lease that allows names under `example`, and has a secret for `api.example`.
 pub(crate) struct Rig {
     pub(crate) world: Arc<World>,
     pub(crate) lease: Lease,
@@ -192,7 +192,7 @@ impl Rig {
         self.lease.authority_pem().unwrap().unwrap()
     }
 
-    /// The pipe is so small that writes are partial and a ClientHello comes in pieces.
+    /// Connects as the tool, through a pipe so small that writes are partial and a ClientHello is fragmented.
     pub(crate) fn tool(&self) -> Peer {
         let ((near, far), lease) = (tokio::io::duplex(100), self.lease.clone());
         tokio::spawn(async move { lease.serve(far).await });
@@ -284,7 +284,7 @@ impl Peer {
         self.until("\n\n").await
     }
 
-    /// A response of this status, with its body if the length is given.
+    /// Reads a response and asserts its status. Includes the body if it has a `Content-Length`.
     pub(crate) async fn response(&mut self, status: u16) -> String {
         let head = self.head().await;
         assert!(
@@ -299,7 +299,7 @@ impl Peer {
         head + str::from_utf8(&body).unwrap()
     }
 
-    /// All that comes until the connection is closed or cut.
+    /// Reads until the connection closes or fails.
     pub(crate) async fn rest(&mut self) -> String {
         let mut bytes = Vec::new();
         let _ = soon(self.0.read_to_end(&mut bytes)).await;

@@ -1,9 +1,9 @@
-//! The limits and the end of a lease.
+//! Tests a lease's limits and its termination.
 
 use crate::kit::Rig;
 
 #[tokio::test]
-async fn the_end_of_a_lease_cuts_tunnels_and_streams() {
+async fn ending_lease_closes_tunnels_and_streams() {
     let rig = Rig::new().await;
     let (near, far) = rig.relayed().await;
     let mut tool = rig.tool();
@@ -23,7 +23,7 @@ async fn the_end_of_a_lease_cuts_tunnels_and_streams() {
 }
 
 #[tokio::test]
-async fn a_tunnel_holds_a_connection_until_it_closes() {
+async fn open_tunnel_counts_towards_connection_limit() {
     let rig = Rig::new().await;
     rig.change(|terms| terms.allowlist.max_connections = 1);
     let (mut near, far) = rig.relayed().await;
@@ -46,7 +46,7 @@ async fn a_tunnel_holds_a_connection_until_it_closes() {
 }
 
 #[tokio::test]
-async fn bytes_are_limited_each_way_across_connections() {
+async fn byte_limits_apply_per_direction_across_connections() {
     for (upward, status, code) in [(true, 413, "E1314"), (false, 403, "E1315")] {
         let rig = Rig::new().await;
         rig.change(|terms| {
@@ -75,7 +75,7 @@ async fn bytes_are_limited_each_way_across_connections() {
 }
 
 #[tokio::test]
-async fn silence_closes_a_connection() {
+async fn idle_connection_is_closed() {
     let rig = Rig::new().await;
     let (mut near, mut far) = rig.relayed().await;
     let mut tool = rig.tool();

@@ -1,4 +1,4 @@
-//! What passes through: kept connections, streams, `Expect`, WebSockets, HTTP/2 and trailers.
+//! Tests protocol support: keep-alive, streaming, `Expect`, WebSockets, HTTP/2 and trailers.
 
 use std::convert::Infallible;
 
@@ -13,7 +13,7 @@ use tokio::io::AsyncWriteExt as _;
 use crate::kit::{OK, Peer, Rig, TOKEN, servers_pem, soon};
 
 #[tokio::test]
-async fn a_connection_is_kept_and_only_a_harmless_request_is_repeated() {
+async fn connection_is_reused_and_only_idempotent_request_is_retried() {
     let rig = Rig::new().await;
     let mut tool = rig.tool();
     tool.send("GET http://www.example?q HTTP/1.1\nProxy-Authorization: x\n")
@@ -43,7 +43,7 @@ async fn a_connection_is_kept_and_only_a_harmless_request_is_repeated() {
 }
 
 #[tokio::test]
-async fn bodies_stream_both_ways_under_one_framing() {
+async fn bodies_stream_both_ways_without_conflicting_length_headers() {
     let rig = Rig::new().await;
     let mut tool = rig.tool();
     tool.send("POST http://www.example/ HTTP/1.1\nContent-Length: 1\nTransfer-Encoding: chunked\n\n3\none\n")
@@ -61,7 +61,7 @@ async fn bodies_stream_both_ways_under_one_framing() {
 }
 
 #[tokio::test]
-async fn the_server_answers_expect() {
+async fn expect_100_continue_is_forwarded_to_server() {
     for (answer, status) in [
         ("HTTP/1.1 100 Continue\n\n", 100),
         ("HTTP/1.1 401 No\nContent-Length: 0\n\n", 401),
@@ -83,7 +83,7 @@ async fn the_server_answers_expect() {
 }
 
 #[tokio::test]
-async fn a_websocket_opens_with_the_server_s_101_only() {
+async fn websocket_opens_only_after_server_returns_101() {
     const UPGRADE: &str = "Connection: Upgrade\nUpgrade: websocket\n\n";
     let rig = Rig::new().await;
     let mut tool = rig.decrypted("http/1.1").await;
@@ -115,7 +115,7 @@ async fn a_websocket_opens_with_the_server_s_101_only() {
 }
 
 #[tokio::test]
-async fn a_half_closed_tunnel_delivers_every_byte() {
+async fn half_closed_tunnel_delivers_every_byte() {
     let rig = Rig::new().await;
     let (mut tool, mut server) = rig.relayed().await;
     tool.0.shutdown().await.unwrap();
@@ -188,7 +188,7 @@ async fn echo(server: Peer) {
 }
 
 #[tokio::test]
-async fn grpc_gets_its_trailers_with_and_without_tls() {
+async fn grpc_trailers_are_forwarded_with_and_without_tls() {
     for (tls, url) in [
         (true, "https://api.example/Call"),
         (false, "http://www.example/Call"),

@@ -1,4 +1,4 @@
-//! Injection, washing, and the authority of a lease.
+//! Tests secret injection, redaction, and the lease's CA.
 
 use palyra_egress::Secret;
 use tokio::net::TcpListener;
@@ -9,7 +9,7 @@ use crate::kit::{OK, Rig, TOKEN, secret, soon};
 const GET: &str = "GET / HTTP/1.1\nHost: api.example\n\n";
 
 #[tokio::test]
-async fn a_secret_is_sent_once_and_washed_from_the_response() {
+async fn secret_is_injected_once_and_redacted_from_response() {
     let rig = Rig::new().await;
     let mut tool = rig.decrypted("http/1.1").await;
     tool.send("GET / HTTP/1.1\nHost: api.example\nAuthorization: a\nAuthorization: b\n\n")
@@ -34,7 +34,7 @@ async fn a_secret_is_sent_once_and_washed_from_the_response() {
 }
 
 #[tokio::test]
-async fn always_current() {
+async fn each_request_uses_current_secret() {
     let rig = Rig::new().await;
     let mut tool = rig.decrypted("http/1.1").await;
     tool.send(GET).await;
@@ -65,7 +65,7 @@ async fn always_current() {
 }
 
 #[tokio::test]
-async fn a_request_whose_secret_is_unusable_is_not_sent() {
+async fn request_with_unusable_secret_is_not_sent() {
     let rig = Rig::new().await;
     let mut tool = rig.decrypted("http/1.1").await;
     for vault in [
@@ -82,7 +82,7 @@ async fn a_request_whose_secret_is_unusable_is_not_sent() {
 }
 
 #[tokio::test]
-async fn no_secret_is_fetched_for_another_certificate_or_host() {
+async fn secret_is_not_fetched_for_wrong_certificate_or_host() {
     let rig = Rig::new().await;
     let mut tool = rig.tool();
     tool.send("GET https://api.example/ HTTP/1.1\n\n").await;
@@ -99,7 +99,7 @@ async fn no_secret_is_fetched_for_another_certificate_or_host() {
 }
 
 #[tokio::test]
-async fn plain_http_needs_the_current_version_s_consent() {
+async fn plain_http_requires_current_secret_version_to_allow_it() {
     let rig = Rig::new().await;
     rig.change(|terms| terms.secrets[0].plain = true);
     let mut tool = rig.tunnel("api.example:80").await;
@@ -115,7 +115,7 @@ async fn plain_http_needs_the_current_version_s_consent() {
 }
 
 #[tokio::test]
-async fn an_authority_holds_at_any_proxy_for_its_lease_and_hosts_only() {
+async fn lease_ca_is_valid_at_any_proxy_only_for_its_lease_and_hosts() {
     let rig = Rig::new().await;
     let pem = rig.pem();
     rig.change(|terms| {

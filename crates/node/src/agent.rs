@@ -1,41 +1,39 @@
-//! The agent's outer loop: connect to a replica, serve a session there, go to the next when it ends.
+//! [`Agent`]: the main loop, which connects to a replica, runs a session, and reconnects when the session closes.
 //!
-//! What never lives here: the session itself (see `session`, `poll`), signals and files of the process (see
-//! `run`).
-//!
-//! Invariants: work goes on while there is no session; a lost session is followed by a try at another replica
-//! within the route's pause; only revocation, another agent with the same identity, a certificate that is beyond
-//! recovery and the owner end the loop; the owner's order to stop is heard at any time.
+//! Invariants: jobs keep running between sessions; after a lost session another replica is tried within the backoff;
+//! the loop exits only on revocation, a duplicate identity, an unrecoverable certificate or a stop request; a stop
+//! request is handled at any time.
 
 use std::time::Duration;
 
 use palyra_client::{ConnectErrorKind, Connection, wall_ms};
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
+use palyra_worker::LeaseManager;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::carrier::{Carrier, Dialled, Way};
-use crate::home::{KnownReplica, NodeRecord};
+use crate::connection::poll;
+use crate::connection::route::Route;
+use crate::connection::session::{self, End, known, register};
+use crate::connection::transport::{self, Dialled, Transport, Way};
+use crate::data_dir::{KnownReplica, NodeRecord};
+use crate::identity::credentials::Credentials;
+use crate::identity::recover::Outcome;
 use crate::jobs::Jobs;
-use crate::link::Link;
-use crate::recover::Outcome;
-use crate::route::Route;
-use crate::service::AgentStatus;
-use crate::session::{End, known, register};
-use crate::work::Event;
-use crate::worker::desk::{self, Desk};
-use crate::{Home, Result, carrier, poll, session};
+use crate::jobs::runner::Event;
+use crate::process::service::AgentStatus;
+use crate::{DataDir, Result};
 
-/// The server shows a chain that ends in no root that this node trusts.
+/// The error code for a server whose certificate does not chain to a trusted root CA.
 const UNKNOWN_ROOT: &str = "N0901";
-/// How long running work may go on after the agent was told to stop.
+/// How long running jobs may continue after a stop request.
 pub(crate) const GRACE: Duration = Duration::from_secs(5);
-/// Another agent with this identity takes over again and again. Once may be ourselves: an attach that was given
-/// up at a replica that hung is committed when that replica wakes up.
+/// Being superseded twice within this time is fatal. Once may be harmless: a hung replica can commit the agent's own
+/// abandoned Attach when it resumes.
 const SUPERSEDED_AGAIN: Duration = Duration::from_secs(60);
 
-/// The order to stop, and what is left of the time to do it in.
+/// Tracks the stop request and the grace period that follows it.
 pub(crate) struct Shutdown {
     asked: watch::Receiver<bool>,
     until: Option<Instant>,
@@ -51,7 +49,7 @@ impl Shutdown {
         }
     }
 
-    /// Completes when the agent is told to stop; after that, when its time is over. Safe to cancel.
+    /// Completes on the stop request, and on later calls when the grace period expires. Cancel safe.
     pub(crate) async fn changes(&mut self) {
         match self.until {
             Some(until) => sleep_until(until).await,
@@ -72,7 +70,7 @@ impl Shutdown {
         self.until.is_some_and(|until| until <= Instant::now())
     }
 
-    /// Leaves more time, once. Answers whether there is some.
+    /// Extends the grace period, at most once. Returns whether it did.
     fn extend(&mut self, by: Duration) -> bool {
         let more = !self.extended && !by.is_zero();
         if more {
@@ -83,42 +81,42 @@ impl Shutdown {
     }
 }
 
-/// All that lives from one session to the next.
+/// The agent's state that persists across sessions.
 pub(crate) struct Agent {
     pub(crate) device_id: String,
     pub(crate) registration: wire::RegisterRequest,
     pub(crate) registered: bool,
     pub(crate) jobs: Jobs,
     pub(crate) events: mpsc::UnboundedReceiver<Event>,
-    pub(crate) link: Box<dyn Link>,
+    pub(crate) credentials: Box<dyn Credentials>,
     pub(crate) route: Route,
     pub(crate) status: watch::Sender<AgentStatus>,
     pub(crate) shutdown: Shutdown,
-    pub(crate) home: Home,
+    pub(crate) data: DataDir,
     pub(crate) record: NodeRecord,
     pub(crate) superseded_at: Option<Instant>,
-    /// Replicas that refused the credential, one after the other.
+    /// The number of consecutive replicas that rejected the credential.
     pub(crate) refusals: usize,
-    pub(crate) carrier: Carrier,
-    /// Why the connection is none of QUIC; empty when it is, or when nobody wants it to be.
+    pub(crate) transport: Transport,
+    /// The reason for falling back from QUIC. Empty if QUIC is in use or disabled.
     pub(crate) fallback: String,
-    /// What there is of leases, when this node is a worker.
-    pub(crate) desk: Option<Desk>,
+    /// The lease manager, if this node is a worker.
+    pub(crate) manager: Option<LeaseManager>,
 }
 
 impl Agent {
-    /// Serves sessions until the agent is stopped. What still runs then is ended and its results are on disk.
+    /// Runs sessions until the agent is stopped. Then stops the remaining jobs and stores their results.
     ///
-    /// Errors: the ends that a new session would not change.
+    /// Errors: failures that reconnecting cannot fix.
     pub(crate) async fn run(mut self) -> Result<()> {
         let ended = self.serve().await;
         self.status
             .send_modify(|status| status.state = "stopping".to_owned());
         self.jobs.begin_stop();
-        let desk = self.desk.take();
+        let manager = self.manager.take();
         let leases = async {
-            if let Some(desk) = desk {
-                desk.abort().await;
+            if let Some(manager) = manager {
+                manager.abort().await;
             }
         };
         tokio::join!(self.jobs.abort(), leases);
@@ -131,7 +129,7 @@ impl Agent {
                 return Ok(());
             }
             let Some(replica) = self.route.replica() else {
-                return Err(no_replica(&self.home));
+                return Err(no_replica(&self.data));
             };
             let end = match self.connect(&replica).await {
                 Ok(connection) => self.converse(&replica, connection).await,
@@ -143,12 +141,12 @@ impl Agent {
                 End::Again => {}
                 end => {
                     let credential = matches!(end, End::CredentialRefused(_) | End::Revoked(_));
-                    if credential && self.link.refused() {
+                    if credential && self.credentials.refused() {
                         continue;
                     }
                     if matches!(end, End::CredentialRefused(_)) {
                         if self.refused().await? {
-                            // Not the same one at once: it may refuse whatever it is shown.
+                            // Try another replica, because this one may reject every credential.
                             self.route.failed(Instant::now());
                             continue;
                         }
@@ -170,12 +168,12 @@ impl Agent {
     /// Serves one session.
     async fn converse(&mut self, replica: &KnownReplica, connection: Connection) -> End {
         let by_stream = matches!(connection, Connection::Grpc(_));
-        let end = match self.carrier.poll_until() {
+        let end = match self.transport.poll_until() {
             Some(until) if by_stream => return poll::run(self, connection, until).await,
             _ => session::run(self, connection.clone(), replica).await,
         };
         if by_stream {
-            self.carrier.stream_ended(&end);
+            self.transport.stream_ended(&end);
         }
         if end == End::Stopped {
             connection.close().await;
@@ -183,24 +181,24 @@ impl Agent {
         end
     }
 
-    /// The failure that ends the agent.
+    /// Returns the error to exit with, if `end` is fatal.
     fn is_final(&mut self, end: &End) -> Option<crate::Error> {
         if matches!(end, End::Superseded(_)) {
             let before = self.superseded_at.replace(Instant::now());
             if before.is_none_or(|at| at.elapsed() > SUPERSEDED_AGAIN) {
-                // Two machines with one folder have one counter: the second to renew is found out.
-                self.link.ask("another session of this node took over");
+                // Renew now. If this directory was cloned, the renewal counter exposes the second machine to renew.
+                self.credentials.ask("another session of this node took over");
                 return None;
             }
         }
         session::final_error(end)
     }
 
-    /// A replica refused the credential. Whether another try makes sense: at the next replica, for this one may have a
-    /// wrong clock, or, when all have refused what is good by this machine's clock, with a new credential.
+    /// Handles a rejected credential, and returns whether to retry. The other replicas are tried first, since this
+    /// one's clock may be wrong. If all reject it, or it has expired locally, the agent attempts recovery.
     async fn refused(&mut self) -> Result<bool> {
         self.refusals += 1;
-        let is_good = wall_ms() < self.link.describe().1;
+        let is_good = wall_ms() < self.credentials.describe().1;
         if is_good && self.refusals < self.route.replicas().len() {
             return Ok(true);
         }
@@ -208,17 +206,16 @@ impl Agent {
         self.recover().await
     }
 
-    /// No replica takes the certificate: asks for a new one where that does not matter. False when nobody could be
-    /// asked.
+    /// Requests a new certificate at the enrolment addresses. Returns false if none was issued this time.
     ///
-    /// Errors: when no replica will ever give one.
+    /// Errors: recovery was refused permanently.
     async fn recover(&mut self) -> Result<bool> {
         self.status
             .send_modify(|status| status.state = "recovering".to_owned());
         let enrol = self.route.replicas().iter();
         let enrol = enrol.map(|replica| replica.enrol_addr.clone());
         let asked = self
-            .link
+            .credentials
             .recover(enrol.filter(|address| !address.is_empty()).collect());
         let outcome = tokio::select! {
             outcome = asked => outcome,
@@ -226,19 +223,19 @@ impl Agent {
         };
         self.route.rest(matches!(outcome, Outcome::Closed(_)));
         let done = match outcome {
-            Outcome::Done => self.link.renewed(Ok(())),
-            Outcome::Later(error) | Outcome::Closed(error) => self.link.renewed(Err(error)),
+            Outcome::Done => self.credentials.renewed(Ok(())),
+            Outcome::Later(error) | Outcome::Closed(error) => self.credentials.renewed(Err(error)),
             Outcome::Never(error) => return Err(error),
         };
         if done {
-            tracing::warn!("the certificate was over; this node has recovered with a new one");
+            tracing::warn!("the certificate had expired; this node has recovered with a new one");
         }
         self.tell_health();
         Ok(done)
     }
 
     fn tell_health(&self) {
-        let health = self.link.health();
+        let health = self.credentials.health();
         self.status.send_if_modified(|status| {
             let before = (
                 status.renewals,
@@ -257,7 +254,7 @@ impl Agent {
         });
     }
 
-    /// Waits as the route says, with work going on. False when the agent is to stop.
+    /// Waits out the backoff while handling job events. Returns false if the agent must stop.
     async fn wait_before_next(&mut self) -> bool {
         let until = Instant::now() + self.route.pause();
         loop {
@@ -267,22 +264,22 @@ impl Agent {
             }
             tokio::select! {
                 () = sleep_until(until) => return true,
-                // Whatever it says is in the table, and goes out with the next session.
+                // The job table keeps the state, and the next session sends it.
                 Some(event) = self.events.recv() => { self.jobs.event(event); }
-                _ = desk::next(&mut self.desk) => {}
+                _ = crate::worker::next(&mut self.manager) => {}
                 () = self.shutdown.changes() => {}
             }
         }
     }
 
     async fn connect(&mut self, replica: &KnownReplica) -> std::result::Result<Connection, End> {
-        let way = self.carrier.way(replica, Instant::now());
+        let way = self.transport.way(replica, Instant::now());
         self.status.send_modify(|status| {
             status.state = "connecting".to_owned();
             status.endpoint = address_of(replica, way == Way::Quic);
         });
         let dialled = tokio::select! {
-            dialled = carrier::dial(self.link.as_mut(), replica, &way) => dialled,
+            dialled = transport::dial(self.credentials.as_mut(), replica, &way) => dialled,
             () = self.shutdown.changes() => return Err(End::Stopped),
         };
         let Dialled {
@@ -295,13 +292,13 @@ impl Agent {
         })?;
         self.fallback = match (quic_failed, way) {
             (Some(why), _) => {
-                let why = self.carrier.failed(&replica.quic_addr, &why, Instant::now());
+                let why = self.transport.failed(&replica.quic_addr, &why, Instant::now());
                 tracing::warn!(why, "falling back to gRPC");
                 why
             }
             (None, Way::Grpc(why)) => why,
             (None, Way::Either | Way::Quic) => {
-                self.carrier.works(&replica.quic_addr);
+                self.transport.works(&replica.quic_addr);
                 String::new()
             }
         };
@@ -314,18 +311,18 @@ impl Agent {
         Ok(connection)
     }
 
-    /// A session is there.
+    /// Records that a session has started.
     pub(crate) fn attached(&mut self, attached: &wire::Attached, transport: &str) {
         self.route.served(Instant::now());
         self.refusals = 0;
-        if let Err(error) = self.link.served() {
-            tracing::warn!(%error, "the renewed certificate could not be put in place");
+        if let Err(error) = self.credentials.served() {
+            tracing::warn!(%error, "the renewed certificate could not be stored");
         }
         self.learn(&attached.endpoints);
         if let Some(times) = &attached.certificate {
-            self.link.told(times);
+            self.credentials.told(times);
         }
-        let (fingerprint, not_after_ms) = self.link.describe();
+        let (fingerprint, not_after_ms) = self.credentials.describe();
         let (epoch, replica_id) = (attached.epoch, attached.replica_id);
         let fallback = self.fallback.clone();
         self.status.send_modify(|status| {
@@ -359,8 +356,8 @@ impl Agent {
             End::Lost { why, .. } | End::Move { why, .. } => why.clone(),
             End::Superseded(why) | End::Revoked(why) | End::CredentialRefused(why) => why.clone(),
         };
-        if let Some(desk) = &mut self.desk {
-            desk.detached();
+        if let Some(manager) = &mut self.manager {
+            manager.detached();
         }
         if !words.is_empty() {
             tracing::warn!(replica = address, why = words, "the session ended");
@@ -376,14 +373,14 @@ impl Agent {
         });
     }
 
-    /// The cluster says whom to trust from now on. Acknowledged once it is on disk; in use with the next connection.
+    /// Stores a new trust bundle for future connections, and acknowledges it once it is on disk.
     pub(crate) fn trust(&mut self, update: wire::TrustUpdate) -> Vec<Body> {
         let generation = update.generation;
         let roots = update.roots.iter().map(|root| root.to_vec()).collect();
-        match self.link.trust(generation, roots) {
+        match self.credentials.trust(generation, roots) {
             Ok(()) => vec![Body::TrustAck(wire::TrustAck { generation })],
             Err(error) => {
-                tracing::error!(%error, generation, "the cluster's trust bundle is not in place; it comes again");
+                tracing::error!(%error, generation, "the trust bundle could not be stored; it will be resent");
                 self.status
                     .send_modify(|status| status.last_error = error.to_string());
                 Vec::new()
@@ -391,13 +388,13 @@ impl Agent {
         }
     }
 
-    /// The server said something.
+    /// Records the time of the server's latest message.
     pub(crate) fn heard(&self) {
         self.status
             .send_modify(|status| status.last_heard_at_ms = wall_ms());
     }
 
-    /// Puts what is held into the status, when it changed.
+    /// Updates the status if the jobs or the worker's state have changed.
     pub(crate) fn publish(&self) {
         self.tell_health();
         self.status.send_if_modified(|status| {
@@ -407,7 +404,11 @@ impl Agent {
                 status.unreported.len(),
             );
             self.jobs.describe(status);
-            let worker = self.desk.as_ref().map(Desk::describe).unwrap_or_default();
+            let worker = self
+                .manager
+                .as_ref()
+                .map(LeaseManager::describe)
+                .unwrap_or_default();
             let other = std::mem::replace(&mut status.worker, worker) != status.worker;
             other
                 || before
@@ -419,7 +420,7 @@ impl Agent {
         });
     }
 
-    /// These are the replicas now.
+    /// Updates and stores the list of replicas.
     pub(crate) fn learn(&mut self, endpoints: &[wire::NodeEndpoint]) {
         if !self.route.learn(known(endpoints)) {
             return;
@@ -427,21 +428,21 @@ impl Agent {
         let mut replicas: Vec<KnownReplica> = self.route.replicas().to_vec();
         replicas.sort_by_key(|replica| replica.replica_id);
         self.record.replicas = replicas;
-        if let Err(error) = self.home.set_record(&self.record) {
+        if let Err(error) = self.data.set_record(&self.record) {
             tracing::warn!(%error, "the list of replicas could not be stored");
         }
     }
 
-    /// Whether the agent was told to stop and nothing holds it back.
+    /// Whether a stop was requested, and either all work is done or the grace period has expired.
     pub(crate) fn may_stop(&mut self) -> bool {
         if !self.shutdown.is_asked() {
             return false;
         }
         self.jobs.begin_stop();
-        // Tools were told to end, and have as long as their owner gives them: a lease without a session runs out.
-        let grace = self.desk.as_mut().and_then(|desk| {
-            desk.begin_stop();
-            desk.is_busy().then(|| desk.grace())
+        // Keep the session open for the tools' grace period, because leases expire without a session.
+        let grace = self.manager.as_mut().and_then(|manager| {
+            manager.begin_stop();
+            manager.is_busy().then(|| manager.grace())
         });
         if self.shutdown.is_over() && self.shutdown.extend(grace.unwrap_or_default()) {
             self.jobs.end_all();
@@ -451,8 +452,7 @@ impl Agent {
     }
 }
 
-/// A replica that shows a certificate under a root that is not known here: a stranger, or the cluster's root was
-/// rotated while this node was away.
+/// Describes a connection error. An unknown root CA means a different cluster, or a rotation that the node missed.
 fn wrong_server(error: &palyra_client::ConnectError) -> String {
     match &error.chain {
         Some(palyra_pki::ChainError::UnknownIssuer { .. }) => format!(
@@ -463,7 +463,7 @@ fn wrong_server(error: &palyra_client::ConnectError) -> String {
     }
 }
 
-/// Where a replica is reached.
+/// Formats the replica's address for the status.
 fn address_of(replica: &KnownReplica, over_quic: bool) -> String {
     if over_quic {
         format!("{}/udp", replica.quic_addr)
@@ -472,8 +472,8 @@ fn address_of(replica: &KnownReplica, over_quic: bool) -> String {
     }
 }
 
-fn no_replica(home: &Home) -> crate::Error {
-    let path = home.dir().join("identity/node.json");
+fn no_replica(data: &DataDir) -> crate::Error {
+    let path = data.dir().join("identity/node.json");
     let message = format!("{} names no replica", path.display());
     crate::Error::new(
         crate::Kind::Precondition,
@@ -484,5 +484,4 @@ fn no_replica(home: &Home) -> crate::Error {
 }
 
 #[cfg(test)]
-#[path = "agent_tests.rs"]
 mod tests;

@@ -1,11 +1,7 @@
-//! What the owner of the machine lets the control plane run: capability files in TOML, read once at start.
+//! [`Capability`]: an operation that the control plane may run on this node. Loaded from TOML files at startup.
 //!
-//! What never lives here: running anything (see `exec`), the built-in capabilities (see `builtin`), finding programs
-//! (see `program`).
-//!
-//! Invariants: a loaded capability has a name of the agreed form, a program that exists and is executable,
-//! and every number within the limits below; unknown keys are refused, so that a typing error never widens
-//! what is allowed.
+//! Invariants: a loaded capability has a valid name, an executable program, and numbers within the limits below;
+//! unknown keys are rejected, so a typo never widens what is allowed.
 
 mod program;
 mod review;
@@ -16,6 +12,7 @@ use std::time::Duration;
 
 use palyra_client::context::read_text;
 pub use palyra_host::duration::parse as parse_duration;
+use palyra_types::limits;
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -24,125 +21,123 @@ use program::{find_folder, find_program};
 
 pub use review::{Reviewed, review};
 
-/// The most capabilities on one node, built-in ones included.
-pub const MAX_CAPABILITIES: usize = 64;
+/// The maximum number of capabilities on one node, including built-in ones.
+pub const MAX_CAPABILITIES: usize = limits::CAPABILITIES;
 /// The longest name, in characters.
-pub const MAX_NAME: usize = 63;
+pub const MAX_NAME: usize = limits::SHORT_NAME_MAX;
 /// The longest description, in bytes.
-pub const MAX_DESCRIPTION: usize = 256;
+pub const MAX_DESCRIPTION: usize = limits::DESCRIPTION_MAX;
 /// The longest timeout.
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// The timeout of a capability that names none.
+/// The default timeout.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most runs of one capability at a time.
+/// The maximum number of concurrent jobs of one capability.
 pub const MAX_CONCURRENCY: u32 = 64;
-/// The most dispatches that may wait for one capability.
-pub const MAX_QUEUE: u32 = 1024;
-/// The most attempts of one dispatch.
-pub const MAX_ATTEMPTS: u32 = 100;
-/// The longest wait before the second attempt.
+/// The maximum number of jobs queued for one capability.
+pub const MAX_QUEUE: u32 = limits::OPEN_PER_DEVICE;
+/// The maximum number of attempts of one job.
+pub const MAX_ATTEMPTS: u32 = limits::DELIVERIES;
+/// The maximum backoff before the second attempt.
 const MAX_BACKOFF: Duration = Duration::from_secs(3600);
-/// The wait before the second attempt when none is given.
+/// The default backoff before the second attempt.
 const DEFAULT_BACKOFF: Duration = Duration::from_secs(1);
-/// Between SIGTERM and SIGKILL when nothing is given, and at most: a cancel is answered within a minute.
+/// The default and maximum time between SIGTERM and SIGKILL. A cancellation must complete within a minute.
 const DEFAULT_GRACE: Duration = Duration::from_secs(2);
 pub(crate) const MAX_GRACE: Duration = Duration::from_secs(30);
-const MAX_RETRY_ON: usize = 16;
-/// The largest answer that the control plane takes, in bytes; also the default of `max_output`.
-pub const MAX_OUTPUT: usize = 512 * 1024;
+const MAX_RETRY_ON: usize = limits::RETRY_ON;
+/// The largest result that the control plane accepts, in bytes. Also the default of `max_output`.
+pub const MAX_OUTPUT: usize = limits::PAYLOAD;
 /// The largest capability file, in bytes.
 const MAX_FILE: u64 = 256 * 1024;
 const MAX_ARGS: usize = 64;
 const MAX_ENV: usize = 64;
 
-/// What a second run of the same dispatch would do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+/// Whether a job is safe to run more than once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Effect {
-    /// Nothing new: it may be run again after a lost session.
+    /// The job may be run again after a lost session.
     Idempotent,
-    /// Something that must not happen twice.
+    /// The job must never run twice.
     Once,
 }
 
 impl Effect {
-    /// The word on the wire: `idempotent` or `once`.
+    /// The name used on the wire: `idempotent` or `once`.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Idempotent => "idempotent",
-            Self::Once => "once",
-        }
+        self.into()
     }
 }
 
-/// What runs.
+/// The code that a capability runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Inside the agent.
+    /// A function built into the agent.
     Builtin(Builtin),
-    /// A program of the owner's.
+    /// An external program.
     Program(Program),
 }
 
 /// The capabilities that every node has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Builtin {
-    /// Answers what it was sent.
+    /// Returns its input.
     Echo,
-    /// Load, memory, disk and uptime.
+    /// Reports load, memory, disk and uptime.
     SystemHealth,
-    /// Who this node is and which replica it is connected to.
+    /// Reports the node's identity and the replica that it is connected to.
     SystemIdentity,
 }
 
 /// How to run a program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Program {
-    /// Absolute path.
+    /// The program's absolute path.
     pub path: PathBuf,
-    /// Its arguments.
+    /// The command-line arguments.
     pub args: Vec<String>,
-    /// Absolute path of its working folder; the data folder when absent.
+    /// The absolute path of the working directory. Default: the data directory.
     pub working_dir: Option<PathBuf>,
-    /// Names of the environment variables that it gets from the agent's environment.
+    /// The names of the environment variables passed on from the agent.
     pub env: Vec<String>,
 }
 
-/// How the control plane tries a capability again that may be run again.
+/// The control plane's retry policy for an idempotent capability.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Retry {
-    /// Attempts in all; 0: one, save that what its session lost moves to the next one.
+    /// The total number of attempts. 0 means one, but a job whose session was lost is still redelivered.
     pub attempts: u32,
-    /// Before the second attempt; doubles with each further one.
+    /// The delay before the second attempt. It doubles for each further attempt.
     pub backoff: Duration,
-    /// After what: error codes, `session_lost`, or `failed` for any failure; empty: what may pass by itself.
+    /// What triggers a retry: error codes, `session_lost`, or `failed` for any failure. Empty means transient errors.
     pub on: Vec<String>,
 }
 
-/// One thing that this node does when it is asked to.
+/// An operation that this node runs on request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Capability {
-    /// 1 to [`MAX_NAME`] of `a-z 0-9 . _ -`, beginning with a letter.
+    /// The name: 1 to [`MAX_NAME`] characters of `a-z 0-9 . _ -`, starting with a letter.
     pub name: String,
-    /// For people.
+    /// A human-readable description.
     pub description: String,
-    /// What a second run would do.
+    /// Whether a job is safe to run more than once.
     pub effect: Effect,
-    /// The longest that it may run.
+    /// The time limit for one run.
     pub timeout: Duration,
-    /// How many may run at a time.
+    /// The maximum number of concurrent jobs.
     pub concurrency: u32,
-    /// How many dispatches may wait for it; 0: as many as for the node.
+    /// The maximum number of queued jobs. 0 selects the node's limit.
     pub queue_limit: u32,
-    /// Whether, and how, it is tried again.
+    /// The retry policy.
     pub retry: Retry,
-    /// Between SIGTERM and SIGKILL when a run is ended.
+    /// The time between SIGTERM and SIGKILL when a job is stopped.
     pub grace: Duration,
-    /// Whether the person at the machine is asked before each run.
+    /// Whether a user on this machine must allow each run.
     pub local_mediation: bool,
-    /// The largest answer, in bytes.
+    /// The maximum size of the output, in bytes.
     pub max_output: usize,
-    /// What runs.
+    /// The built-in function or program to run.
     pub action: Action,
 }
 
@@ -208,11 +203,11 @@ pub fn builtins() -> Vec<Capability> {
     ]
 }
 
-/// Reads capability files, in order, after the built-in ones. Relative programs and working folders are
-/// relative to their file; a bare program name is looked up in `PATH`.
+/// Returns the built-in capabilities followed by those in `files`. Relative programs and working directories start at
+/// their file's directory; a bare program name is looked up in `PATH`.
 ///
-/// Errors name the file and the line: no such file, no TOML, an unknown key, a name that is taken or
-/// malformed, a number outside its limit, a program that isn't there or not executable.
+/// Errors name the file and line: a missing file, invalid TOML, an unknown key, a duplicate or malformed name, a number
+/// out of range, or a missing or non-executable program.
 pub fn load(files: &[PathBuf]) -> Result<Vec<Capability>> {
     let mut all = builtins();
     let mut names = Names::new();
@@ -224,7 +219,7 @@ pub fn load(files: &[PathBuf]) -> Result<Vec<Capability>> {
     Ok(all)
 }
 
-/// What a file declares, with the line of each entry.
+/// Parses a file into its entries, each with its line number.
 fn entries(path: &Path) -> Result<Vec<(usize, Entry)>> {
     let text = read(path)?;
     let parsed: File = toml::from_str(&text).map_err(|error| {
@@ -238,7 +233,7 @@ fn entries(path: &Path) -> Result<Vec<(usize, Entry)>> {
         .collect())
 }
 
-/// The names that are taken on one node.
+/// The capability names already in use on this node.
 struct Names(BTreeSet<String>);
 
 impl Names {
@@ -246,7 +241,7 @@ impl Names {
         Names(builtins().into_iter().map(|capability| capability.name).collect())
     }
 
-    /// Checks an entry by itself, and beside those before it.
+    /// Validates an entry, and checks that its name is unique and the total is within the limit.
     fn take(&mut self, entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
         let capability = check(entry, file)?;
         if !self.0.insert(capability.name.clone()) {
@@ -357,7 +352,7 @@ fn check(entry: Entry, file: &Path) -> std::result::Result<Capability, String> {
     })
 }
 
-/// What is shown to people, and what is handed to the program.
+/// Validates the description, arguments and environment names.
 fn check_texts(entry: &Entry) -> std::result::Result<(), String> {
     if entry.description.len() > MAX_DESCRIPTION {
         return Err(format!("`description` has more than {MAX_DESCRIPTION} bytes"));
@@ -374,7 +369,7 @@ fn check_texts(entry: &Entry) -> std::result::Result<(), String> {
         .find(|name| name.is_empty() || name.contains(['=', '\0']))
     {
         return Err(format!(
-            "{bad:?} in `env` is no name of an environment variable; values are not given here"
+            "{bad:?} in `env` is not a variable name; list names without values"
         ));
     }
     if entry.args.iter().any(|arg| arg.contains('\0')) {
@@ -394,7 +389,7 @@ fn check_retry(entry: &Entry) -> std::result::Result<Retry, String> {
         return Err(format!("`attempts` must be between 1 and {MAX_ATTEMPTS}"));
     }
     if attempts > 1 && entry.effect == Effect::Once {
-        return Err("what has the effect `once` is never tried again: leave `attempts` out".to_owned());
+        return Err("a capability with the effect `once` is never retried: remove `attempts`".to_owned());
     }
     let backoff = entry
         .backoff
@@ -416,7 +411,7 @@ fn check_retry(entry: &Entry) -> std::result::Result<Retry, String> {
     }
     if let Some(bad) = on.iter().find(|code| !plain(code)) {
         return Err(format!(
-            "{bad:?} in `retry_on` is no error code, session_lost or failed"
+            "{bad:?} in `retry_on` is not an error code, session_lost or failed"
         ));
     }
     Ok(Retry {
@@ -436,7 +431,7 @@ fn check_name(name: &str) -> std::result::Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "{name:?} is no capability name: 1 to {MAX_NAME} of a-z 0-9 . _ -, beginning with a letter"
+        "{name:?} is not a valid capability name: use 1 to {MAX_NAME} of a-z 0-9 . _ -, beginning with a letter"
     ))
 }
 

@@ -1,11 +1,15 @@
-//! The dispatches that this node holds, across sessions: what runs, what is finished and not accepted yet.
+//! [`Jobs`]: the table of this node's running jobs and unaccepted results, which persists across sessions. It takes
+//! messages in and returns messages to send. On the wire, a job is called a dispatch.
 //!
-//! What never lives here: streams and files. Messages come in, messages to send come out.
-//!
-//! Invariants: a dispatch that is held is never begun again, however often it is delivered; its result is
-//! sent again in every session until it is accepted or finally refused; every message carries the epoch of
-//! the session it goes out in; what is held is bounded, in number and in bytes, and never more than an attach
-//! may name.
+//! Invariants: a job in the table is never started again by a redelivery; its result is resent in every session until
+//! it is accepted or rejected for good; every message carries its session's epoch; the table is bounded in bytes and in
+//! entries, so it always fits in an Attach message.
+
+pub(crate) mod builtin;
+mod exec;
+pub(crate) mod ledger;
+pub mod mediation;
+pub(crate) mod runner;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,29 +17,29 @@ use std::time::Duration;
 
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
+use palyra_worker::output::Output;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::capability::Effect;
-use crate::ledger::{Ledger, MAX_HELD, StoredResult};
-use crate::output::Output;
-use crate::service::AgentStatus;
-use crate::work::{Event, Outcome, Stop, Task, Worker, deadline_in};
+use crate::process::service::AgentStatus;
+use ledger::{Ledger, MAX_HELD, StoredResult};
+use runner::{Event, Outcome, Runner, Stop, Task, deadline_in};
 
-/// A result is sent again when its answer takes longer than this.
+/// The timeout after which an unanswered result is resent.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// A result that should be tried again is, after this long.
+/// The delay before resending a result after a retryable error.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The most bytes of input that running and waiting dispatches hold.
+/// The maximum total bytes of input held by running and waiting jobs.
 const MAX_INPUT: usize = 64 << 20;
-/// What a program writes goes out that often at most.
+/// The minimum interval between batches of a program's output.
 const OUTPUT_EVERY: Duration = Duration::from_millis(200);
-/// The longest name of this machine that is told.
+/// The maximum length of the host name in a prompt.
 const HOST_MAX: usize = 64;
-/// Refusals of the request rather than of the result: bound to another session, request id too old, ahead.
+/// Errors that reject the request, not the result: wrong session, request id too old, request id in the future.
 const OF_THE_REQUEST: [&str; 3] = ["E0609", "E0901", "E0902"];
-/// The result is there already: an earlier try of it arrived.
+/// The error code for a result that the control plane already has.
 const ARRIVED_BEFORE: &str = "E0606";
 
 enum State {
@@ -49,24 +53,24 @@ enum State {
 struct Running {
     stop: watch::Sender<Option<Stop>>,
     attempt: u32,
-    /// What the person at the machine is asked, while it waits for them.
+    /// The prompt, while the job waits for the local user.
     waiting: Option<String>,
     input: usize,
     output: Arc<Output>,
-    /// When what it wrote goes out; nothing while nothing waits.
+    /// When to send the pending output. `None` if there is none.
     output_at: Option<Instant>,
-    /// When something of it went out last.
+    /// When output was last sent.
     output_sent: Option<Instant>,
 }
 
 impl Running {
-    /// Something was written: it goes out soon, and not too often.
+    /// Schedules sending the new output, at most once per [`OUTPUT_EVERY`].
     fn schedule(&mut self, now: Instant) {
         let soonest = self.output_sent.map_or(now, |sent| sent + OUTPUT_EVERY);
         self.output_at = Some(self.output_at.unwrap_or(soonest.max(now)));
     }
 
-    /// What goes out of what it wrote.
+    /// Returns the next batch of log lines and progress.
     fn written(&mut self, epoch: u64, now: Instant) -> Vec<Body> {
         let (lines, progress, more) = self.output.take();
         self.output_sent = Some(now);
@@ -89,7 +93,7 @@ impl Running {
         lines.into_iter().chain(progress).collect()
     }
 
-    /// All that has not gone out yet, in as many messages as it takes: what is kept is bounded.
+    /// Returns all unsent output. The buffer is bounded, so the number of messages is too.
     fn rest(&mut self, epoch: u64) -> Vec<Body> {
         let now = Instant::now();
         let mut bodies = self.written(epoch, now);
@@ -100,21 +104,21 @@ impl Running {
     }
 }
 
-/// The table.
+/// The jobs that this node holds.
 pub(crate) struct Jobs {
-    worker: Arc<Worker>,
+    runner: Arc<Runner>,
     ledger: Arc<Mutex<Ledger>>,
     held: BTreeMap<String, State>,
     tasks: JoinSet<()>,
     epoch: u64,
     stopping: bool,
-    /// This machine, as it calls itself.
+    /// This machine's host name.
     host: String,
 }
 
 impl Jobs {
-    /// Begins with what an earlier agent owed.
-    pub(crate) fn new(worker: Arc<Worker>, ledger: Arc<Mutex<Ledger>>) -> Self {
+    /// Creates the table with the unaccepted results from the ledger.
+    pub(crate) fn new(runner: Arc<Runner>, ledger: Arc<Mutex<Ledger>>) -> Self {
         let owed = ledger.lock().unwrap_or_else(PoisonError::into_inner).results();
         let finished = |result: Arc<StoredResult>| {
             (
@@ -127,7 +131,7 @@ impl Jobs {
         };
         let held = owed.into_iter().map(finished).collect();
         Self {
-            worker,
+            runner,
             ledger,
             held,
             tasks: JoinSet::new(),
@@ -137,12 +141,12 @@ impl Jobs {
         }
     }
 
-    /// What to name in an attach.
+    /// The ids of all jobs in the table, for the Attach message.
     pub(crate) fn held(&self) -> Vec<String> {
         self.held.keys().cloned().collect()
     }
 
-    /// The attempt of each that [`Jobs::held`] names.
+    /// The attempt number of each job, in the order of [`Jobs::held`].
     pub(crate) fn held_attempts(&self) -> Vec<u32> {
         let attempt = |state: &State| match state {
             State::Running(running) => running.attempt,
@@ -151,7 +155,7 @@ impl Jobs {
         self.held.values().map(attempt).collect()
     }
 
-    /// A new session: everything held belongs to it now. Answers what to send.
+    /// Moves all jobs to a new session. Returns the messages to send.
     pub(crate) fn attached(&mut self, epoch: u64) -> Vec<Body> {
         self.epoch = epoch;
         let now = Instant::now();
@@ -163,7 +167,7 @@ impl Jobs {
                     if let Some(prompt) = &running.waiting {
                         send.push(mediation(id, epoch, Some((prompt, &self.host))));
                     }
-                    // The replica of this session may have heard nothing of it.
+                    // Resend recent output, because the new replica may not have seen it.
                     if running.output.rewind() {
                         running.schedule(now);
                     }
@@ -180,7 +184,7 @@ impl Jobs {
         send
     }
 
-    /// A dispatch is delivered, perhaps not for the first time. Answers what to send.
+    /// Handles a new or repeated delivery of a job. Returns the messages to send.
     pub(crate) fn assign(&mut self, assignment: wire::Assignment) -> Vec<Body> {
         let id = assignment.dispatch_id.clone();
         let ack = Body::Ack(wire::Ack {
@@ -191,12 +195,13 @@ impl Jobs {
             return std::iter::once(ack).chain(known).collect();
         }
         if self.stopping {
-            // Not acknowledged and not held: the next session's attach decides about it.
+            // Ignore the job. The control plane decides about it at the next Attach.
             return Vec::new();
         }
         let input = assignment.payload.len();
         if let Some(refusal) = self.refuse(&assignment.capability, input) {
-            // Not held: nothing was begun, and if this is lost, the next attach decides anew.
+            // The job is not added to the table. If this message is lost, the control plane decides again at the next
+            // Attach.
             let result = refusal.into_result(&id).map(|mut result| {
                 result.attempt = assignment.attempt;
                 result
@@ -206,7 +211,7 @@ impl Jobs {
                 .collect();
         }
         let (stop, stopped) = watch::channel(None);
-        let output = self.worker.output(&id);
+        let output = self.runner.output(&id);
         let task = Task {
             attempt: assignment.attempt,
             output: Arc::clone(&output),
@@ -231,16 +236,16 @@ impl Jobs {
             output_sent: None,
         });
         self.held.insert(id, running);
-        self.tasks.spawn(Arc::clone(&self.worker).perform(task, stopped));
+        self.tasks.spawn(Arc::clone(&self.runner).perform(task, stopped));
         vec![ack]
     }
 
-    /// What to send about a delivery of a dispatch that is held. Nothing when it has to begin: what is held is the
-    /// failure of an earlier attempt, and another one is wanted.
+    /// Handles the redelivery of a job in the table. Returns `None` if the job must start: it is unknown, or this is a
+    /// new attempt after a failure.
     fn known(&mut self, id: &str, attempt: u32) -> Option<Vec<Body>> {
         let epoch = self.epoch;
         match self.held.get_mut(id)? {
-            // What runs is what is wanted, whatever number it has now: the control plane had taken it for lost.
+            // The control plane presumed the job lost. Adopt the running process as the new attempt.
             State::Running(running) => {
                 running.attempt = running.attempt.max(attempt);
                 Some(Vec::new())
@@ -259,7 +264,7 @@ impl Jobs {
     }
 
     fn refuse(&self, capability: &str, input: usize) -> Option<Outcome> {
-        if self.worker.capability(capability).is_none() {
+        if self.runner.capability(capability).is_none() {
             let message = format!("this node has no capability {capability}");
             return Some(Outcome::rejected("unknown_capability", message));
         }
@@ -277,7 +282,7 @@ impl Jobs {
         None
     }
 
-    /// Something happened to running work. Answers what to send when there is a session.
+    /// Handles an event from a running job. Returns the messages to send if there is a session.
     pub(crate) fn event(&mut self, event: Event) -> Vec<Body> {
         while self.tasks.try_join_next().is_some() {}
         match event {
@@ -306,11 +311,11 @@ impl Jobs {
     fn finish(&mut self, mut result: Arc<StoredResult>) -> Vec<Body> {
         let mut bodies = Vec::new();
         if let Some(State::Running(running)) = self.held.get_mut(&result.id) {
-            // It may have become a later attempt while it ran.
+            // The attempt number may have been raised while the job ran.
             if running.attempt > result.attempt {
                 Arc::make_mut(&mut result).attempt = running.attempt;
             }
-            // Whoever watches stops at the result: the last lines go before it.
+            // Flush the output first, because watchers stop reading at the result.
             bodies = running.rest(self.epoch);
         }
         bodies.push(report(&result, self.epoch));
@@ -322,7 +327,7 @@ impl Jobs {
         bodies
     }
 
-    /// The control plane's word about a result.
+    /// Handles the control plane's response to a result.
     pub(crate) fn answered(&mut self, answer: &wire::ResultAnswer) {
         let Some(State::Finished { result, again_at }) = self.held.get_mut(&answer.dispatch_id) else {
             return;
@@ -332,24 +337,24 @@ impl Jobs {
         if !answer.accepted && (answer.retry || of_the_request) {
             *again_at = Instant::now() + RETRY_AFTER;
             if of_the_request {
-                // Such a refusal is remembered under the request id and would be the answer to every further
-                // try. Without one, the server makes it; a result is accepted once all the same.
+                // The rejection is cached under the request id and would be returned for every retry. Let the server
+                // generate an id instead; a result is still accepted only once.
                 Arc::make_mut(result).request_id.clear();
             }
             return;
         }
         if answer.late {
             let dispatch = &answer.dispatch_id;
-            tracing::warn!(%dispatch, "the result came after the end of its dispatch and was noted");
+            tracing::warn!(%dispatch, "the result arrived after its job had finished, and was recorded as late");
         }
         if !answer.accepted && code != ARRIVED_BEFORE {
             let (dispatch, why) = (&answer.dispatch_id, &answer.error_message);
-            tracing::warn!(%dispatch, %code, %why, "the control plane refused a result for good");
+            tracing::warn!(%dispatch, %code, %why, "the control plane permanently rejected a result");
         }
         let attempt = result.attempt;
         self.held.remove(&answer.dispatch_id);
         let (ledger, id) = (Arc::clone(&self.ledger), answer.dispatch_id.clone());
-        // Another dispatch may be in the middle of a slow sync; a session must not wait for that.
+        // Write in the background, because another job may hold the ledger during a slow sync.
         tokio::task::spawn_blocking(move || {
             let mut ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
             if let Err(error) = ledger.forget(&id, attempt) {
@@ -358,8 +363,8 @@ impl Jobs {
         });
     }
 
-    /// The control plane doesn't want a dispatch any more. A result that is there already is still reported,
-    /// so that the control plane says itself whether it wants it. Answers what to send.
+    /// Cancels a job. An existing result is still reported, and the control plane decides whether to keep it. Returns
+    /// the messages to send.
     pub(crate) fn cancel(&mut self, cancel: &wire::CancelDispatch) -> Vec<Body> {
         let id = &cancel.dispatch_id;
         match self.held.get(id) {
@@ -369,7 +374,8 @@ impl Jobs {
                 Vec::new()
             }
             Some(State::Finished { .. }) => Vec::new(),
-            // It waits for our word, and we have nothing of it. When this is lost, the next attach says the same.
+            // The control plane awaits confirmation for a job that is not here. If this is lost, the next Attach shows
+            // it.
             None if cancel.epoch != 0 => {
                 let outcome = Outcome::cancelled("not_begun", "it had not begun on this node");
                 let result = outcome.into_result(id).map(|mut result| {
@@ -382,7 +388,7 @@ impl Jobs {
         }
     }
 
-    /// Results whose answer is overdue, and what programs have written.
+    /// Returns the results to resend and the output that is due.
     pub(crate) fn overdue(&mut self, now: Instant) -> Vec<Body> {
         let epoch = self.epoch;
         let mut send = Vec::new();
@@ -401,7 +407,7 @@ impl Jobs {
         send
     }
 
-    /// When [`Jobs::overdue`] will have something; `None` when nothing is owed.
+    /// When [`Jobs::overdue`] will next return messages, or `None` if nothing is pending.
     pub(crate) fn next_overdue(&self) -> Option<Instant> {
         let due = |state: &State| match state {
             State::Finished { again_at, .. } => Some(*again_at),
@@ -410,17 +416,17 @@ impl Jobs {
         self.held.values().filter_map(due).min()
     }
 
-    /// Nothing new begins from here on.
+    /// Stops accepting new jobs.
     pub(crate) fn begin_stop(&mut self) {
         self.stopping = true;
     }
 
-    /// Whether work is going on.
+    /// Whether any job is running.
     pub(crate) fn is_busy(&self) -> bool {
         self.held.values().any(|state| matches!(state, State::Running(_)))
     }
 
-    /// Tells what still runs to end.
+    /// Asks all running jobs to stop.
     pub(crate) fn end_all(&self) {
         for state in self.held.values() {
             if let State::Running(running) = state {
@@ -429,13 +435,13 @@ impl Jobs {
         }
     }
 
-    /// Ends what still runs and waits until its results are on disk.
+    /// Stops all running jobs and waits until their results are on disk.
     pub(crate) async fn abort(&mut self) {
         self.end_all();
         while self.tasks.join_next().await.is_some() {}
     }
 
-    /// Puts what is held into the status.
+    /// Fills in the status's lists of jobs.
     pub(crate) fn describe(&self, status: &mut AgentStatus) {
         let ids = |wanted: fn(&State) -> bool| {
             self.held
@@ -464,11 +470,11 @@ fn report(result: &StoredResult, epoch: u64) -> Body {
     })
 }
 
-/// `asked`: the question, and the machine that it is asked at.
+/// Builds a mediation message. `asked` is the prompt and the host name, or `None` if the wait is over.
 fn mediation(id: &str, epoch: u64, asked: Option<(&str, &str)>) -> Body {
     let (prompt, host) = asked.unwrap_or_default();
     Body::Mediation(wire::Mediation {
-        // The server makes one: it is sent once, and this machine's clock may be wrong.
+        // Let the server generate the id: this message is sent once, and this machine's clock may be wrong.
         request_id: String::new(),
         dispatch_id: id.to_owned(),
         epoch,
@@ -478,7 +484,7 @@ fn mediation(id: &str, epoch: u64, asked: Option<(&str, &str)>) -> Body {
     })
 }
 
-/// What this machine calls itself; empty where nobody says.
+/// Returns the host name, or an empty string if it cannot be read.
 fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = name.trim();
@@ -486,5 +492,4 @@ fn host_name() -> String {
 }
 
 #[cfg(test)]
-#[path = "jobs_tests.rs"]
 mod tests;

@@ -1,19 +1,30 @@
-//! What the tests of this crate share: things that other processes do, as events to wait for.
+//! Helpers shared by this crate's tests: FIFOs that synchronise with child processes, scripts, and a test agent.
+
+pub(crate) mod fake;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-/// No test waits longer for what must come. Long, for a machine may be busy; only a failing test takes it.
+use crate::DataDir;
+use crate::agent::{Agent, Shutdown};
+use crate::capability::Capability;
+use crate::connection::route::Route;
+use crate::connection::transport::{Choice, Transport};
+use crate::data_dir::{KnownReplica, NodeRecord};
+use crate::jobs::{Jobs, ledger::Ledger, runner::Runner};
+use crate::service::AgentStatus;
+
+/// The timeout for an expected event. It is long because the machine may be busy; only a failing test reaches it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A FIFO that programs open for writing, and one that they read a line from.
+/// Two FIFOs for synchronising with a program: one that it writes to, and a gate that it reads a line from.
 ///
-/// The kernel says when the last of those that hold the first one is gone: it tells apart a process that was
-/// killed from one that is about to be.
+/// The first reaches end of file only when all its writers have exited, which proves that they are dead.
 pub(crate) struct Fifo {
     dir: tempfile::TempDir,
     heard: mpsc::UnboundedReceiver<usize>,
@@ -27,7 +38,7 @@ impl Fifo {
         }
         let (said, heard) = mpsc::unbounded_channel();
         let path = dir.path().join("held");
-        // A thread of its own: to open a FIFO blocks until somebody opens its other end.
+        // Use a thread, because opening a FIFO blocks until its other end is opened.
         std::thread::spawn(move || {
             let mut file = std::fs::File::open(path).unwrap();
             let mut piece = [0u8; 64];
@@ -50,13 +61,13 @@ impl Fifo {
         self.dir.path().join("gate").display().to_string()
     }
 
-    /// Waits until a program has written into it.
+    /// Waits until a program has written to the FIFO.
     pub(crate) async fn opened(&mut self) {
         let count = timeout(PATIENCE, self.heard.recv()).await;
         assert!(count.expect("nobody wrote").is_some_and(|count| count > 0));
     }
 
-    /// Waits until no process holds it any more.
+    /// Waits until every writer has closed the FIFO.
     pub(crate) async fn released(&mut self) {
         while timeout(PATIENCE, self.heard.recv())
             .await
@@ -66,7 +77,7 @@ impl Fifo {
         {}
     }
 
-    /// Has the program that reads a line from the gate go on.
+    /// Unblocks the program that is waiting at the gate.
     pub(crate) async fn open_gate(&self) {
         let (done, written) = oneshot::channel();
         let path = self.dir.path().join("gate");
@@ -78,8 +89,8 @@ impl Fifo {
     }
 }
 
-/// An executable shell script. Another process writes it: a file that this one holds open for writing, even
-/// in a child that another thread is just starting, can't be executed ("text file busy").
+/// Creates an executable shell script. A child process writes it, because a write descriptor inherited by another
+/// thread's fork would make execution fail with "text file busy".
 pub(crate) fn script(dir: &Path, name: &str, text: &str) -> PathBuf {
     let (source, path) = (dir.join(format!("{name}.source")), dir.join(name));
     std::fs::write(&source, format!("#!/bin/sh\n{text}\n")).unwrap();
@@ -89,4 +100,45 @@ pub(crate) fn script(dir: &Path, name: &str, text: &str) -> PathBuf {
         .status();
     assert!(copied.unwrap().success());
     path
+}
+
+/// An agent without TLS that is not running yet, the sender that stops it, and its status.
+pub(crate) fn agent(
+    data: DataDir,
+    replicas: &[KnownReplica],
+    capabilities: Vec<Capability>,
+) -> (Agent, watch::Sender<bool>, watch::Receiver<AgentStatus>) {
+    let ledger = Arc::new(Mutex::new(Ledger::open(&data.ledger_dir()).unwrap().0));
+    let (status, watched) = watch::channel(AgentStatus::default());
+    let (sender, events) = mpsc::unbounded_channel();
+    let (kept, dir) = (Arc::clone(&ledger), data.dir().to_path_buf());
+    let runner = Runner::new(capabilities, kept, Arc::default(), dir, watched.clone(), sender);
+    let (stop, stopped) = watch::channel(false);
+    let agent = Agent {
+        device_id: "DEVICE".to_owned(),
+        registration: palyra_proto::node::v1::RegisterRequest {
+            device_id: "DEVICE".to_owned(),
+            ..Default::default()
+        },
+        registered: false,
+        jobs: Jobs::new(runner, ledger),
+        events,
+        credentials: Box::new(fake::Plain),
+        route: Route::new(replicas.to_vec()),
+        status,
+        shutdown: Shutdown::new(stopped),
+        data,
+        record: NodeRecord {
+            device_id: "DEVICE".to_owned(),
+            name: "n".to_owned(),
+            cluster_id: "C".to_owned(),
+            replicas: replicas.to_vec(),
+        },
+        superseded_at: None,
+        refusals: 0,
+        transport: Transport::new(Choice::Auto),
+        fallback: String::new(),
+        manager: None,
+    };
+    (agent, stop, watched)
 }

@@ -1,8 +1,6 @@
-//! Finding a capability's program, and telling why the system does not start a file that is there.
+//! Finds a capability's program, and explains why an existing file cannot be executed.
 //!
-//! What never lives here: starting it (see `exec`).
-//!
-//! Invariant: only what is sure to fail is told as an obstacle, for nothing is run to find out.
+//! Invariant: nothing is executed for the diagnosis, so only certain failures are reported.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -15,15 +13,14 @@ use nix::unistd::{AccessFlags, access};
 
 use super::Program;
 
-/// How much of a file is looked at: a first line is cut by the kernel after 256 bytes, and a linker puts the name of
-/// the loader right behind its tables.
+/// The bytes of a program that are inspected. Enough for a `#!` line (256 bytes) and for an ELF loader's name.
 const HEAD: u64 = 4096;
 /// Where the C library looks for programs when there is no `PATH`.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
-/// Programs that run others with more rights, by the bit that a process without new privileges does not get.
+/// Setuid programs that raise privileges, and so do not work under `no_new_privs`.
 const RAISING: [&str; 4] = ["sudo", "su", "doas", "pkexec"];
 const ELF: &[u8] = b"\x7fELF";
-/// The kind of a program header that names the loader.
+/// The type of the ELF program header that names the loader.
 const PT_INTERP: usize = 3;
 
 pub(super) fn find_program(program: &Path, folder: &Path) -> std::result::Result<PathBuf, String> {
@@ -37,7 +34,7 @@ pub(super) fn find_program(program: &Path, folder: &Path) -> std::result::Result
         look_up(program, &path)
             .ok_or_else(|| format!("program {shown} is not in PATH; give its absolute path"))?
     };
-    // Links are not resolved: what a program is called may decide what it does (busybox, virtual environments).
+    // Do not resolve symlinks: some programs depend on the name they are called by (busybox, virtual environments).
     let found = std::path::absolute(&found).map_err(|error| format!("program {shown}: {error}"))?;
     std::fs::metadata(&found).map_err(|error| format!("program {shown}: {error}"))?;
     if !is_executable(&found) {
@@ -65,13 +62,13 @@ pub(super) fn find_folder(dir: &Path, folder: &Path) -> std::result::Result<Path
     if found.is_dir() {
         Ok(found)
     } else {
-        Err(format!("working_dir {} is not a folder", dir.display()))
+        Err(format!("working_dir {} is not a directory", dir.display()))
     }
 }
 
 impl Program {
-    /// Why the system will not start this program for the user who asks; `None` when nothing is known to be in the way.
-    /// "No such file" is what the system says of a missing interpreter too, which is why this says what is missing.
+    /// Explains why the current user cannot start this program, or returns `None` if no problem is found. The kernel
+    /// reports a missing interpreter as "no such file", so this names what is really missing.
     #[must_use]
     pub fn obstacle(&self) -> Option<String> {
         if let Err(error) = std::fs::metadata(&self.path) {
@@ -94,7 +91,7 @@ impl Program {
             ));
         }
         let mut head = Vec::new();
-        // What may be executed and not read is started all the same.
+        // A file that is executable but unreadable can still be started.
         File::open(&self.path)
             .ok()?
             .take(HEAD)
@@ -117,7 +114,7 @@ impl Program {
         })
     }
 
-    /// What is wrong with the line behind `#!`.
+    /// Checks the interpreter line that follows `#!`.
     fn script_obstacle(&self, line: &str) -> Option<String> {
         let words: Vec<&str> = line.split([' ', '\t']).filter(|word| !word.is_empty()).collect();
         let Some((interpreter, arguments)) = words.split_first() else {
@@ -152,7 +149,7 @@ impl Program {
         let hint = if given {
             ""
         } else {
-            "; env = [\"PATH\"] hands on the agent's PATH"
+            "; env = [\"PATH\"] passes on the agent's PATH"
         };
         let search = search.display();
         Some(format!(
@@ -161,7 +158,7 @@ impl Program {
     }
 }
 
-/// The loader that a dynamically linked program names, as far as `head` shows it; of 64 bits, little endian.
+/// Returns the dynamic loader that a 64-bit little-endian ELF file names, if it is within `head`.
 fn loader(head: &[u8]) -> Option<PathBuf> {
     if head.get(4..6)? != [2, 1] {
         return None;
@@ -199,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_a_program_from_starting_is_named() {
+    fn bad_interpreter_line_is_explained() {
         let dir = tempfile::tempdir().unwrap();
         for (text, word) in [
             ("#!/bin/sh\r\necho 1\r\n", "the interpreter \"/bin/sh\\r\""),
@@ -232,12 +229,12 @@ mod tests {
     }
 
     #[test]
-    fn sudo_is_of_no_use_without_new_privileges() {
+    fn sudo_is_flagged_under_no_new_privs() {
         let dir = tempfile::tempdir().unwrap();
         let sudo = program(dir.path(), "sudo", b"#!/bin/sh\n");
         let other = program(dir.path(), "sudoku", b"#!/bin/sh\n");
         assert_eq!(sudo.obstacle(), None);
-        // The flag is a thread's own.
+        // The flag is per thread.
         let barred = std::thread::spawn(move || {
             nix::sys::prctl::set_no_new_privs().unwrap();
             (sudo.obstacle(), other.obstacle())
@@ -247,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_of_another_system_names_its_loader() {
+    fn missing_dynamic_loader_is_named() {
         let dir = tempfile::tempdir().unwrap();
         let this = std::fs::read("/proc/self/exe").unwrap();
         let named = loader(&this[..4096]).unwrap();
@@ -262,13 +259,13 @@ mod tests {
         other[at + 1] = b'X';
         let why = program(dir.path(), "other", &other).obstacle().unwrap();
         assert!(why.contains("another system: it needs /X"), "{why}");
-        // A table that leads beyond the file is no loader, and no panic.
+        // A header table that points beyond the file must not cause a panic.
         assert_eq!(loader(&this[..70]), None);
         assert_eq!(loader(&[&this[..32], &[255; 64]].concat()), None);
     }
 
     #[test]
-    fn what_is_gone_by_now_is_told() {
+    fn missing_program_or_working_dir_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut program = program(dir.path(), "script", b"#!/bin/sh\n");
         program.working_dir = Some(dir.path().join("gone"));

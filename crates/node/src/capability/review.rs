@@ -1,26 +1,25 @@
-//! Capability files looked at for their owner: everything that is wrong with them, not only the first thing.
+//! Checks capability files and reports every problem, not only the first.
 //!
-//! Invariant: what is found fit here is what an agent takes, for both read a file with the same code.
+//! Invariant: an entry that passes here is accepted by the agent, because both use the same parser.
 
 use std::path::PathBuf;
 
 use super::{Action, Capability, Names, entries, invalid};
 
-/// One entry of a capability file, as an agent sees it.
+/// The result of checking one entry of a capability file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reviewed {
-    /// The file.
+    /// The capability file.
     pub file: PathBuf,
-    /// The name that it gives itself; empty when the file as a whole can't be read.
+    /// The entry's name. Empty if the whole file cannot be read.
     pub name: String,
-    /// What an agent makes of it; absent when it refuses the file for it.
+    /// The parsed capability. `None` if the agent would reject the file because of this entry.
     pub capability: Option<Capability>,
-    /// What is wrong, with file and line; empty when it can be run.
+    /// The problem, with file and line. Empty if the capability can run.
     pub problem: String,
 }
 
-/// Reads capability files as an agent does that is given them in this order, and looks whether their programs can be
-/// started. Nothing is run.
+/// Reads capability files as the agent would, and checks that their programs can be started. Runs nothing.
 #[must_use]
 pub fn review(files: &[PathBuf]) -> Vec<Reviewed> {
     let mut names = Names::new();
@@ -65,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_entry_is_told_and_the_good_ones_are_no_worse_for_the_bad() {
+    fn review_reports_each_entry_independently() {
         let dir = tempfile::tempdir().unwrap();
         let entry = |name: &str, program: &str| {
             format!("[[capability]]\nname = \"{name}\"\nprogram = \"{program}\"\neffect = \"once\"\n")

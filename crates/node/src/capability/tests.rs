@@ -1,4 +1,4 @@
-//! Capability files, good and bad ones.
+//! Tests loading valid and invalid capability files.
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn refusal(text: &str) -> String {
 }
 
 #[test]
-fn a_full_entry_is_read() {
+fn entry_with_all_fields_is_parsed() {
     let all = load_text(
         "[[capability]]\nname = \"logs.tail\"\nprogram = \"/bin/sh\"\n\
          args = [\"-c\", \"cat\"]\neffect = \"once\"\n\
@@ -67,12 +67,12 @@ fn refusals_name_file_and_line() {
 }
 
 #[test]
-fn names_programs_and_doubles_are_checked() {
+fn invalid_names_programs_and_duplicates_are_rejected() {
     let entry = |name: &str, program: &str| {
         format!("[[capability]]\nname = \"{name}\"\nprogram = \"{program}\"\neffect = \"idempotent\"\n")
     };
-    assert!(refusal(&entry("Upper", "/bin/sh")).contains("no capability name"));
-    assert!(refusal(&entry("", "/bin/sh")).contains("no capability name"));
+    assert!(refusal(&entry("Upper", "/bin/sh")).contains("not a valid capability name"));
+    assert!(refusal(&entry("", "/bin/sh")).contains("not a valid capability name"));
     assert!(refusal(&entry("echo", "/bin/sh")).contains("exists already"));
     assert!(refusal(&entry("a", "/bin/not-there")).contains("not-there"));
     assert!(refusal(&entry("a", "/etc/passwd")).contains("not an executable"));
@@ -83,7 +83,7 @@ fn names_programs_and_doubles_are_checked() {
 }
 
 #[test]
-fn a_program_is_relative_to_its_file_and_keeps_its_name() {
+fn program_path_is_relative_to_file_and_symlink_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("/bin/sh", dir.path().join("applet")).unwrap();
     let path = dir.path().join("caps.toml");
@@ -104,7 +104,7 @@ fn a_program_is_relative_to_its_file_and_keeps_its_name() {
 }
 
 #[test]
-fn too_many_are_refused() {
+fn too_many_capabilities_are_rejected() {
     let mut text = String::new();
     for number in 0..MAX_CAPABILITIES {
         text += &format!("[[capability]]\nname = \"c{number}\"\nprogram = \"/bin/sh\"\neffect = \"once\"\n");

@@ -1,6 +1,7 @@
 //! `palyra egress run`: a node that attests as a proxy, and listens for workers.
 //!
-//! Invariants: nobody is served without an attestation; this process leaves no core dump, because it holds secrets.
+//! Invariants: the proxy serves nobody until it is attested; core dumps are disabled, because the process holds
+//! secrets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +15,9 @@ use palyra_pki::attestation::{self, EgressBinding};
 use palyra_pki::tls::{self, SharedIdentity, SharedTrust};
 use palyra_pki::{Credential, KeyPair, PeerIdentity, Role};
 use palyra_proto::egress::v1 as wire;
-use palyra_state::egress::{ATTESTATION_LIFE, statement};
+use palyra_types::egress::{ATTESTATION_LIFE, statement};
+use palyra_worker::egress::uplink::Uplink;
+use palyra_worker::egress::{ALPN, receive, send};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -24,17 +27,15 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::served::Leases;
-use super::uplink::Uplink;
-use super::{ALPN, receive, send};
-use crate::{Error, Home, Kind, Result};
+use crate::{DataDir, Error, Kind, Result};
 
 /// The port on which a proxy listens for workers.
 pub const PORT: u16 = 7446;
-/// The pause between two questions whether this proxy is trusted.
+/// How often the proxy asks the cluster whether it is still trusted.
 const POLL: Duration = Duration::from_secs(2);
-/// A binding's end ends the worker's statement, so a shorter life would cost more attestations.
+/// The lifetime of an egress binding. A worker's statement expires with it, so a shorter one means more attestations.
 const BINDING_LIFE_MS: u64 = 2 * 24 * 3_600_000;
-/// Connections that have not said whose they are, and the time that each has for it.
+/// The limit on connections that have not authenticated yet, and the timeout for each handshake step.
 const STRANGERS: usize = 1_024;
 const HANDSHAKE: Duration = Duration::from_secs(5);
 
@@ -45,14 +46,14 @@ pub struct ProxyConfig {
     pub listen: SocketAddr,
     /// `host:port` that workers connect to.
     pub advertise: String,
-    /// Authorities of servers beside those of the system, PEM.
+    /// Root CAs for upstream servers, in addition to the system's, as PEM.
     pub roots: String,
 }
 
 /// The addresses of replicas and proxies, by their `host:port`.
 type Listeners = BTreeMap<String, Vec<SocketAddr>>;
 
-/// An attestation that the cluster has accepted, and the cluster's newest word.
+/// The proxy's accepted attestation, with the latest state from the cluster.
 #[derive(Clone)]
 struct Attested {
     tls: TlsAcceptor,
@@ -72,8 +73,8 @@ struct Proxy {
     leases: Arc<Leases>,
 }
 
-/// Starts the proxy, which ends when the tasks are dropped.
-pub(crate) async fn start(home: &Home, config: &ProxyConfig) -> Result<JoinSet<()>> {
+/// Starts the proxy. It stops when the returned tasks are dropped.
+pub(crate) async fn start(data: &DataDir, config: &ProxyConfig) -> Result<JoinSet<()>> {
     harden().map_err(internal)?;
     let listener = TcpListener::bind(&config.listen).await.map_err(|error| {
         let message = format!("the proxy cannot listen on {}: {error}", config.listen);
@@ -84,7 +85,7 @@ pub(crate) async fn start(home: &Home, config: &ProxyConfig) -> Result<JoinSet<(
             "free the port, or name another with --listen",
         )
     })?;
-    let uplink = Arc::new(Uplink::new(home.dir()));
+    let uplink = Arc::new(super::uplink(data));
     let options = palyra_egress::Options {
         extra_roots: CertificateDer::pem_slice_iter(config.roots.as_bytes())
             .flatten()
@@ -94,8 +95,8 @@ pub(crate) async fn start(home: &Home, config: &ProxyConfig) -> Result<JoinSet<(
     let proxy = Arc::new(Proxy {
         leases: Leases::new(Arc::clone(&uplink), palyra_egress::Proxy::new(options)),
         uplink,
-        key: own_key(home)?,
-        build: crate::worker::tools::own_digest()?,
+        key: own_key(data)?,
+        build: palyra_worker::tools::own_digest()?,
         address: config.advertise.clone(),
         attested: watch::Sender::new(None),
     });
@@ -106,37 +107,32 @@ pub(crate) async fn start(home: &Home, config: &ProxyConfig) -> Result<JoinSet<(
 }
 
 fn internal(error: impl std::fmt::Display) -> Error {
-    Error::new(
-        Kind::Internal,
-        "N0001",
-        format!("the proxy cannot start: {error}"),
-        "",
-    )
+    Error::internal(format!("the proxy cannot start: {error}"))
 }
 
 fn harden() -> nix::Result<()> {
-    super::raise_file_limit()?;
+    palyra_worker::egress::raise_file_limit()?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
     nix::sys::prctl::set_dumpable(false)
 }
 
-/// The key outlives the process, because workers hold bindings that it signed.
-fn own_key(home: &Home) -> Result<KeyPair> {
-    let path = home.dir().join("egress.key");
+/// Loads or creates the proxy's key. It is kept on disk, because workers hold bindings that it signed.
+fn own_key(data: &DataDir) -> Result<KeyPair> {
+    let path = data.dir().join("egress.key");
     match palyra_client::context::read_text(&path) {
         Ok(text) => {
             KeyPair::from_pem(&text).map_err(|error| Error::io("read", &path, &io::Error::other(error)))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let key = KeyPair::generate(&mut palyra_client::fill_random).map_err(internal)?;
-            crate::home::write_atomic(&path, key.to_pem().as_bytes(), 0o600)?;
+            palyra_worker::files::write_atomic(&path, key.to_pem().as_bytes(), 0o600)?;
             Ok(key)
         }
         Err(error) => Err(Error::io("read", &path, &error)),
     }
 }
 
-/// A lookup that fails keeps the addresses that were known, so that it opens none of them to tools.
+/// Resolves the cluster's own addresses. A failed lookup keeps the old ones, so that tools stay blocked from them.
 async fn resolve(names: &[String], known: Option<&Listeners>) -> Listeners {
     let lookups = names.iter().cloned().map(|name| async move {
         let addresses = match timeout(POLL, lookup_host(name.clone())).await {
@@ -257,7 +253,7 @@ impl Proxy {
     }
 
     async fn serve(&self, socket: TcpStream, stranger: OwnedSemaphorePermit) -> io::Result<()> {
-        // Workers learn of an attestation a moment before its certificate is here.
+        // Wait briefly: workers can learn of an attestation just before its certificate arrives here.
         let _ = timeout(POLL, self.attested.subscribe().wait_for(Option::is_some)).await;
         let attested = self
             .attested
@@ -300,7 +296,7 @@ impl Proxy {
     fn bind(&self, attested: &Attested, certificate: &[u8]) -> io::Result<EgressBinding> {
         let worker = PeerIdentity::from_der(certificate).map_err(io::Error::other)?;
         let worker =
-            palyra_state::Id::parse(worker.id.id()).ok_or_else(|| io::Error::other("no device id"))?;
+            palyra_types::Id::parse(worker.id.id()).ok_or_else(|| io::Error::other("no device id"))?;
         let now = attested.log_ms;
         EgressBinding::sign(
             &self.key,

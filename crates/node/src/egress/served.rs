@@ -1,4 +1,4 @@
-//! The leases that a proxy serves, each followed at the cluster until it ends.
+//! The leases that a proxy serves. Each one's terms are long-polled from the cluster until the lease ends.
 //!
 //! Invariants: a lease is served only to a certificate that the cluster confirmed as its worker's, and never past its
 //! last confirmed deadline; a secret's value is fetched for each request and not kept.
@@ -11,17 +11,16 @@ use std::time::Duration;
 
 use palyra_egress::{Cluster, Lease, Proxy, Refusal, Secret, Terms};
 use palyra_proto::egress::v1 as wire;
+use palyra_worker::egress::uplink::Uplink;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use zeroize::Zeroizing;
 
-use super::uplink::Uplink;
-
-/// A try takes seconds while there is no quorum, so these outlast a lease of the usual length.
+/// The attempts to report a refusal. Without a quorum each takes seconds, so together they outlast a typical lease.
 const REPORT_TRIES: usize = 20;
 const RETRY: Duration = Duration::from_millis(200);
 
-/// The leases in service, by id and fence.
+/// The leases being served, keyed by id and fencing token.
 pub(super) struct Leases {
     uplink: Arc<Uplink>,
     proxy: Proxy,
@@ -39,7 +38,7 @@ struct Served {
     uplink: Arc<Uplink>,
     claim: wire::LeaseClaim,
     terms: watch::Sender<Arc<Terms>>,
-    /// A refusal without a quarantine is reported once for each host and rule.
+    /// The (host, rule) pairs already reported. Refusals that cause no quarantine are reported only once.
     reported: Mutex<BTreeSet<(String, &'static str)>>,
 }
 
@@ -52,15 +51,15 @@ impl Leases {
         })
     }
 
-    /// The lease that the holder of a certificate claims.
+    /// Returns the claimed lease, once the cluster has confirmed that `certificate` belongs to its worker.
     pub(super) async fn open(
         self: &Arc<Self>,
         mut claim: wire::LeaseClaim,
         certificate: Vec<u8>,
         forbidden: Vec<SocketAddr>,
     ) -> io::Result<Lease> {
-        // Another spelling of the id must not get limits of its own.
-        claim.lease_id = palyra_state::Id::parse(&claim.lease_id)
+        // Canonicalise the id, so that another spelling of it does not get separate limits.
+        claim.lease_id = palyra_types::Id::parse(&claim.lease_id)
             .unwrap_or_default()
             .to_string();
         let key = (claim.lease_id.clone(), claim.fence);
@@ -106,7 +105,7 @@ impl Leases {
     }
 }
 
-/// The deadline counts from the sending of the request, so it passes here before it passes in the cluster.
+/// Fetches a lease's terms and deadline. The deadline counts from sending, so it is never later than the cluster's.
 async fn fetch_terms(
     uplink: &Uplink,
     request: wire::GetTermsRequest,
@@ -130,30 +129,20 @@ fn terms_of(answer: wire::GetTermsResponse, forbidden: Vec<SocketAddr>) -> Arc<T
 }
 
 fn secret_of(injection: wire::Injection) -> Secret {
-    let wire::Injection {
-        name,
-        version,
-        hosts,
-        header,
-        prefix,
-        suffix,
-        value,
-        plain,
-    } = injection;
     Secret {
-        name,
-        version,
-        hosts,
-        header,
-        prefix,
-        suffix,
-        value: Zeroizing::new(value.into()),
-        plain,
+        name: injection.name,
+        version: injection.version,
+        hosts: injection.hosts,
+        header: injection.header,
+        prefix: injection.prefix,
+        suffix: injection.suffix,
+        value: Zeroizing::new(injection.value.into()),
+        plain: injection.plain,
     }
 }
 
 impl Served {
-    /// Keeps the terms current until the lease ends, and says why it did.
+    /// Keeps the terms up to date until the lease ends, and returns the reason.
     async fn follow(&self, mut deadline: Instant) -> io::Error {
         let mut request = wire::GetTermsRequest {
             lease: Some(self.claim.clone()),
@@ -207,7 +196,7 @@ impl Cluster for Served {
         } = refusal;
         if !denial.counts {
             let mut reported = self.reported.lock().await;
-            if reported.len() >= palyra_state::egress::REFUSALS as usize
+            if reported.len() >= palyra_types::egress::REFUSALS as usize
                 || !reported.insert((host.clone(), denial.rule))
             {
                 return;
@@ -232,7 +221,7 @@ impl Cluster for Served {
                     service.report_refusal(request).await
                 });
                 let Err(error) = sent.await else { break };
-                tracing::warn!(?request, %error, "a refusal is not in the journal");
+                tracing::warn!(?request, %error, "a refusal could not be reported to the journal");
                 if error.kind() == io::ErrorKind::PermissionDenied {
                     break;
                 }

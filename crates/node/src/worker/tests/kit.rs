@@ -1,54 +1,48 @@
-//! A worker with a stage in place of processes, and what a replica says to it and hears from it.
+//! A worker with simulated tools, and helpers that play the replica's side of the protocol.
 
 use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_proto::node::v1 as node;
 use palyra_proto::node::v1::node_message::Body as Outer;
 use palyra_proto::node::v1::server_message::Body as Server;
 use palyra_proto::run::v1::{Manifest, ManifestEntry};
 use palyra_proto::worker::v1 as wire;
 use palyra_proto::worker::v1::worker_message::Body;
 use palyra_proto::worker::v1::worker_order::Body as Order;
+use palyra_worker::warden::execute::{Control, Execution, Exit};
+use palyra_worker::warden::spec::{Spec, Term};
+use palyra_worker::{Runner, config, output::Output};
 use prost::Message;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::agent::{Agent, Shutdown};
-use crate::carrier::{Carrier, Choice};
-use crate::fake::{Plain, SOON, Session};
-use crate::home::{KnownReplica, NodeRecord};
-use crate::jobs::Jobs;
-use crate::ledger::Ledger;
-use crate::route::Route;
-use crate::service::AgentStatus;
-use crate::work::Worker;
-use crate::worker::execute::{Control, Ended, How};
-use crate::worker::spec::{Spec, Term};
-use crate::worker::*;
+use crate::data_dir::KnownReplica;
+use crate::testing::fake::{SOON, Session};
+use crate::{DataDir, Result};
 
 pub(super) const DEVICE: &str = "01HZZZZZZZZZZZZZZZZZZZZZZZ";
 pub(super) const LEASE: &str = "01J00000000000000000000001";
 pub(super) const OTHER: &str = "01J00000000000000000000002";
 
-/// A run of a tool, that the test ends.
+/// A simulated tool run, which the test finishes.
 pub(super) struct Playing {
     pub(super) spec: Spec,
-    pub(super) end: oneshot::Sender<Ended>,
+    pub(super) end: oneshot::Sender<Execution>,
     pub(super) term: watch::Receiver<Term>,
     pub(super) renew: Arc<Notify>,
 }
 
 pub(super) struct Stage(mpsc::UnboundedSender<Playing>);
 
-impl lease::Runner for Stage {
+impl Runner for Stage {
     fn run<'a>(
         &'a self,
         spec: &'a Spec,
         control: &'a mut Control,
         output: &'a Output,
-    ) -> futures::future::BoxFuture<'a, std::io::Result<Ended>> {
+    ) -> futures::future::BoxFuture<'a, std::io::Result<Execution>> {
         Box::pin(async move {
             let (end, ended) = oneshot::channel();
             let (spec, term, renew) = (spec.clone(), control.term.clone(), control.renew.clone());
@@ -64,30 +58,30 @@ impl lease::Runner for Stage {
                 Ok(ended) = ended => Ok(ended),
                 why = control.stop.wait_for(Option::is_some) => {
                     let message = why.unwrap().clone().unwrap();
-                    Ok(ended_by(How::Killed { why: "stopped".to_owned(), message }))
+                    Ok(ended_by(Exit::Killed { why: "stopped".to_owned(), message }))
                 }
             }
         })
     }
 }
 
-pub(super) fn ended_by(how: How) -> Ended {
-    Ended {
+pub(super) fn ended_by(how: Exit) -> Execution {
+    Execution {
         how,
         gone: true,
-        ..Ended::new()
+        ..Execution::default()
     }
 }
 
-pub(super) fn well(stdout: &[u8]) -> Ended {
-    Ended {
+pub(super) fn well(stdout: &[u8]) -> Execution {
+    Execution {
         stdout: stdout.to_vec(),
         sandbox: vec!["pidns".to_owned()],
-        ..ended_by(How::Exited(0))
+        ..ended_by(Exit::Exited(0))
     }
 }
 
-/// Folder with a worker's configuration and its one tool.
+/// A temporary directory with a worker's configuration and one tool.
 pub(super) struct Machine {
     pub(super) dir: tempfile::TempDir,
 }
@@ -114,47 +108,12 @@ impl Machine {
     }
 
     pub(super) fn start(&self, replicas: &[KnownReplica]) -> Node {
-        let home = Home::create(&self.dir.path().join("home")).unwrap();
+        let data = DataDir::create(&self.dir.path().join("home")).unwrap();
         let (started, playing) = mpsc::unbounded_channel();
-        let desk = open(home.dir(), self.config(), DEVICE, Box::new(Stage(started))).unwrap();
-        let ledger = Arc::new(Mutex::new(Ledger::open(&home.ledger_dir()).unwrap().0));
-        let (status, status_receiver) = watch::channel(AgentStatus::default());
-        let (events, event_receiver) = mpsc::unbounded_channel();
-        let mediation = Arc::new(crate::mediation::Desk::default());
-        let dir = home.dir().to_path_buf();
-        let worker = Worker::new(
-            vec![],
-            Arc::clone(&ledger),
-            mediation,
-            dir,
-            status_receiver,
-            events,
-        );
-        let (stop, stopped) = watch::channel(false);
-        let record = NodeRecord {
-            device_id: "DEVICE".to_owned(),
-            name: "n".to_owned(),
-            cluster_id: "C".to_owned(),
-            replicas: replicas.to_vec(),
-        };
-        let agent = Agent {
-            device_id: "DEVICE".to_owned(),
-            registration: node::RegisterRequest::default(),
-            registered: false,
-            jobs: Jobs::new(worker, ledger),
-            events: event_receiver,
-            link: Box::new(Plain),
-            route: Route::new(replicas.to_vec()),
-            status,
-            shutdown: Shutdown::new(stopped),
-            home,
-            record,
-            superseded_at: None,
-            refusals: 0,
-            carrier: Carrier::new(Choice::Auto),
-            fallback: String::new(),
-            desk: Some(desk),
-        };
+        let (stage, uplink) = (Box::new(Stage(started)), crate::egress::uplink(&data));
+        let manager = palyra_worker::open(data.dir(), self.config(), DEVICE, stage, uplink).unwrap();
+        let (mut agent, stop, _) = crate::testing::agent(data, replicas, vec![]);
+        agent.manager = Some(manager);
         let running = tokio::spawn(agent.run());
         Node {
             running,
@@ -182,7 +141,7 @@ impl Node {
         self.playing.try_recv().is_err()
     }
 
-    /// As a machine that loses its power.
+    /// Aborts the agent without cleanup, as a power loss would.
     pub(super) async fn dies(self) {
         self.running.abort();
         let _ = self.running.await;
@@ -195,7 +154,7 @@ pub(super) async fn say(session: &Session, order: Order) {
         .await;
 }
 
-/// The next message of a worker that is none of its log.
+/// Returns the worker's next message, skipping log lines and progress.
 pub(super) async fn hear(session: &mut Session) -> Body {
     loop {
         if let Outer::Worker(message) = session.hear().await
@@ -207,7 +166,7 @@ pub(super) async fn hear(session: &mut Session) -> Body {
     }
 }
 
-/// The next message, past renewals and proofs, which are admitted.
+/// Returns the next message, skipping renewals and admitting any attestation on the way.
 pub(super) async fn hear_other(session: &mut Session) -> Body {
     loop {
         match hear(session).await {
@@ -270,7 +229,7 @@ pub(super) async fn renewed(session: &Session, renew: &wire::LeaseRenew, renewed
     say(session, Order::Renewed(wire::RenewAnswer { sequence, leases })).await;
 }
 
-/// Attach and Report, answered with these leases to keep and to end.
+/// Accepts Attach, and answers the Report with the leases to keep and to end.
 pub(super) async fn reconcile(
     session: &mut Session,
     epoch: u64,
@@ -299,7 +258,7 @@ pub(super) async fn reconcile(
     report.held
 }
 
-/// Answers the question for a challenge. Answers the statement.
+/// Sends a challenge on request, admits or rejects the worker's statement, and returns it.
 pub(super) async fn attested(session: &mut Session, admitted: bool) -> wire::Statement {
     let Body::Challenge(_) = hear(session).await else {
         panic!("no challenge was asked for")
@@ -342,7 +301,7 @@ pub(super) async fn accepted(session: &mut Session, id: &str) {
     answer(session, &accept.request_id, true, false).await;
 }
 
-/// Offer, acceptance and first renewal.
+/// Offers a lease, and confirms its acceptance and first renewal.
 pub(super) async fn leased(session: &mut Session, id: &str, fence: u64) {
     say(session, Order::Offer(offer(id, fence, vec![]))).await;
     accepted(session, id).await;

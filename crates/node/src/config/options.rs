@@ -1,0 +1,172 @@
+//! [`Options`]: the agent's command-line options, which are saved in the data directory for the next start.
+//!
+//! Invariant: they are saved as a list of `palyra node run` arguments, so any release can read another release's file
+//! and skip the arguments that it does not know.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use crate::{DataDir, Result};
+
+const REMEMBERED: &str = "run/started.json";
+
+/// Command-line options that extend or override `node.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Options {
+    /// Capability files in addition to those that `node.toml` names; absolute paths.
+    pub capabilities: Vec<PathBuf>,
+    /// Additional labels. They override labels of the same name in `node.toml`.
+    pub labels: BTreeMap<String, String>,
+    /// How long the node may be offline before it counts as gone, such as `24h`. Overrides `node.toml`.
+    pub lost_after: Option<String>,
+    /// The transport: `auto`, `quic` or `grpc`. Overrides `node.toml`.
+    pub transport: Option<String>,
+    /// The worker's configuration file. Default: `[worker]` in `node.toml`, if present.
+    pub worker: Option<PathBuf>,
+}
+
+impl Options {
+    /// Fills unset options from `before`. Labels are merged by name; capability files are replaced as a list.
+    #[must_use]
+    pub fn over(self, before: Options) -> Options {
+        let mut labels = before.labels;
+        labels.extend(self.labels);
+        Options {
+            capabilities: if self.capabilities.is_empty() {
+                before.capabilities
+            } else {
+                self.capabilities
+            },
+            labels,
+            lost_after: self.lost_after.or(before.lost_after),
+            transport: self.transport.or(before.transport),
+            worker: self.worker.or(before.worker),
+        }
+    }
+
+    /// The subcommand that starts an agent with these options: `node` or `worker`.
+    pub(crate) fn noun(&self) -> &'static str {
+        if self.worker.is_some() { "worker" } else { "node" }
+    }
+
+    /// Formats the options as command-line arguments.
+    #[must_use]
+    pub fn arguments(&self) -> Vec<OsString> {
+        let pair = |name: &str, value: OsString| [OsString::from(name), value];
+        let files = self
+            .capabilities
+            .iter()
+            .map(|file| pair("--capabilities", file.into()));
+        let labels = self.labels.iter();
+        let labels = labels.map(|(key, value)| pair("--label", format!("{key}={value}").into()));
+        let lost_after = self
+            .lost_after
+            .iter()
+            .map(|text| pair("--lost-after", text.into()));
+        let transport = self.transport.iter().map(|text| pair("--transport", text.into()));
+        let worker = self.worker.iter().map(|file| pair("--config", file.into()));
+        let all = files
+            .chain(labels)
+            .chain(lost_after)
+            .chain(transport)
+            .chain(worker);
+        all.flatten().collect()
+    }
+
+    pub(crate) fn parse(arguments: &[String]) -> Options {
+        let mut options = Options::default();
+        for pair in arguments.chunks_exact(2) {
+            let value = &pair[1];
+            match pair[0].as_str() {
+                "--capabilities" => options.capabilities.push(value.into()),
+                "--label" => {
+                    let (key, value) = value.split_once('=').unwrap_or((value, ""));
+                    options.labels.insert(key.to_owned(), value.to_owned());
+                }
+                "--lost-after" => options.lost_after = Some(value.clone()),
+                "--transport" => options.transport = Some(value.clone()),
+                "--config" => options.worker = Some(value.into()),
+                _ => {}
+            }
+        }
+        options
+    }
+}
+
+/// Returns the options that the last agent in this data directory was started with.
+///
+/// Errors: the directory does not exist.
+pub fn remembered(data_dir: &Path) -> Result<Options> {
+    let arguments: Option<Vec<String>> = DataDir::open(data_dir)?.read_json(REMEMBERED)?;
+    Ok(Options::parse(&arguments.unwrap_or_default()))
+}
+
+/// Saves the options for the next start or restart.
+pub(crate) fn remember(data: &DataDir, options: &Options) -> Result<()> {
+    let arguments = options.arguments();
+    let arguments: Vec<_> = arguments.iter().map(|text| text.to_string_lossy()).collect();
+    data.write_json(REMEMBERED, &arguments, 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn full() -> Options {
+        Options {
+            capabilities: vec!["/a.toml".into(), "/b.toml".into()],
+            labels: [("site", "brno"), ("role", "a=b")]
+                .map(|(k, v)| (k.to_owned(), v.to_owned()))
+                .into(),
+            lost_after: Some("never".to_owned()),
+            transport: Some("grpc".to_owned()),
+            worker: Some("/w.toml".into()),
+        }
+    }
+
+    #[test]
+    fn saved_options_round_trip() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::create(dir.path()).unwrap();
+        assert_eq!(remembered(data.dir()).unwrap(), Options::default());
+        remember(&data, &full()).unwrap();
+        assert_eq!(remembered(data.dir()).unwrap(), full());
+        // A file from release 0.1, plus an argument that only a later release knows.
+        let text =
+            r#"["--capabilities", "/c.toml", "--later", "x", "--label", "a=b", "--transport", "quic"]"#;
+        std::fs::write(data.dir().join(REMEMBERED), text).unwrap();
+        let expected = [
+            "--capabilities",
+            "/c.toml",
+            "--label",
+            "a=b",
+            "--transport",
+            "quic",
+        ];
+        assert_eq!(remembered(data.dir()).unwrap().arguments(), expected);
+    }
+
+    #[test]
+    fn unset_options_keep_previous_values() {
+        assert_eq!(Options::default().over(full()), full());
+        let named = Options {
+            labels: [("role".to_owned(), "db".to_owned())].into(),
+            ..Options::default()
+        };
+        let mut expected = full();
+        expected.labels.insert("role".to_owned(), "db".to_owned());
+        assert_eq!(named.over(full()), expected);
+        let named = Options {
+            capabilities: vec!["/c.toml".into()],
+            transport: Some("auto".to_owned()),
+            ..Options::default()
+        };
+        let both = named.clone().over(full());
+        assert_eq!(
+            (&both.capabilities, &both.transport),
+            (&named.capabilities, &named.transport)
+        );
+        assert_eq!((both.labels, both.lost_after), (full().labels, full().lost_after));
+    }
+}

@@ -1,0 +1,200 @@
+//! [`Setup`]: merges and validates `node.toml`, capability files and options before the agent starts.
+//!
+//! Invariant: [`check`] rejects whatever the agent would reject, so a running agent is never stopped for a
+//! configuration that its successor cannot start with.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use palyra_proto::node::v1 as wire;
+use palyra_types::limits::{BOUND_PER_DEVICE, LABELS, NAME_MAX};
+
+use crate::capability::{self, Action, Capability};
+use crate::config::lost_after::lost_after;
+use crate::config::options::Options;
+use crate::connection::transport::Choice;
+use crate::data_dir::{DataDir, NodeConfig};
+use crate::jobs::builtin::platform;
+use crate::{Error, Kind, Result};
+
+/// The error code for a directory that holds no node.
+const NO_NODE: &str = "N0101";
+
+/// The agent's validated configuration.
+pub(crate) struct Setup {
+    pub(crate) owners: NodeConfig,
+    pub(crate) capabilities: Vec<Capability>,
+    pub(crate) choice: Choice,
+    /// The registration request, without the device id.
+    pub(crate) registration: wire::RegisterRequest,
+}
+
+impl Setup {
+    /// Reads the capability files and checks every value.
+    ///
+    /// Errors name the file and the line, or the option.
+    pub(crate) fn read(owners: NodeConfig, options: &Options) -> Result<Setup> {
+        let files: Vec<PathBuf> = owners
+            .capabilities
+            .iter()
+            .chain(&options.capabilities)
+            .cloned()
+            .collect();
+        let capabilities = capability::load(&files)?;
+        let away = options.lost_after.as_deref().or(owners.lost_after.as_deref());
+        let registration = wire::RegisterRequest {
+            request_id: String::new(),
+            device_id: String::new(),
+            platform: platform(),
+            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+            capabilities: capabilities.iter().map(announce).collect(),
+            labels: labels(&owners, options)?,
+            lost_after_ms: lost_after(away)?,
+            max_concurrency: limit("concurrency", owners.concurrency, BOUND_PER_DEVICE)?,
+            queue_limit: limit("queue_limit", owners.queue_limit, capability::MAX_QUEUE)?,
+        };
+        Ok(Setup {
+            choice: choice(&owners, options)?,
+            owners,
+            capabilities,
+            registration,
+        })
+    }
+
+    /// Lists the capabilities whose program cannot be started, each with the reason.
+    pub(crate) fn obstacles(&self) -> Vec<String> {
+        let programs = self
+            .capabilities
+            .iter()
+            .filter_map(|capability| match &capability.action {
+                Action::Program(program) => Some((&capability.name, program.obstacle()?)),
+                Action::Builtin(_) => None,
+            });
+        programs.map(|(name, why)| format!("{name}: {why}")).collect()
+    }
+}
+
+/// Validates the configuration that an agent would read with these options, without changing anything. If the data
+/// directory does not exist yet, only the options are validated.
+///
+/// Errors: those that would stop the agent at startup, except problems with its identity.
+pub fn check(data_dir: &Path, options: &Options) -> Result<()> {
+    let data = match DataDir::open(data_dir) {
+        Ok(data) => Some(data),
+        Err(error) if error.code == NO_NODE => None,
+        Err(error) => return Err(error),
+    };
+    let owners = data
+        .as_ref()
+        .map(DataDir::config)
+        .transpose()?
+        .unwrap_or_default();
+    let described = match &options.worker {
+        Some(file) => Some(palyra_worker::config::Config::read(file)?),
+        None => owners.worker.clone(),
+    };
+    Setup::read(owners, options)?;
+    if let Some(described) = described {
+        palyra_worker::tools::measure(&described)?;
+    }
+    Ok(())
+}
+
+/// Validates a limit from `node.toml`. Returns 0 if it is not set.
+fn limit(name: &str, asked: Option<u32>, most: u32) -> Result<u32> {
+    match asked {
+        None => Ok(0),
+        Some(asked) if (1..=most).contains(&asked) => Ok(asked),
+        Some(asked) => Err(Error::new(
+            Kind::Usage,
+            "N0610",
+            format!("`{name} = {asked}` in node.toml must be between 1 and {most}"),
+            "correct the file, then: palyra node restart",
+        )),
+    }
+}
+
+/// Returns the transport selected by the option, or else by `node.toml`.
+fn choice(owners: &NodeConfig, options: &Options) -> Result<Choice> {
+    let wanted = options.transport.as_ref().or(owners.transport.as_ref());
+    wanted.map_or(Ok(Choice::Auto), |text| Choice::parse(text))
+}
+
+fn labels(owners: &NodeConfig, options: &Options) -> Result<BTreeMap<String, String>> {
+    let mut labels = owners.labels.clone();
+    labels.extend(options.labels.clone());
+    let long = |text: &String| text.len() > NAME_MAX || text.chars().any(char::is_control);
+    let bad = labels
+        .iter()
+        .find(|(name, value)| name.is_empty() || long(name) || long(value));
+    let why = match bad {
+        Some((name, _)) => {
+            format!("the label {name:?} and its value must be one line of at most {NAME_MAX} bytes")
+        }
+        None if labels.len() > LABELS => {
+            format!("{} labels; at most {LABELS} are allowed", labels.len())
+        }
+        None => return Ok(labels),
+    };
+    Err(Error::new(
+        Kind::Usage,
+        "N0305",
+        why,
+        "correct `labels` in node.toml, or the --label option",
+    ))
+}
+
+/// Converts a capability for registration. The program and its arguments are private and are left out.
+fn announce(capability: &Capability) -> wire::Capability {
+    wire::Capability {
+        name: capability.name.clone(),
+        effect: capability.effect.as_str().to_owned(),
+        timeout_ms: u64::try_from(capability.timeout.as_millis()).unwrap_or(u64::MAX),
+        max_concurrency: capability.concurrency,
+        local_mediation: capability.local_mediation,
+        description: capability.description.clone(),
+        queue_limit: capability.queue_limit,
+        max_attempts: capability.retry.attempts,
+        backoff_ms: u64::try_from(capability.retry.backoff.as_millis()).unwrap_or(u64::MAX),
+        retry_on: capability.retry.on.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_rejects_what_agent_would_reject() {
+        let dir = tempfile::tempdir().unwrap();
+        let typo = dir.path().join("typo.toml");
+        std::fs::write(&typo, "[[capability]]\ncolour = 1\n").unwrap();
+        let data = dir.path().join("home");
+        let capabilities = Options {
+            capabilities: vec![typo],
+            ..Options::default()
+        };
+        assert_eq!(
+            check(&data, &capabilities).unwrap_err().code,
+            "N0302",
+            "also before there is a folder"
+        );
+        assert!(!data.exists());
+        DataDir::create(&data).unwrap();
+        check(&data, &Options::default()).unwrap();
+        let with = |change: fn(&mut Options)| {
+            let mut options = Options::default();
+            change(&mut options);
+            check(&data, &options).unwrap_err().code
+        };
+        assert_eq!(
+            with(|o| drop(o.labels.insert(String::new(), "x".to_owned()))),
+            "N0305"
+        );
+        assert_eq!(with(|o| o.transport = Some("pigeon".to_owned())), "N0701");
+        assert_eq!(with(|o| o.lost_after = Some("soon".to_owned())), "N0510");
+        assert_eq!(with(|o| o.worker = Some("/nowhere.toml".into())), "N0001");
+        std::fs::write(data.join("node.toml"), "concurrency = 0\n").unwrap();
+        assert_eq!(check(&data, &Options::default()).unwrap_err().code, "N0610");
+    }
+}

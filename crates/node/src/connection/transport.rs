@@ -1,0 +1,229 @@
+//! [`Transport`]: chooses between QUIC, a gRPC stream and gRPC polling.
+//!
+//! QUIC is tried first if the replica offers it. If UDP is blocked, the agent falls back to gRPC and reports the
+//! reason. It then probes QUIC in the background, so a network without UDP never interrupts a session.
+//!
+//! Invariants: a fallback always has a reason; a QUIC failure is recorded only if gRPC to the same replica worked,
+//! because a dead replica says nothing about the network.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use palyra_client::{ConnectError, Connection};
+use tokio::time::{Instant, timeout};
+
+use crate::connection::session::End;
+use crate::data_dir::KnownReplica;
+use crate::identity::credentials::Credentials;
+use crate::{Error, Kind, Result};
+
+/// The head start that QUIC gets before gRPC is tried in parallel.
+const ALONE: Duration = Duration::from_millis(500);
+/// The initial and maximum backoff before QUIC is retried on a replica where it failed.
+const FIRST: Duration = Duration::from_secs(60);
+const LAST: Duration = Duration::from_secs(30 * 60);
+/// The agent switches to polling after this many consecutive streams broke before their first message.
+const BROKEN_STREAMS: u32 = 3;
+/// How long the agent polls before it tries a stream again.
+const POLLS: Duration = Duration::from_secs(300);
+
+/// The transport that the user configured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
+pub enum Choice {
+    /// QUIC, with gRPC as the fallback.
+    #[default]
+    Auto,
+    /// QUIC only.
+    Quic,
+    /// gRPC only.
+    Grpc,
+}
+
+impl Choice {
+    /// Parses `auto`, `quic` or `grpc`.
+    ///
+    /// # Errors
+    /// Any other text.
+    pub fn parse(text: &str) -> Result<Choice> {
+        text.parse().map_err(|_| {
+            let shown: String = text.chars().take(32).collect();
+            let message = format!("{shown:?} is not a transport; use auto, quic or grpc");
+            let next = "correct `transport` in node.toml, or the --transport option";
+            Error::new(Kind::Usage, "N0701", message, next)
+        })
+    }
+}
+
+/// A QUIC failure on one replica, and the backoff before the next attempt.
+#[derive(Debug, Clone)]
+struct Blocked {
+    why: String,
+    pause: Duration,
+    until: Instant,
+}
+
+/// Tracks which transports currently work for which replicas.
+#[derive(Debug, Default)]
+pub(crate) struct Transport {
+    choice: Choice,
+    /// QUIC failures, keyed by the replica's QUIC address.
+    blocked: BTreeMap<String, Blocked>,
+    broken: u32,
+    poll_until: Option<Instant>,
+}
+
+/// The transport to use for the next connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Way {
+    /// QUIC first, with gRPC as the fallback.
+    Either,
+    /// QUIC without a fallback.
+    Quic,
+    /// gRPC. Holds the reason for the fallback, or is empty if the user chose gRPC.
+    Grpc(String),
+}
+
+impl Transport {
+    pub(crate) fn new(choice: Choice) -> Transport {
+        Transport {
+            choice,
+            ..Transport::default()
+        }
+    }
+
+    /// Chooses the transport for a connection to `replica`.
+    pub(crate) fn way(&self, replica: &KnownReplica, now: Instant) -> Way {
+        if self.choice == Choice::Grpc {
+            return Way::Grpc(String::new());
+        }
+        if self.choice == Choice::Quic {
+            return Way::Quic;
+        }
+        if self.poll_until.is_some_and(|until| until > now) {
+            return Way::Grpc("streams break on their way to the replicas".to_owned());
+        }
+        if replica.quic_addr.is_empty() {
+            return Way::Grpc(format!("replica {} offers no QUIC", replica.replica_id));
+        }
+        match self.blocked.get(&replica.quic_addr) {
+            Some(blocked) if blocked.until > now => Way::Grpc(blocked.why.clone()),
+            _ => Way::Either,
+        }
+    }
+
+    /// Records that QUIC failed although gRPC works. Returns the fallback reason to display.
+    pub(crate) fn failed(&mut self, quic_addr: &str, why: &str, now: Instant) -> String {
+        let before = self.blocked.get(quic_addr).map(|blocked| blocked.pause);
+        let pause = before.map_or(FIRST, |pause| (pause * 2).min(LAST));
+        let why = format!("QUIC to {quic_addr}: {why}");
+        let blocked = Blocked {
+            why: why.clone(),
+            pause,
+            until: now + pause,
+        };
+        self.blocked.insert(quic_addr.to_owned(), blocked);
+        why
+    }
+
+    /// Records that QUIC to this address works.
+    pub(crate) fn works(&mut self, quic_addr: &str) {
+        self.blocked.remove(quic_addr);
+    }
+
+    /// Whether it is time to try QUIC again, beside a session over gRPC.
+    pub(crate) fn is_probe_due(&self, replica: &KnownReplica, now: Instant) -> bool {
+        self.choice == Choice::Auto
+            && !replica.quic_addr.is_empty()
+            && self
+                .blocked
+                .get(&replica.quic_addr)
+                .is_some_and(|blocked| blocked.until <= now)
+    }
+
+    /// Returns when polling should stop, or `None` if the agent should use a stream.
+    pub(crate) fn poll_until(&self) -> Option<Instant> {
+        self.poll_until.filter(|until| *until > Instant::now())
+    }
+
+    /// Records how a gRPC stream ended, and switches to polling after repeated breaks.
+    pub(crate) fn stream_ended(&mut self, end: &End) {
+        if !matches!(end, End::Lost { no_stream: true, .. }) {
+            self.broken = 0;
+            return;
+        }
+        self.broken += 1;
+        if self.broken >= BROKEN_STREAMS && self.choice != Choice::Quic {
+            self.poll_until = Some(Instant::now() + POLLS);
+            // If the next stream breaks too, go straight back to polling.
+            self.broken = BROKEN_STREAMS - 1;
+        }
+    }
+}
+
+/// An established connection, with QUIC's error if the dial fell back to gRPC.
+pub(crate) struct Dialled {
+    pub(crate) connection: Connection,
+    pub(crate) quic_failed: Option<String>,
+}
+
+impl Dialled {
+    fn plainly(connection: Connection) -> Dialled {
+        Dialled {
+            connection,
+            quic_failed: None,
+        }
+    }
+}
+
+/// Connects to a replica. Takes at most the sum of the QUIC and gRPC connect timeouts.
+pub(crate) async fn dial(
+    credentials: &mut dyn Credentials,
+    replica: &KnownReplica,
+    way: &Way,
+) -> std::result::Result<Dialled, ConnectError> {
+    match way {
+        Way::Grpc(_) => credentials.dial(&replica.node_addr).await.map(Dialled::plainly),
+        Way::Quic => credentials
+            .dial_quic(&replica.quic_addr)
+            .await
+            .map(Dialled::plainly),
+        Way::Either => {
+            let mut quic = credentials.dial_quic(&replica.quic_addr);
+            let failed = match timeout(ALONE, &mut quic).await {
+                Ok(Ok(connection)) => return Ok(Dialled::plainly(connection)),
+                Ok(Err(error)) => error,
+                Err(_) => {
+                    // QUIC may be slow or blocked. Dial gRPC in parallel, but use it only once QUIC has failed.
+                    let mut grpc = credentials.dial(&replica.node_addr);
+                    let mut waiting = None;
+                    let failed = loop {
+                        tokio::select! {
+                            dialled = &mut quic => match dialled {
+                                Ok(connection) => return Ok(Dialled::plainly(connection)),
+                                Err(error) => break error,
+                            },
+                            dialled = &mut grpc, if waiting.is_none() => waiting = Some(dialled),
+                        }
+                    };
+                    let connection = match waiting {
+                        Some(dialled) => dialled?,
+                        None => grpc.await?,
+                    };
+                    return Ok(Dialled {
+                        connection,
+                        quic_failed: Some(failed.cause),
+                    });
+                }
+            };
+            let connection = credentials.dial(&replica.node_addr).await?;
+            Ok(Dialled {
+                connection,
+                quic_failed: Some(failed.cause),
+            })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

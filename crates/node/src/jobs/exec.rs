@@ -1,0 +1,338 @@
+//! Runs a capability's program within its limits: JSON on stdin, JSON or text on stdout.
+//!
+//! Invariants: the program sees only the allowed environment variables and three that the agent sets; it leads its own
+//! process group, which is killed when the run finishes; memory per run is bounded by the payload, the maximum output
+//! and the stderr tail.
+
+use std::path::Path;
+use std::process::{ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use palyra_worker::output::Output;
+use palyra_worker::output::text::to_json;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::process::{Child, Command};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::capability::{MAX_OUTPUT, Program};
+use crate::jobs::runner::{Outcome, Stop, stopped};
+
+/// The bytes of stderr kept for the error message.
+const STDERR_TAIL: usize = 2048;
+/// The exit code for a failure that a retry may fix: EX_TEMPFAIL in sysexits.h.
+const TEMPORARY: i32 = 75;
+/// How long to keep reading the pipes after the program exited and its group was killed. A process that left the group
+/// can hold them open; the output read by then is the result.
+const DRAIN: Duration = Duration::from_secs(2);
+
+/// The parameters for one run of a program.
+pub(crate) struct Run<'a> {
+    /// The program to execute.
+    pub(crate) program: &'a Program,
+    /// The default working directory.
+    pub(crate) data: &'a Path,
+    /// The bytes written to stdin.
+    pub(crate) input: &'a [u8],
+    /// The job's deadline, at which the program is stopped.
+    pub(crate) deadline: Instant,
+    /// The capability's time limit.
+    pub(crate) timeout: Duration,
+    /// The time between SIGTERM and SIGKILL.
+    pub(crate) grace: Duration,
+    /// Receives the program's stderr.
+    pub(crate) output: Arc<Output>,
+    /// The maximum size of stdout, in bytes.
+    pub(crate) max_output: usize,
+    /// Environment variables set in addition to the allowed ones.
+    pub(crate) extra_env: &'a [(&'a str, &'a str)],
+}
+
+enum End {
+    Exited(std::io::Result<ExitStatus>),
+    Deadline,
+    Timeout,
+    Overflow,
+    Stopped(Stop),
+}
+
+/// Runs the program. `stop` cancels it. `spawned` receives the process id, which is also the group id.
+pub(crate) async fn run(
+    run: Run<'_>,
+    stop: &mut watch::Receiver<Option<Stop>>,
+    spawned: impl FnOnce(u32),
+) -> Outcome {
+    let mut child = match command(&run).spawn() {
+        Ok(child) => child,
+        Err(error) => {
+            let path = run.program.path.display();
+            // The kernel also returns "no such file" for a missing interpreter.
+            let why = run.program.obstacle().unwrap_or_else(|| error.to_string());
+            return Outcome::failed("program_not_started", format!("cannot start {path}: {why}"));
+        }
+    };
+    let Some(group) = child.id() else {
+        return Outcome::failed(
+            "program_not_started",
+            "the program ended before it had a process id",
+        );
+    };
+    spawned(group);
+    let guard = GroupGuard(group);
+    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let feed = async {
+        if let Some(mut pipe) = stdin {
+            // A program may close stdin without reading it, so write errors are ignored.
+            let _ = pipe.write_all(run.input).await;
+            let _ = pipe.shutdown().await;
+        }
+        std::future::pending::<()>().await;
+    };
+    let (full, overflow) = oneshot::channel();
+    let output = Collector::start(stdout, keep_bounded(run.max_output, full));
+    let heard = Arc::clone(&run.output);
+    let tail = Collector::start(stderr, move |kept, piece| {
+        heard.write(piece);
+        keep_tail(kept, piece)
+    });
+    let begun = Instant::now();
+    let end = tokio::select! {
+        status = child.wait() => End::Exited(status),
+        () = tokio::time::sleep_until(run.deadline) => End::Deadline,
+        () = tokio::time::sleep(run.timeout) => End::Timeout,
+        () = overflowed(overflow) => End::Overflow,
+        reason = stopped(stop) => End::Stopped(reason),
+        () = feed => End::Deadline,
+    };
+    let mut killed = false;
+    let end = match end {
+        End::Exited(status) => End::Exited(status),
+        early => {
+            killed = terminate(&mut child, group, run.grace).await;
+            early
+        }
+    };
+    let stopped = Stopped {
+        ran: begun.elapsed(),
+        killed,
+    };
+    drop(guard);
+    let until = Instant::now() + DRAIN;
+    let (output, tail) = (output.finish(until).await, tail.finish(until).await);
+    judge(end, output, &tail, &run, &stopped)
+}
+
+/// Describes how the agent terminated a program.
+struct Stopped {
+    ran: Duration,
+    /// Whether SIGKILL was needed after SIGTERM.
+    killed: bool,
+}
+
+impl Stopped {
+    fn words(&self, grace: Duration) -> String {
+        let ran = self.ran.as_secs_f64();
+        if self.killed {
+            format!("ended by SIGKILL after {ran:.1} s: it did not end within {grace:?} of SIGTERM")
+        } else {
+            format!("ended by SIGTERM after {ran:.1} s")
+        }
+    }
+}
+
+/// Kills the process group on drop, including when the run's future is cancelled.
+struct GroupGuard(u32);
+
+impl Drop for GroupGuard {
+    fn drop(&mut self) {
+        signal(self.0, Signal::SIGKILL);
+    }
+}
+
+fn command(run: &Run<'_>) -> Command {
+    let mut command = Command::new(&run.program.path);
+    command.args(&run.program.args).env_clear();
+    for name in &run.program.env {
+        if let Some(value) = std::env::var_os(name) {
+            command.env(name, value);
+        }
+    }
+    for (name, value) in run.extra_env {
+        command.env(name, value);
+    }
+    command.current_dir(run.program.working_dir.as_deref().unwrap_or(run.data));
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    command.process_group(0).kill_on_drop(true);
+    command
+}
+
+/// Sends SIGTERM to the group, and SIGKILL after `grace`. Returns whether SIGKILL was needed.
+async fn terminate(child: &mut Child, group: u32, grace: Duration) -> bool {
+    signal(group, Signal::SIGTERM);
+    if timeout(grace, child.wait()).await.is_ok() {
+        return false;
+    }
+    signal(group, Signal::SIGKILL);
+    let _ = child.wait().await;
+    true
+}
+
+fn signal(group: u32, signal: Signal) {
+    if let Ok(group) = i32::try_from(group) {
+        // An error means that the group has already exited.
+        let _ = killpg(Pid::from_raw(group), signal);
+    }
+}
+
+async fn overflowed(full: oneshot::Receiver<()>) {
+    if full.await.is_err() {
+        // The output stayed within the limit, so this branch never completes.
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Reads a pipe in the background. The bytes read so far are available even if the pipe stays open.
+struct Collector {
+    kept: Arc<Mutex<Vec<u8>>>,
+    reading: JoinHandle<()>,
+}
+
+impl Collector {
+    /// `keep` adds each chunk to the buffer and returns whether to continue reading.
+    fn start(
+        pipe: Option<impl AsyncRead + Send + Unpin + 'static>,
+        mut keep: impl FnMut(&mut Vec<u8>, &[u8]) -> bool + Send + 'static,
+    ) -> Self {
+        let kept = Arc::new(Mutex::new(Vec::new()));
+        let into = Arc::clone(&kept);
+        let reading = tokio::spawn(async move {
+            let Some(mut pipe) = pipe else { return };
+            let mut piece = vec![0u8; 8192];
+            while let Ok(count @ 1..) = pipe.read(&mut piece).await {
+                let mut kept = into.lock().unwrap_or_else(PoisonError::into_inner);
+                if !keep(&mut kept, &piece[..count]) {
+                    return;
+                }
+            }
+        });
+        Self { kept, reading }
+    }
+
+    /// Returns the bytes read by the end of the pipe, or by `until` if it stays open.
+    async fn finish(mut self, until: Instant) -> Vec<u8> {
+        let _ = timeout_at(until, &mut self.reading).await;
+        std::mem::take(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl Drop for Collector {
+    fn drop(&mut self) {
+        self.reading.abort();
+    }
+}
+
+/// Keeps up to `limit + 1` bytes. The extra byte shows that the limit was exceeded.
+fn keep_bounded(limit: usize, full: oneshot::Sender<()>) -> impl FnMut(&mut Vec<u8>, &[u8]) -> bool {
+    let mut full = Some(full);
+    move |kept, piece| {
+        let room = (limit + 1).saturating_sub(kept.len());
+        kept.extend_from_slice(&piece[..piece.len().min(room)]);
+        if kept.len() <= limit {
+            return true;
+        }
+        if let Some(full) = full.take() {
+            // The receiver is dropped if the run has already finished.
+            let _ = full.send(());
+        }
+        false
+    }
+}
+
+fn keep_tail(kept: &mut Vec<u8>, piece: &[u8]) -> bool {
+    kept.extend_from_slice(piece);
+    if kept.len() > STDERR_TAIL {
+        kept.drain(..kept.len() - STDERR_TAIL);
+    }
+    true
+}
+
+fn judge(end: End, output: Vec<u8>, tail: &[u8], run: &Run<'_>, stopped: &Stopped) -> Outcome {
+    let path = run.program.path.display();
+    let status = match end {
+        End::Deadline => {
+            let message = format!("the deadline came while {path} ran: {}", stopped.words(run.grace));
+            return Outcome::failed("deadline", with_tail(message, tail));
+        }
+        End::Timeout => {
+            let (limit, words) = (run.timeout, stopped.words(run.grace));
+            let message = format!("{path} ran longer than its capability's timeout of {limit:?}: {words}");
+            return Outcome::failed("timeout", with_tail(message, tail));
+        }
+        End::Overflow => return too_large(run),
+        End::Stopped(Stop::Cancelled) => {
+            return Outcome::cancelled("stopped", format!("{path} was {}", stopped.words(run.grace)));
+        }
+        End::Stopped(Stop::Agent) => {
+            return Outcome::failed("agent_stopped", format!("the node was stopped while {path} ran"));
+        }
+        End::Exited(Err(error)) => return Outcome::failed("program_lost", format!("{path}: {error}")),
+        End::Exited(Ok(status)) => status,
+    };
+    if status.code() == Some(TEMPORARY) {
+        let message = format!("{path}: exit code {TEMPORARY}, try again later");
+        return Outcome::failed("temporary_failure", with_tail(message, tail));
+    }
+    if !status.success() {
+        return Outcome::failed(
+            "program_failed",
+            with_tail(format!("{path}: {}", describe(status)), tail),
+        );
+    }
+    if output.len() > run.max_output {
+        return too_large(run);
+    }
+    match to_json(output, MAX_OUTPUT) {
+        Ok(answer) => Outcome::Succeeded(answer),
+        Err((code, why)) => Outcome::failed(
+            code,
+            with_tail(format!("{path} exited successfully, but {why}"), tail),
+        ),
+    }
+}
+
+fn too_large(run: &Run<'_>) -> Outcome {
+    let path = run.program.path.display();
+    Outcome::failed(
+        "output_too_large",
+        format!("{path} wrote more than the {} bytes allowed", run.max_output),
+    )
+}
+
+fn describe(status: ExitStatus) -> String {
+    use std::os::unix::process::ExitStatusExt;
+    match (status.code(), status.signal()) {
+        (Some(code), _) => format!("exit code {code}"),
+        (None, Some(signal)) => format!("ended by signal {signal}"),
+        (None, None) => "ended in an unknown way".to_owned(),
+    }
+}
+
+fn with_tail(message: String, tail: &[u8]) -> String {
+    let tail = String::from_utf8_lossy(tail);
+    let tail = tail.trim();
+    if tail.is_empty() {
+        message
+    } else {
+        format!("{message}; stderr ends with: {tail}")
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,472 @@
+//! [`Runner`] executes one job: waits for a slot, asks the local user if required, records the start, runs the
+//! capability and stores the result. Jobs keep running while the node reconnects.
+//!
+//! Invariants: a `once` job's start is durable before its program is spawned; a result is durable before it is
+//! reported; the deadline also covers the waits for a slot and for the user.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use palyra_client::{new_ulid, wall_ms};
+use palyra_worker::output::Output;
+use palyra_worker::output::text::plain;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+use crate::capability::{Action, Capability, Effect, Program};
+use crate::jobs::ledger::{Ledger, Refused, StoredResult};
+use crate::jobs::mediation::{Pending, Prompts};
+use crate::jobs::{builtin, exec};
+use crate::process::lock;
+use crate::process::service::AgentStatus;
+
+/// The maximum length of an error message, in bytes.
+const MESSAGE_MAX: usize = 4_000;
+/// The bytes of a job's input that a prompt shows.
+const SHOWN: usize = 4096;
+
+/// The reason for stopping a job early.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// The control plane cancelled the job.
+    Cancelled,
+    /// The agent is shutting down.
+    Agent,
+}
+
+/// The outcome of a job.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// The job succeeded, with this JSON output.
+    Succeeded(Vec<u8>),
+    /// The job failed or could not be started.
+    Failed {
+        /// A stable error code.
+        code: String,
+        /// A human-readable explanation.
+        message: String,
+    },
+    /// The node declined to run the job.
+    Rejected {
+        /// A stable error code.
+        code: String,
+        /// A human-readable explanation.
+        message: String,
+    },
+    /// The job was cancelled, before or after it started.
+    Cancelled {
+        /// A stable error code.
+        code: String,
+        /// A human-readable explanation.
+        message: String,
+    },
+    /// The agent stopped before the job started, so the next agent may run it.
+    NotBegun,
+}
+
+impl Outcome {
+    pub(crate) fn failed(code: &str, message: impl Into<String>) -> Self {
+        Self::Failed {
+            code: code.to_owned(),
+            message: message.into(),
+        }
+    }
+
+    pub(crate) fn rejected(code: &str, message: impl Into<String>) -> Self {
+        Self::Rejected {
+            code: code.to_owned(),
+            message: message.into(),
+        }
+    }
+
+    pub(crate) fn cancelled(code: &str, message: impl Into<String>) -> Self {
+        Self::Cancelled {
+            code: code.to_owned(),
+            message: message.into(),
+        }
+    }
+
+    /// The result to report; `None` when there is none to report.
+    pub(crate) fn into_result(self, id: &str) -> Option<StoredResult> {
+        let (outcome, payload, error_code, error_message) = match self {
+            // Successful output has been validated as JSON, so it is UTF-8.
+            Self::Succeeded(bytes) => (
+                "succeeded",
+                String::from_utf8_lossy(&bytes).into_owned(),
+                String::new(),
+                String::new(),
+            ),
+            Self::Failed { code, message } => ("failed", String::new(), code, message),
+            Self::Rejected { code, message } => ("rejected", String::new(), code, message),
+            Self::Cancelled { code, message } => ("cancelled", String::new(), code, message),
+            Self::NotBegun => return None,
+        };
+        Some(StoredResult {
+            id: id.to_owned(),
+            request_id: new_ulid(),
+            outcome: outcome.to_owned(),
+            payload,
+            error_code,
+            // The control plane rejects control characters, so a newline from stderr would lose the result.
+            error_message: plain(&error_message, MESSAGE_MAX),
+            log_tail: String::new(),
+            attempt: 0,
+        })
+    }
+}
+
+/// One job to execute.
+#[derive(Clone)]
+pub(crate) struct Task {
+    pub(crate) id: String,
+    pub(crate) capability: String,
+    pub(crate) payload: Vec<u8>,
+    pub(crate) effect: Effect,
+    pub(crate) deadline: Instant,
+    pub(crate) deadline_at_ms: u64,
+    pub(crate) attempt: u32,
+    pub(crate) output: Arc<Output>,
+}
+
+/// A notification from a running job to the agent's main loop.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Event {
+    /// The result is stored and can be reported.
+    Finished(Arc<StoredResult>),
+    /// The job with this id stopped without a result to report.
+    Gone(String),
+    /// The job started or stopped waiting for the local user.
+    Waiting {
+        /// The job's id.
+        id: String,
+        /// The prompt, or `None` when the wait is over.
+        waiting: Option<String>,
+    },
+    /// The job with this id has new output.
+    Output(String),
+}
+
+struct CapabilitySlots {
+    capability: Capability,
+    permits: Arc<Semaphore>,
+}
+
+/// Executes jobs. One instance is shared by all of the agent's jobs.
+pub(crate) struct Runner {
+    slots: BTreeMap<String, CapabilitySlots>,
+    ledger: Arc<Mutex<Ledger>>,
+    prompts: Arc<Prompts>,
+    data: PathBuf,
+    status: watch::Receiver<AgentStatus>,
+    events: mpsc::UnboundedSender<Event>,
+}
+
+impl Runner {
+    /// Creates a runner for these capabilities. `events` is unbounded but holds at most four events per job.
+    pub(crate) fn new(
+        capabilities: Vec<Capability>,
+        ledger: Arc<Mutex<Ledger>>,
+        prompts: Arc<Prompts>,
+        data: PathBuf,
+        status: watch::Receiver<AgentStatus>,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Arc<Self> {
+        let slot = |capability: Capability| {
+            let permits = Arc::new(Semaphore::new(capability.concurrency as usize));
+            (capability.name.clone(), CapabilitySlots { capability, permits })
+        };
+        let slots = capabilities.into_iter().map(slot).collect();
+        Arc::new(Self {
+            slots,
+            ledger,
+            prompts,
+            data,
+            status,
+            events,
+        })
+    }
+
+    /// Creates the output buffer for a job.
+    pub(crate) fn output(&self, id: &str) -> Arc<Output> {
+        let events = self.events.clone();
+        Arc::new(Output::new(id, move |id| drop(events.send(Event::Output(id)))))
+    }
+
+    /// Looks up a capability by name.
+    pub(crate) fn capability(&self, name: &str) -> Option<&Capability> {
+        self.slots.get(name).map(|slot| &slot.capability)
+    }
+
+    /// Executes the job. The last event is exactly one of [`Event::Finished`] and [`Event::Gone`].
+    pub(crate) async fn perform(self: Arc<Self>, task: Task, mut stop: watch::Receiver<Option<Stop>>) {
+        let outcome = self.attempt(&task, &mut stop).await;
+        let event = match outcome.into_result(&task.id) {
+            Some(mut result) => {
+                result.attempt = task.attempt;
+                result.log_tail = task.output.tail();
+                Event::Finished(self.keep(result).await)
+            }
+            None => {
+                let (id, attempt) = (task.id.clone(), task.attempt);
+                if let Err(error) = self.with_ledger(move |ledger| ledger.forget(&id, attempt)).await {
+                    tracing::warn!(dispatch = %task.id, %error, "the ledger was not updated");
+                }
+                Event::Gone(task.id.clone())
+            }
+        };
+        // The send fails only after the agent has stopped.
+        let _ = self.events.send(event);
+    }
+
+    async fn keep(self: &Arc<Self>, result: StoredResult) -> Arc<StoredResult> {
+        let copy = Arc::new(result.clone());
+        match self.with_ledger(move |ledger| ledger.finish(result)).await {
+            Ok(kept) => kept,
+            Err(error) => {
+                // Report the result from memory. A restart would lose it.
+                tracing::error!(dispatch = %copy.id, %error, "the result could not be written to the ledger");
+                copy
+            }
+        }
+    }
+
+    async fn with_ledger<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut Ledger) -> std::io::Result<T> + Send + 'static,
+    ) -> std::io::Result<T> {
+        let ledger = Arc::clone(&self.ledger);
+        let joined = tokio::task::spawn_blocking(move || {
+            work(&mut ledger.lock().unwrap_or_else(PoisonError::into_inner))
+        });
+        joined.await.map_err(std::io::Error::other)?
+    }
+
+    async fn attempt(self: &Arc<Self>, task: &Task, stop: &mut watch::Receiver<Option<Stop>>) -> Outcome {
+        let Some(slot) = self.slots.get(&task.capability) else {
+            return Outcome::rejected(
+                "unknown_capability",
+                format!("this node has no capability {}", task.capability),
+            );
+        };
+        let acquired = tokio::select! {
+            biased;
+            reason = stopped(stop) => return not_begun(reason),
+            () = sleep_until(task.deadline) => {
+                return Outcome::failed("deadline", "the deadline passed in the wait for a free slot");
+            }
+            permit = Arc::clone(&slot.permits).acquire_owned() => permit,
+        };
+        let Ok(_permit) = acquired else {
+            return Outcome::NotBegun;
+        };
+        if slot.capability.local_mediation
+            && let Some(outcome) = self.mediate(task, &slot.capability, stop).await
+        {
+            return outcome;
+        }
+        let (id, attempt, effect) = (task.id.clone(), task.attempt, effect_of(task, &slot.capability));
+        match self
+            .with_ledger(move |ledger| Ok(ledger.begin(&id, attempt, effect)))
+            .await
+        {
+            Ok(Ok(())) => {}
+            Ok(Err(Refused::Full)) => {
+                return Outcome::rejected(
+                    "node_full",
+                    "too many results wait for the control plane on this node",
+                );
+            }
+            Ok(Err(Refused::Io(error))) | Err(error) => {
+                return Outcome::failed(
+                    "ledger_unwritable",
+                    format!("not begun, the node's ledger fails: {error}"),
+                );
+            }
+        }
+        self.execute(task, &slot.capability, stop).await
+    }
+
+    /// Asks the local user. Returns `None` if they allow the job.
+    async fn mediate(
+        &self,
+        task: &Task,
+        capability: &Capability,
+        stop: &mut watch::Receiver<Option<Stop>>,
+    ) -> Option<Outcome> {
+        let asked = self.prompts.ask(Pending {
+            id: task.id.clone(),
+            capability: capability.name.clone(),
+            description: capability.description.clone(),
+            payload: excerpt(&task.payload),
+            since_ms: wall_ms(),
+            deadline_at_ms: task.deadline_at_ms,
+        });
+        let prompt = match capability.description.as_str() {
+            "" => format!("run {}?", capability.name),
+            description => format!("run {} ({description})?", capability.name),
+        };
+        let _ = self.events.send(Event::Waiting {
+            id: task.id.clone(),
+            waiting: Some(prompt),
+        });
+        let outcome = tokio::select! {
+            biased;
+            reason = stopped(stop) => Some(not_begun(reason)),
+            verdict = asked => match verdict {
+                Ok(true) => None,
+                Ok(false) => Some(Outcome::rejected("denied_locally", "the user at the machine denied the job")),
+                Err(_) => Some(Outcome::rejected("mediation_unavailable", "nobody can be asked here")),
+            },
+            () = sleep_until(task.deadline) => {
+                Some(Outcome::rejected("mediation_timeout", "nobody decided before the deadline"))
+            }
+        };
+        self.prompts.withdraw(&task.id);
+        let _ = self.events.send(Event::Waiting {
+            id: task.id.clone(),
+            waiting: None,
+        });
+        outcome
+    }
+
+    async fn execute(
+        self: &Arc<Self>,
+        task: &Task,
+        capability: &Capability,
+        stop: &mut watch::Receiver<Option<Stop>>,
+    ) -> Outcome {
+        let outcome = match &capability.action {
+            Action::Builtin(builtin) => {
+                let status = self.status.borrow().clone();
+                builtin::run(*builtin, &task.payload, &self.data, &status)
+            }
+            Action::Program(program) => self.run_program(task, capability, program, stop).await,
+        };
+        match outcome {
+            // The job is idempotent, so the next agent can run it again.
+            Outcome::Failed { code, .. }
+                if code == "agent_stopped" && effect_of(task, capability) != Effect::Once =>
+            {
+                Outcome::NotBegun
+            }
+            other => other,
+        }
+    }
+
+    async fn run_program(
+        self: &Arc<Self>,
+        task: &Task,
+        capability: &Capability,
+        program: &Program,
+        stop: &mut watch::Receiver<Option<Stop>>,
+    ) -> Outcome {
+        let device_id = self.status.borrow().device_id.clone();
+        let environment = [
+            ("PALYRA_DISPATCH_ID", task.id.as_str()),
+            ("PALYRA_CAPABILITY", capability.name.as_str()),
+            ("PALYRA_DEVICE_ID", device_id.as_str()),
+        ];
+        let run = exec::Run {
+            program,
+            data: &self.data,
+            input: &task.payload,
+            deadline: task.deadline,
+            timeout: capability.timeout,
+            grace: capability.grace,
+            output: Arc::clone(&task.output),
+            max_output: capability.max_output,
+            extra_env: &environment,
+        };
+        let (ledger, id) = (Arc::clone(&self.ledger), task.id.clone());
+        let note = move |pid| {
+            let Some(process) = lock::identify(pid) else {
+                return;
+            };
+            // Do not wait for the write: another job may hold the ledger during a slow sync.
+            tokio::task::spawn_blocking(move || {
+                let mut ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
+                if let Err(error) = ledger.process(&id, process) {
+                    tracing::warn!(dispatch = %id, %error, "the process was not noted in the ledger");
+                }
+            });
+        };
+        exec::run(run, stop, note).await
+    }
+}
+
+/// Returns `Once` if either the control plane or the capability requires it.
+fn effect_of(task: &Task, capability: &Capability) -> Effect {
+    if task.effect == Effect::Once {
+        Effect::Once
+    } else {
+        capability.effect
+    }
+}
+
+fn not_begun(reason: Stop) -> Outcome {
+    match reason {
+        Stop::Cancelled => Outcome::cancelled(
+            "not_begun",
+            "the job was cancelled before it started on this node",
+        ),
+        Stop::Agent => Outcome::NotBegun,
+    }
+}
+
+/// Truncates a payload for the prompt, and says how many bytes are hidden.
+fn excerpt(payload: &[u8]) -> String {
+    match payload.split_at_checked(SHOWN) {
+        Some((shown, rest)) if !rest.is_empty() => {
+            format!(
+                "{}… and {} bytes more",
+                String::from_utf8_lossy(shown),
+                rest.len()
+            )
+        }
+        _ => String::from_utf8_lossy(payload).into_owned(),
+    }
+}
+
+/// Waits until the job is asked to stop.
+pub(crate) async fn stopped(stop: &mut watch::Receiver<Option<Stop>>) -> Stop {
+    loop {
+        if let Some(reason) = *stop.borrow_and_update() {
+            return reason;
+        }
+        if stop.changed().await.is_err() {
+            // The sender was dropped. The deadline still applies.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Converts a remaining time to a deadline. The cap of one day guards against a wrong clock.
+pub(crate) fn deadline_in(remaining_ms: u64) -> Instant {
+    Instant::now() + Duration::from_millis(remaining_ms.min(24 * 3_600_000))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_messages_are_single_line_and_bounded() {
+        let result = Outcome::failed("c", format!("a\nb\t\u{1b}[31m{}", "ü".repeat(5000))).into_result("A");
+        let message = result.unwrap().error_message;
+        assert!(
+            message.starts_with("a b  [31mü") && message.len() <= MESSAGE_MAX,
+            "{}",
+            message.len()
+        );
+        assert!(!message.chars().any(char::is_control));
+    }
+
+    #[test]
+    fn truncated_input_shows_hidden_byte_count() {
+        assert_eq!(excerpt(b"{}"), "{}");
+        assert_eq!(excerpt(&[b'x'; SHOWN]).len(), SHOWN);
+        assert!(excerpt(&[b'x'; SHOWN + 7]).ends_with("x… and 7 bytes more"));
+    }
+}

@@ -1,0 +1,437 @@
+//! Installs the agent to start at boot: as a systemd unit, or as a script if systemd is not running.
+//!
+//! Invariants: a file is recorded before it is written, so `uninstall` removes exactly that file; a file that `install`
+//! did not create is never replaced or removed.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+use palyra_host::files::{Folder, make_dir};
+use palyra_worker::files::write_atomic;
+use serde::{Deserialize, Serialize};
+
+use crate::config::options::Options;
+use crate::process::lock::owner;
+use crate::process::service::{STOP_WAIT, StartConfig};
+use crate::{DataDir, Error, Kind, Result};
+
+const RECORD: &str = "run/installed.json";
+/// The unit's name, here and in the Debian package.
+const NAME: &str = "palyra-node.service";
+const USER_TARGET: &str = "default.target";
+const SYSTEM_TARGET: &str = "multi-user.target";
+/// Exit codes that a restart cannot fix: configuration, revoked, unsupported machine, not paired, superseded.
+const FINAL_EXIT_CODES: &str = "2 3 5 7 11";
+const FIRST_LINE: &str = "# Made by `palyra node install`; remove it with `palyra node uninstall`.\n";
+
+/// The systemd instance to install the unit in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// systemd's user instance.
+    User,
+    /// The system instance. Requires root.
+    System,
+}
+
+/// The result of [`install`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Installed {
+    /// The file that was written.
+    pub path: PathBuf,
+    /// True for a systemd unit, false for a plain script because systemd isn't there.
+    pub systemd: bool,
+    /// The command that the user should run next.
+    pub next: String,
+}
+
+/// Writes a systemd unit that starts the agent at boot. Without systemd, writes a script into the data directory, for
+/// an init system or a cron `@reboot` line. Idempotent.
+///
+/// Errors: the directory does not exist, permission is denied, or an unrelated file has the same path.
+pub fn install(config: &StartConfig, scope: Scope) -> Result<Installed> {
+    let data = DataDir::open(&config.data_dir)?;
+    let systemd = Path::new("/run/systemd/system").is_dir();
+    install_at(&data, config, scope, systemd.then(|| unit_dir(scope)))
+}
+
+fn unit_dir(scope: Scope) -> PathBuf {
+    let base = || PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/root".into())).join(".config");
+    match scope {
+        Scope::System => PathBuf::from("/etc/systemd/system"),
+        Scope::User => std::env::var_os("XDG_CONFIG_HOME")
+            .map_or_else(base, PathBuf::from)
+            .join("systemd/user"),
+    }
+}
+
+fn install_at(data: &DataDir, config: &StartConfig, scope: Scope, dir: Option<PathBuf>) -> Result<Installed> {
+    let made = match &dir {
+        Some(dir) => {
+            let user = if scope == Scope::User { "--user " } else { "" };
+            // Without lingering, systemd stops user units at logout and starts them only at the next login.
+            let linger = if scope == Scope::User { " && loginctl enable-linger" } else { "" };
+            let next =
+                format!("systemctl {user}daemon-reload && systemctl {user}enable --now palyra-node{linger}");
+            Installed {
+                path: dir.join(NAME),
+                systemd: true,
+                next,
+            }
+        }
+        None => Installed {
+            path: data.dir().join("run/start-with-machine"),
+            systemd: false,
+            next: "no systemd here: have your init, or cron's @reboot, run that file with sh when the machine starts"
+                .to_owned(),
+        },
+    };
+    check_place(data, &made.path)?;
+    if let Some(dir) = &dir {
+        make_dir(dir, 0o755, Folder::Config).map_err(|error| Error::io("make", dir, &error))?;
+    }
+    let text = if made.systemd {
+        unit(data, config, scope)
+    } else {
+        start_script(data, config)
+    };
+    data.write_json(RECORD, &made, 0o644)?;
+    write_atomic(&made.path, text.as_bytes(), 0o644)?;
+    Ok(made)
+}
+
+/// Checks that writing `path` neither overwrites an unrelated file nor orphans an earlier installation.
+fn check_place(data: &DataDir, path: &Path) -> Result<()> {
+    let conflict = |message, next| Err(Error::new(Kind::Conflict, "N0112", message, next));
+    let before = installed(data)?;
+    let other = before
+        .as_ref()
+        .filter(|before| before.path != path && before.path.exists());
+    if let Some(other) = other {
+        // The earlier installation's record would be lost, so it could not be uninstalled.
+        let message = format!("it is installed already, at {}", other.path.display());
+        return conflict(message, "run `palyra node uninstall`, then retry");
+    }
+    let is_made_here = || std::fs::read_to_string(path).is_ok_and(|text| text.starts_with(FIRST_LINE));
+    if path.exists() && !(before.is_some() && is_made_here()) {
+        let message = format!(
+            "{} exists and was not created for this data directory",
+            path.display()
+        );
+        return conflict(message, "remove it yourself if nobody needs it, then retry");
+    }
+    Ok(())
+}
+
+/// Returns the record of the current installation, if any.
+pub(crate) fn installed(data: &DataDir) -> Result<Option<Installed>> {
+    data.read_json(RECORD)
+}
+
+/// Returns the `systemctl start` command if systemd started the running agent. An agent that is restarted by hand loses
+/// systemd's supervision.
+///
+/// Errors: the directory does not exist.
+pub fn keeper(data_dir: &Path) -> Result<Option<&'static str>> {
+    let Some(pid) = owner(&DataDir::open(data_dir)?)? else {
+        return Ok(None);
+    };
+    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    Ok(keeper_in(&groups))
+}
+
+/// Derives the `systemctl start` command from the contents of `/proc/<pid>/cgroup`.
+fn keeper_in(groups: &str) -> Option<&'static str> {
+    let group = groups
+        .lines()
+        .find(|line| line.split('/').any(|part| part == NAME))?;
+    let own = group.split('/').any(|part| part.starts_with("user@"));
+    Some(if own {
+        "systemctl --user start palyra-node"
+    } else {
+        "systemctl start palyra-node"
+    })
+}
+
+/// What [`uninstall`] removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Removed {
+    /// The removed file.
+    pub path: PathBuf,
+    /// The command that the user should run next, or empty.
+    pub next: String,
+}
+
+/// Removes only what [`install`] wrote. A running agent keeps running. Returns `None` if nothing was installed.
+///
+/// Errors: the directory does not exist, permission is denied, or the file was replaced by another one.
+pub fn uninstall(data_dir: &Path) -> Result<Option<Removed>> {
+    let data = DataDir::open(data_dir)?;
+    let Some(made) = installed(&data)? else {
+        return Ok(None);
+    };
+    match std::fs::read_to_string(&made.path) {
+        Ok(text) if text.starts_with(FIRST_LINE) => {
+            std::fs::remove_file(&made.path).map_err(|error| Error::io("remove", &made.path, &error))?;
+        }
+        Ok(_) => {
+            let message = format!("{} was replaced by another file", made.path.display());
+            return Err(Error::new(
+                Kind::Conflict,
+                "N0112",
+                message,
+                "remove it yourself if nobody needs it",
+            ));
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        Err(error) => return Err(Error::io("read", &made.path, &error)),
+    }
+    let mut next = String::new();
+    if made.systemd {
+        let user = if made.next.contains("--user") {
+            "--user "
+        } else {
+            ""
+        };
+        next = format!("systemctl {user}stop palyra-node; systemctl {user}daemon-reload");
+        disable(&made.path)?;
+    }
+    data.remove(RECORD)?;
+    Ok(Some(Removed {
+        path: made.path,
+        next,
+    }))
+}
+
+/// Removes the symlinks that `systemctl enable` created for the unit.
+fn disable(unit: &Path) -> Result<()> {
+    for target in [USER_TARGET, SYSTEM_TARGET] {
+        let link = unit.with_file_name(format!("{target}.wants")).join(NAME);
+        if std::fs::read_link(&link).is_ok_and(|to| to == unit) {
+            std::fs::remove_file(&link).map_err(|error| Error::io("remove", &link, &error))?;
+        }
+    }
+    Ok(())
+}
+
+fn unit(data: &DataDir, config: &StartConfig, scope: Scope) -> String {
+    let target = if scope == Scope::User {
+        USER_TARGET
+    } else {
+        SYSTEM_TARGET
+    };
+    // systemd expands variables in command lines only.
+    let folder = systemd_quote(data.dir().as_os_str()).replace("$$", "$");
+    // Programs keep the same privileges as under `palyra node start`, including sudo. `Delegate=yes` lets a worker
+    // create cgroups inside the unit's cgroup.
+    format!(
+        "{FIRST_LINE}[Unit]\nDescription=Palyra node\nAfter=network-online.target\n\
+         Wants=network-online.target\nRequiresMountsFor={folder}\nStartLimitIntervalSec=0\n\n\
+         [Service]\nType=exec\nExecStart={}\nRestart=on-failure\nRestartSec=2\n\
+         RestartPreventExitStatus={FINAL_EXIT_CODES}\n\
+         KillMode=mixed\nDelegate=yes\nTimeoutStartSec={}\nTimeoutStopSec={}\n\n[Install]\nWantedBy={target}\n",
+        command_line(
+            data,
+            config,
+            config.options.noun(),
+            "run",
+            &config.options,
+            systemd_quote
+        ),
+        config.wait.as_secs().max(1),
+        STOP_WAIT.as_secs(),
+    )
+}
+
+fn start_script(data: &DataDir, config: &StartConfig) -> String {
+    // `start` has no option for the worker file. It uses the one saved in the data directory.
+    let options = Options {
+        worker: None,
+        ..config.options.clone()
+    };
+    let wait = config.wait.as_secs().max(1);
+    // Use `start` rather than `run`, so that the agent's output goes to its log file.
+    let command = command_line(data, config, "node", "start", &options, shell_quote);
+    format!("{FIRST_LINE}exec {command} --timeout {wait}s\n")
+}
+
+fn command_line(
+    data: &DataDir,
+    config: &StartConfig,
+    noun: &str,
+    verb: &str,
+    options: &Options,
+    quote: fn(&OsStr) -> String,
+) -> String {
+    let dir = data.dir().as_os_str();
+    let program = config.program.as_os_str();
+    let fixed = [program, noun.as_ref(), verb.as_ref(), "--data-dir".as_ref(), dir];
+    let options = options.arguments();
+    let words = fixed
+        .into_iter()
+        .chain(options.iter().map(|option| option.as_os_str()));
+    words.map(quote).collect::<Vec<_>>().join(" ")
+}
+
+fn systemd_quote(word: &OsStr) -> String {
+    let mut quoted = String::from("\"");
+    for symbol in word.to_string_lossy().chars() {
+        match symbol {
+            '"' | '\\' => quoted.extend(['\\', symbol]),
+            // Escape systemd's specifiers and variables.
+            '%' | '$' => quoted.extend([symbol, symbol]),
+            '\n' => quoted.push_str("\\n"),
+            other => quoted.push(other),
+        }
+    }
+    quoted + "\""
+}
+
+fn shell_quote(word: &OsStr) -> String {
+    format!("'{}'", word.to_string_lossy().replace('\'', "'\\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn config(data: &DataDir) -> StartConfig {
+        StartConfig {
+            data_dir: data.dir().to_path_buf(),
+            program: PathBuf::from("/opt/pal yra/palyra"),
+            options: Options {
+                labels: [("cost".to_owned(), "5%\"$x".to_owned())].into(),
+                ..Options::default()
+            },
+            replicas: vec![],
+            wait: Duration::from_secs(20),
+        }
+    }
+
+    #[test]
+    fn unit_is_written_rewritten_and_removed() {
+        let (dir, units) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let data = DataDir::create(dir.path()).unwrap();
+        let units = units.path().join("systemd/user");
+        let made = install_at(&data, &config(&data), Scope::User, Some(units.clone())).unwrap();
+        assert!(
+            made.systemd && made.next.contains("--user") && made.next.ends_with("loginctl enable-linger")
+        );
+        let text = std::fs::read_to_string(&made.path).unwrap();
+        let data_dir = data.dir().display();
+        let line = format!(
+            "ExecStart=\"/opt/pal yra/palyra\" \"node\" \"run\" \"--data-dir\" \"{data_dir}\" \
+             \"--label\" \"cost=5%%\\\"$$x\"\n"
+        );
+        assert!(text.contains(&line), "{text}");
+        assert!(
+            text.contains("Delegate=yes\nTimeoutStartSec=20\nTimeoutStopSec=75\n"),
+            "{text}"
+        );
+        assert!(
+            !text.contains("NoNewPrivileges"),
+            "programs may use sudo, as without the unit"
+        );
+        install_at(&data, &config(&data), Scope::User, Some(units.clone())).unwrap();
+        let enabled = units.join("default.target.wants/palyra-node.service");
+        std::fs::create_dir(enabled.parent().unwrap()).unwrap();
+        std::os::unix::fs::symlink(&made.path, &enabled).unwrap();
+        let removed = uninstall(data.dir()).unwrap().unwrap();
+        assert!(removed.path == made.path && removed.next.contains("--user daemon-reload"));
+        assert!(!made.path.exists() && std::fs::symlink_metadata(&enabled).is_err());
+        assert_eq!(uninstall(data.dir()).unwrap(), None);
+    }
+
+    #[test]
+    fn systemd_agent_is_detected_by_cgroup() {
+        let groups = |group: &str| format!("1:cpu:/\n0::{group}\n");
+        let own = "/user.slice/user-1000.slice/user@1000.service/app.slice/palyra-node.service";
+        assert_eq!(
+            keeper_in(&groups(own)),
+            Some("systemctl --user start palyra-node")
+        );
+        let system = "/system.slice/palyra-node.service/agent";
+        assert_eq!(keeper_in(&groups(system)), Some("systemctl start palyra-node"));
+        for other in [
+            "/",
+            "/system.slice/cron.service",
+            "/user.slice/user-0.slice/session-1.scope",
+        ] {
+            assert_eq!(keeper_in(&groups(other)), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn start_script_is_written_without_systemd() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::create(dir.path()).unwrap();
+        let made = install_at(&data, &config(&data), Scope::System, None).unwrap();
+        assert!(!made.systemd && made.next.contains("no systemd"));
+        let text = std::fs::read_to_string(&made.path).unwrap();
+        assert!(
+            text.contains("exec '/opt/pal yra/palyra' 'node' 'start'"),
+            "{text}"
+        );
+        assert!(
+            text.ends_with("'--label' 'cost=5%\"$x' --timeout 20s\n"),
+            "{text}"
+        );
+        let read = std::process::Command::new("sh")
+            .arg("-n")
+            .arg(&made.path)
+            .status();
+        assert!(read.unwrap().success(), "a shell can read it");
+    }
+
+    #[test]
+    fn unrelated_files_are_not_replaced_or_removed() {
+        let (dir, units) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let data = DataDir::create(dir.path()).unwrap();
+        let path = units.path().join("palyra-node.service");
+        std::fs::write(&path, "theirs").unwrap();
+        let install = || {
+            install_at(
+                &data,
+                &config(&data),
+                Scope::System,
+                Some(units.path().to_path_buf()),
+            )
+        };
+        assert_eq!(install().unwrap_err().code, "N0112");
+        std::fs::remove_file(&path).unwrap();
+        install().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
+        let second = install_at(
+            &data,
+            &config(&data),
+            Scope::User,
+            Some(elsewhere.path().to_path_buf()),
+        );
+        assert_eq!(second.unwrap_err().code, "N0112", "the first would be forgotten");
+        std::fs::write(&path, "theirs").unwrap();
+        assert_eq!(install().unwrap_err().code, "N0112", "not even where ours was");
+        assert_eq!(uninstall(data.dir()).unwrap_err().code, "N0112");
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "theirs");
+    }
+
+    #[test]
+    fn units_and_manual_list_same_final_exit_codes() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::create(&dir.path().join("a $5%")).unwrap();
+        let written = unit(&data, &config(&data), Scope::System);
+        let mounts = format!("\nRequiresMountsFor=\"{}%\"\n", data.dir().display());
+        assert!(written.contains(&mounts), "{written}");
+        let read = |path| std::fs::read_to_string(Path::new("../..").join(path)).unwrap();
+        for text in [written, read("packaging/palyra-node.service")] {
+            assert!(text.contains(&format!("\nRestartPreventExitStatus={FINAL_EXIT_CODES}\n")));
+            assert!(text.contains("\nStartLimitIntervalSec=0\n"));
+        }
+        let manual = read("docs/reference/exit-codes.md");
+        let rows = manual
+            .lines()
+            .filter_map(|line| line.strip_prefix("| ")?.split_once(" | no |"));
+        let codes: Vec<&str> = rows.map(|(code, _)| code).collect();
+        assert_eq!(codes.join(" "), format!("0 {FINAL_EXIT_CODES}"));
+    }
+}

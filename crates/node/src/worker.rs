@@ -1,0 +1,72 @@
+//! Starts the worker role (`palyra_worker`) if the node is configured for it.
+
+use std::path::Path;
+
+use palyra_worker::config::Config;
+use palyra_worker::warden::supervise::Program;
+use palyra_worker::{LeaseManager, Wardens};
+
+use crate::data_dir::NodeConfig;
+use crate::process::run::WorkerConfig;
+use crate::{DataDir, Error, Kind, Result, egress};
+
+/// Reads the worker configuration from `file`, or else from `[worker]` in `node.toml`.
+///
+/// Errors: neither exists, or the configuration is invalid.
+pub fn configuration(data: &DataDir, file: Option<&Path>) -> Result<Config> {
+    match file {
+        Some(file) => Config::read(file),
+        None => data.config()?.worker.ok_or_else(|| no_worker(data)),
+    }
+}
+
+fn no_worker(data: &DataDir) -> Error {
+    let file = data.dir().join("node.toml");
+    let message = format!("{} has no [worker], and no file was given", file.display());
+    let next =
+        "describe the worker (docs/workers.md has an example), then: palyra worker run --config worker.toml";
+    Error::new(Kind::Usage, "N1001", message, next)
+}
+
+/// Opens the lease manager if this node is a worker. Leases left by an earlier process are cleaned up first.
+pub(crate) fn open(
+    data: &DataDir,
+    node: &NodeConfig,
+    asked: Option<&WorkerConfig>,
+    device_id: &str,
+) -> Result<Option<LeaseManager>> {
+    let config = match (asked.and_then(|asked| asked.file.as_deref()), &node.worker) {
+        (Some(file), _) => Config::read(file)?,
+        (None, Some(config)) => config.clone(),
+        (None, None) if asked.is_some() => return Err(no_worker(data)),
+        (None, None) => return Ok(None),
+    };
+    let program = asked.and_then(|asked| asked.warden.clone());
+    let wardens = Box::new(Wardens(program.unwrap_or_else(Program::this)));
+    match palyra_worker::open(data.dir(), config, device_id, wardens, egress::uplink(data)) {
+        // Without a sandbox `palyra worker run` fails, but `palyra node run` continues as a plain node.
+        Err(error) if error.code == "N1006" && asked.is_none() => {
+            tracing::error!(
+                code = error.code,
+                error.message,
+                error.next,
+                "this node cannot be a worker"
+            );
+            Ok(None)
+        }
+        opened => opened.map(Some),
+    }
+}
+
+/// Calls [`LeaseManager::next`], or never completes if the node is not a worker. Cancel safe.
+pub(crate) async fn next(
+    manager: &mut Option<LeaseManager>,
+) -> Vec<palyra_proto::node::v1::node_message::Body> {
+    match manager {
+        Some(manager) => manager.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests;

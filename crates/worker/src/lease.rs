@@ -1,0 +1,597 @@
+//! [`Task`] drives one lease: accept, renew once, fetch inputs, run the tool, upload outputs, report, clean up.
+//!
+//! Its requests go through the `manager`, which retries them across sessions and replicas.
+//!
+//! Invariants: the tool starts only after the acceptance and a later renewal are confirmed, and never runs past the
+//! last confirmed deadline; outputs are read after all its processes have exited; cleanup comes last.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use palyra_client::new_ulid;
+use palyra_proto::run::v1::Manifest;
+use palyra_proto::worker::v1 as wire;
+use palyra_proto::worker::v1::worker_message::Body;
+use palyra_types::limits::RUN_RESULT;
+use prost::Message;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+
+use crate::config::Config;
+use crate::output::Output;
+use crate::output::text::{plain, to_json};
+use crate::sandbox::directory;
+use crate::sandbox::resources::Resources;
+use crate::tools::Measured;
+use crate::warden::execute::{Control, Execution, Exit};
+use crate::warden::spec::{Arg, Bounds, Spec, Term};
+use inputs::Fetched;
+use store::{Record, Store};
+
+mod cleanup;
+mod inputs;
+mod outcome;
+pub(crate) mod store;
+pub(crate) mod timing;
+
+pub(crate) use cleanup::{clean, owed};
+use outcome::{Failure, outcome, paths, stopped};
+
+/// The maximum length of an error message, in bytes.
+const MESSAGE_MAX: usize = 1_000;
+/// The maximum number of sandbox parts in a report, and the maximum length of each in bytes.
+const SANDBOX_MAX: usize = 16;
+const PART_MAX: usize = 120;
+
+/// Error codes that suggest a fault of this machine, which would also fail the next run.
+const NOT_BEGUN: [&str; 4] = ["disk", "warden", "sandbox_unavailable", "program_not_started"];
+
+/// Starts tools. Production uses [`crate::Wardens`]; protocol tests simulate the tools.
+pub trait Runner: Send + Sync {
+    /// Runs a tool to completion; see [`crate::warden::execute::execute`].
+    fn run<'a>(
+        &'a self,
+        spec: &'a Spec,
+        control: &'a mut Control,
+        output: &'a Output,
+    ) -> futures::future::BoxFuture<'a, std::io::Result<Execution>>;
+
+    /// Checks that a tool could be started; see [`crate::warden::supervise::try_out`].
+    fn try_out(&self, _spec: &Spec) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// State shared by all leases of a worker.
+pub(crate) struct Shared {
+    pub(crate) config: Config,
+    pub(crate) measured: std::sync::Mutex<Measured>,
+    pub(crate) store: Store,
+    pub(crate) base: PathBuf,
+    pub(crate) device_id: String,
+    pub(crate) runner: Box<dyn Runner>,
+    pub(crate) uplink: Arc<crate::egress::uplink::Uplink>,
+    /// Serialises self-tests, because they all use the same directory.
+    pub(crate) trying: std::sync::Mutex<()>,
+    pub(crate) said: mpsc::UnboundedSender<TaskEvent>,
+}
+
+impl Shared {
+    pub(crate) fn measured(&self) -> Measured {
+        self.measured
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+            .clone()
+    }
+}
+
+/// A response from the control plane.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Reply {
+    Answer(wire::Answer),
+    Chunk(wire::ArtifactChunk),
+}
+
+/// A message from a background task to the lease manager.
+pub(crate) enum TaskEvent {
+    /// A request to send to the control plane, retried until it is answered.
+    Call {
+        lease_id: String,
+        request_id: String,
+        body: Box<Body>,
+        answer: oneshot::Sender<Reply>,
+    },
+    /// The lease's new state: `running`, `finished`, `cleaned` or `unclean`.
+    State {
+        lease_id: String,
+        state: &'static str,
+        message: String,
+    },
+    /// Renew this lease now, and periodically from now on.
+    Renew(String),
+    /// A file differs from its attested digest, so the worker must measure and attest again.
+    Drifted(String),
+    /// The egress binding for the next statement. It is sent before `Measured`.
+    Bound(Box<crate::Result<Option<wire::EgressBinding>>>),
+    /// The result of measuring the tools again.
+    Measured(Box<Result<Measured, String>>),
+    /// The lease is cleaned up, and the control plane has acknowledged that.
+    Gone(String),
+}
+
+/// The channels from the lease manager to a lease's task.
+pub(crate) struct Signals {
+    /// The lease's current deadline.
+    pub(crate) term: watch::Receiver<Term>,
+    /// The reason for stopping the lease, once there is one.
+    pub(crate) stop: watch::Receiver<Option<String>>,
+    /// Counts an operator's requests to retry the cleanup.
+    pub(crate) clean: watch::Receiver<u64>,
+}
+
+/// The worker has lost the lease, so it reports only the cleanup and no result.
+struct Lost;
+
+/// The task that drives one lease.
+pub(crate) struct Task {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) offer: wire::LeaseOffer,
+    pub(crate) signals: Signals,
+    pub(crate) output: Arc<Output>,
+    pub(crate) record: Record,
+    /// The kind and description of a violation that the tool committed.
+    pub(crate) violation: Option<(&'static str, String)>,
+}
+
+impl Task {
+    /// Runs the lease until its cleanup is acknowledged, or until the worker stops.
+    pub(crate) async fn run(mut self) {
+        let lease_id = self.offer.lease_id.clone();
+        let finish = match self.accept().await {
+            Ok(()) => self.perform().await,
+            Err(end) => end,
+        };
+        let mut doubt = false;
+        if let Ok(finish) = finish {
+            doubt = NOT_BEGUN.contains(&finish.error_code.as_str());
+            self.report(finish).await;
+        }
+        if let Some((kind, message)) = self.violation.take() {
+            self.violate(kind, &message).await;
+        }
+        clean(&self.shared, self.record, doubt, &mut self.signals.clean).await;
+        let _ = self.shared.said.send(TaskEvent::Gone(lease_id));
+    }
+
+    fn say(&self, state: &'static str, message: &str) {
+        let (lease_id, message) = (self.offer.lease_id.clone(), message.to_owned());
+        let _ = self.shared.said.send(TaskEvent::State {
+            lease_id,
+            state,
+            message,
+        });
+    }
+
+    /// Accepts the lease and waits for the first renewal.
+    async fn accept(&mut self) -> Result<(), Result<wire::LeaseFinish, Lost>> {
+        if let Err(why) = self.fits() {
+            return Err(Ok(self.finish(Err(why))));
+        }
+        // Write the record before creating any of the lease's resources.
+        let (store, record) = (self.shared.store.clone(), self.record.clone());
+        if let Err(error) = blocking(move || store.put(&record).map_err(|error| error.to_string())).await {
+            return Err(Ok(self.finish(Err(Failure::refused("disk", error)))));
+        }
+        let (lease_id, fence, request_id) = (self.offer.lease_id.clone(), self.offer.fence, new_ulid());
+        let body = Body::Accept(wire::LeaseAccept {
+            request_id: request_id.clone(),
+            lease_id,
+            fence,
+        });
+        match self.call(request_id, body).await {
+            Some(Reply::Answer(answer)) if answer.accepted => {}
+            Some(Reply::Answer(answer)) => {
+                tracing::info!(
+                    lease = self.offer.lease_id,
+                    code = answer.code,
+                    "the control plane rejected the lease's acceptance"
+                );
+                return Err(Err(Lost));
+            }
+            _ => return Err(Err(Lost)),
+        }
+        self.renewed().await.map_err(Err)
+    }
+
+    /// Waits for a valid renewal, and requests one if there is none.
+    async fn renewed(&mut self) -> Result<(), Lost> {
+        if self.signals.term.borrow().counts() {
+            return Ok(());
+        }
+        let _ = self
+            .shared
+            .said
+            .send(TaskEvent::Renew(self.offer.lease_id.clone()));
+        tokio::select! {
+            biased;
+            _ = self.signals.stop.wait_for(Option::is_some) => Err(Lost),
+            renewed = self.signals.term.wait_for(Term::counts) => renewed.map(drop).map_err(|_| Lost),
+        }
+    }
+
+    /// Checks the offer's tool, scope and limits against this worker's configuration.
+    fn fits(&self) -> Result<Bounds, Failure> {
+        let config = &self.shared.config;
+        if config.tool(&self.offer.tool).is_none() {
+            let message = format!("this worker has no tool {}", self.offer.tool);
+            return Err(Failure::refused("unknown_tool", message));
+        }
+        let scope = self.offer.scope.clone().unwrap_or_default();
+        if !scope.root.is_empty() && !config.workspaces.contains_key(&scope.root) {
+            let message = format!("this worker has no workspace {}", scope.root);
+            return Err(Failure::refused("unknown_workspace", message));
+        }
+        for path in scope.allowed.iter().chain(&scope.read_only) {
+            directory::relative(path).map_err(|why| Failure::refused("scope", why))?;
+        }
+        let asked = self.offer.limits.unwrap_or_default();
+        config
+            .bounds(&asked)
+            .map_err(|why| Failure::refused("limits", why))
+    }
+
+    async fn perform(&mut self) -> Result<wire::LeaseFinish, Lost> {
+        let result = self.attempt().await;
+        if matches!(&result, Err(failure) if failure.code == "lost") {
+            return Err(Lost);
+        }
+        Ok(match result {
+            Ok(finish) => finish,
+            Err(failure) => {
+                if failure.code == "digest_drift" {
+                    let _ = self.shared.said.send(TaskEvent::Drifted(failure.message.clone()));
+                }
+                self.finish(Err(failure))
+            }
+        })
+    }
+
+    async fn attempt(&mut self) -> Result<wire::LeaseFinish, Failure> {
+        let bounds = self.fits()?;
+        let (base, lease_id) = (self.shared.base.clone(), self.offer.lease_id.clone());
+        let made =
+            blocking(move || Resources::make(&base, &lease_id, &bounds).map_err(|error| error.to_string()));
+        let resources = made.await.map_err(|why| Failure::refused("disk", why))?;
+        self.record.groups.clone_from(&resources.groups);
+        let (store, record) = (self.shared.store.clone(), self.record.clone());
+        let put = blocking(move || store.put(&record).map_err(|error| error.to_string()));
+        put.await.map_err(|why| Failure::refused("disk", why))?;
+        self.fetch(&resources).await?;
+        let mut spec = self.spec(&resources, bounds).await?;
+        let outlet = crate::egress::listener::EgressListener::open(self, &resources.dir, &mut spec).await;
+        self.ended_already()?;
+        let _listener = outlet.map_err(|error| Failure::refused("egress_unavailable", error.to_string()))?;
+        // Check the renewal again, because fetching the inputs may have taken a long time.
+        let renewed = self.renewed().await;
+        self.ended_already()?;
+        renewed.map_err(|Lost| stopped("lost", ""))?;
+        spec.term = *self.signals.term.borrow();
+        let ended = self.execute(&spec).await?;
+        self.judge(&resources, ended).await
+    }
+
+    fn ended_already(&self) -> Result<(), Failure> {
+        match self.signals.stop.borrow().as_deref() {
+            Some(why) => Err(stopped(why, "it was stopped before the program was started")),
+            None => Ok(()),
+        }
+    }
+
+    /// Downloads the stored inputs, and verifies those that are in a workspace.
+    async fn fetch(&mut self, resources: &Resources) -> Result<(), Failure> {
+        let bad = |why: String| Failure::refused("inputs", why);
+        let scope = self.offer.scope.clone().unwrap_or_default();
+        for entry in self.offer.inputs.clone().unwrap_or_default().entries {
+            if !entry.stored {
+                let space = self.shared.config.workspaces.get(&scope.root).cloned();
+                let space = space.ok_or_else(|| {
+                    bad(format!(
+                        "the input {} is neither stored in the cluster nor in a workspace",
+                        entry.path
+                    ))
+                })?;
+                blocking(move || inputs::in_place(&space, &entry))
+                    .await
+                    .map_err(bad)?;
+                continue;
+            }
+            let mut fetched = Fetched::begin(&resources.work(), &entry).map_err(bad)?;
+            while let Some(offset) = fetched.next() {
+                self.ended_already()?;
+                let request_id = new_ulid();
+                let body = Body::Get(wire::ArtifactGet {
+                    request_id: request_id.clone(),
+                    lease_id: self.offer.lease_id.clone(),
+                    fence: self.offer.fence,
+                    digest: entry.digest.clone(),
+                    offset,
+                });
+                match self.call(request_id, body).await {
+                    Some(Reply::Chunk(chunk)) if chunk.code.is_empty() => {
+                        fetched.take(chunk.offset, &chunk.chunk).map_err(bad)?;
+                    }
+                    Some(Reply::Chunk(chunk)) => {
+                        return Err(bad(format!("{}: {}", chunk.code, chunk.message)));
+                    }
+                    Some(Reply::Answer(answer)) => {
+                        return Err(bad(format!("{}: {}", answer.code, answer.message)));
+                    }
+                    None => return Err(stopped("lost", "")),
+                }
+            }
+            blocking(move || fetched.finish()).await.map_err(bad)?;
+        }
+        Ok(())
+    }
+
+    /// Copies the tool's files into the lease's directory and builds the warden's spec.
+    async fn spec(&mut self, resources: &Resources, bounds: Bounds) -> Result<Spec, Failure> {
+        let (shared, name, into) = (
+            Arc::clone(&self.shared),
+            self.offer.tool.clone(),
+            resources.tool(),
+        );
+        let placed = blocking(move || shared.measured().install(&shared.config, &name, &into)).await;
+        let argv: Vec<Arg> = placed.map_err(|why| Failure::refused("digest_drift", why))?;
+        let config = &self.shared.config;
+        let base = config.spec(&self.offer.lease_id, argv, bounds, self.offer.slot);
+        let (there, params, uid) = (resources.clone(), self.offer.params.to_vec(), base.uid);
+        let filled = blocking(move || there.fill(&params, uid).map_err(|error| error.to_string()));
+        filled.await.map_err(|why| Failure::refused("disk", why))?;
+        let tool = config
+            .tool(&self.offer.tool)
+            .ok_or_else(|| Failure::refused("unknown_tool", ""))?;
+        let scope = self.offer.scope.clone().unwrap_or_default();
+        let (allowed, read_only) = paths(&scope)?;
+        let mut spec = Spec {
+            env: self.environment(tool.environment()),
+            workspace: config.workspaces.get(&scope.root).cloned(),
+            allowed,
+            read_only,
+            ..base
+        };
+        resources.describe(&mut spec);
+        Ok(spec)
+    }
+
+    fn environment(&self, mut env: Vec<(String, String)>) -> Vec<(String, String)> {
+        let offer = &self.offer;
+        for (name, value) in [
+            ("PALYRA_RUN_ID", offer.run_id.clone()),
+            ("PALYRA_LEASE_ID", offer.lease_id.clone()),
+            ("PALYRA_FENCE", offer.fence.to_string()),
+            ("PALYRA_ATTEMPT", offer.attempt.to_string()),
+            ("PALYRA_TOOL", offer.tool.clone()),
+            ("PALYRA_DEVICE_ID", self.shared.device_id.clone()),
+        ] {
+            env.push((name.to_owned(), value));
+        }
+        env
+    }
+
+    async fn execute(&mut self, spec: &Spec) -> Result<Execution, Failure> {
+        let tool = self.shared.config.tool(&self.offer.tool);
+        let (timeout, grace) = tool.map_or((Duration::ZERO, Duration::ZERO), |tool| {
+            (tool.timeout(), tool.grace())
+        });
+        let mut control = Control {
+            term: self.signals.term.clone(),
+            renew: Arc::new(Notify::new()),
+            stop: self.signals.stop.clone(),
+            timeout,
+            grace,
+            max_result: RUN_RESULT,
+        };
+        let renew = Arc::clone(&control.renew);
+        let running = self.shared.runner.run(spec, &mut control, &self.output);
+        let asking = async {
+            loop {
+                renew.notified().await;
+                let lease = &self.offer.lease_id;
+                tracing::warn!(
+                    lease,
+                    "the wall clock was set forward: the run waits until its lease is renewed"
+                );
+                let _ = self.shared.said.send(TaskEvent::Renew(lease.clone()));
+            }
+        };
+        let ran = tokio::select! { ran = running => ran, never = asking => never };
+        ran.map_err(|error| Failure::refused("warden", format!("no warden could be started: {error}")))
+    }
+
+    /// Builds the run's result, including its outputs, from a finished execution.
+    async fn judge(&mut self, resources: &Resources, ended: Execution) -> Result<wire::LeaseFinish, Failure> {
+        let mut finish = self.finish(Ok(()));
+        let held = ended.sandbox.iter().take(SANDBOX_MAX);
+        finish.sandbox = held.map(|part| plain(part, PART_MAX)).collect();
+        finish.usage = [
+            ("cpu_ms", ended.cpu_ms),
+            ("max_rss_bytes", ended.max_rss_bytes),
+            ("wall_ms", ended.wall_ms),
+        ]
+        .map(|(name, value)| (name.to_owned(), value))
+        .into();
+        let outcome = outcome(&ended, resources.out_of_memory());
+        if outcome.code == "lost" {
+            return Err(outcome);
+        }
+        // Report the violation after the result, because it ends the lease and the run would lose its error.
+        if !ended.left.is_empty() {
+            let message = format!("processes {:?} of the lease could not be ended", ended.left);
+            self.violation = Some(("escape", message));
+        } else if outcome.code == "disk_exceeded" {
+            self.violation = Some(("disk", outcome.message.clone()));
+        }
+        finish.outcome = outcome.outcome.to_owned();
+        finish.error_code.clone_from(&outcome.code);
+        finish.error_message = plain(&outcome.message, MESSAGE_MAX);
+        if let Exit::Exited(code) = ended.how {
+            finish.exit_code = code;
+        }
+        if outcome.code.is_empty() {
+            finish.result = to_json(ended.stdout, RUN_RESULT).unwrap_or_default().into();
+        }
+        if outcome.outcome != "refused" && ended.gone {
+            finish.outputs = Some(self.outputs(resources).await?);
+        }
+        Ok(finish)
+    }
+
+    /// Lists the outputs and uploads those that the cluster stores.
+    async fn outputs(&mut self, resources: &Resources) -> Result<Manifest, Failure> {
+        let out = resources.work().join("out");
+        let looked = out.clone();
+        let found = blocking(move || directory::outputs(&looked).map_err(|error| error.to_string())).await;
+        let found = found.map_err(|why| Failure::failed("outputs", why))?;
+        for refused in &found.refused {
+            self.output
+                .write(format!("palyra: no output: {refused}\n").as_bytes());
+        }
+        let mut manifest = inputs::manifest(&found.files);
+        let mut sent = std::collections::BTreeSet::new();
+        for entry in &mut manifest.entries {
+            if entry.stored && sent.insert(entry.digest.clone()) && !self.send(&out, entry).await? {
+                entry.stored = false;
+            }
+        }
+        Ok(manifest)
+    }
+
+    /// Uploads one file. Returns false if the cluster does not store it.
+    async fn send(
+        &mut self,
+        out: &std::path::Path,
+        entry: &palyra_proto::run::v1::ManifestEntry,
+    ) -> Result<bool, Failure> {
+        let mut offset = 0;
+        while offset < entry.size {
+            let (out, entry) = (out.to_owned(), entry.clone());
+            let (digest, size, path) = (entry.digest.clone(), entry.size, entry.path.clone());
+            let piece = blocking(move || inputs::piece(&out, &entry, offset)).await;
+            let chunk = piece.map_err(|why| Failure::failed("outputs", why))?;
+            let (length, request_id) = (chunk.len() as u64, new_ulid());
+            let body = Body::Put(wire::ArtifactPut {
+                request_id: request_id.clone(),
+                lease_id: self.offer.lease_id.clone(),
+                fence: self.offer.fence,
+                digest,
+                size,
+                offset,
+                chunk: chunk.into(),
+            });
+            match self.call(request_id, body).await {
+                Some(Reply::Answer(answer)) if answer.accepted => {}
+                Some(Reply::Answer(answer)) => {
+                    let text = format!("palyra: {path} is not kept: {} {}\n", answer.code, answer.message);
+                    self.output.write(text.as_bytes());
+                    return Ok(false);
+                }
+                _ => return Err(stopped("lost", "")),
+            }
+            offset += length;
+        }
+        Ok(true)
+    }
+
+    async fn violate(&mut self, kind: &str, message: &str) {
+        let request_id = new_ulid();
+        let body = Body::Violation(wire::Violation {
+            request_id: request_id.clone(),
+            lease_id: self.offer.lease_id.clone(),
+            fence: self.offer.fence,
+            kind: kind.to_owned(),
+            message: plain(message, MESSAGE_MAX),
+        });
+        if let Some(Reply::Answer(answer)) = self.call(request_id, body).await
+            && !answer.accepted
+        {
+            tracing::warn!(
+                lease = self.offer.lease_id,
+                code = answer.code,
+                "the violation report was rejected"
+            );
+        }
+    }
+
+    fn finish(&self, failure: Result<(), Failure>) -> wire::LeaseFinish {
+        let mut finish = wire::LeaseFinish {
+            request_id: new_ulid(),
+            lease_id: self.offer.lease_id.clone(),
+            fence: self.offer.fence,
+            ..wire::LeaseFinish::default()
+        };
+        if let Err(failure) = failure {
+            finish.outcome = failure.outcome.to_owned();
+            finish.error_code = failure.code;
+            finish.error_message = plain(&failure.message, MESSAGE_MAX);
+        }
+        finish
+    }
+
+    /// Writes the result to disk, then sends it until the control plane responds.
+    async fn report(&mut self, mut finish: wire::LeaseFinish) {
+        finish.log_tail = self.output.tail().into_bytes().into();
+        if finish.error_code == "worker_stopped" && self.offer.effect == "idempotent" {
+            // Hand the run back, so that another worker may retry it.
+            finish.outcome = "cancelled".to_owned();
+        }
+        self.record.finish = Some(hex::encode(finish.encode_to_vec()));
+        let (store, record) = (self.shared.store.clone(), self.record.clone());
+        if let Err(error) = blocking(move || store.put(&record).map_err(|error| error.to_string())).await {
+            tracing::error!(lease = self.offer.lease_id, %error, "the result could not be written to disk");
+        }
+        self.say("finished", "");
+        let request_id = finish.request_id.clone();
+        let answered = self.call(request_id, Body::Finish(finish)).await;
+        if let Some(Reply::Answer(answer)) = answered
+            && !answer.accepted
+        {
+            tracing::warn!(
+                lease = self.offer.lease_id,
+                code = answer.code,
+                answer.message,
+                "the result was refused"
+            );
+        }
+        self.record.finish = None;
+    }
+
+    /// Sends a request to the control plane. Returns `None` if the worker has lost the lease.
+    async fn call(&mut self, request_id: String, body: Body) -> Option<Reply> {
+        call(&self.shared, &self.offer.lease_id, request_id, body).await
+    }
+}
+
+async fn call(shared: &Shared, lease_id: &str, request_id: String, body: Body) -> Option<Reply> {
+    let (answer, answered) = oneshot::channel();
+    let lease_id = lease_id.to_owned();
+    shared
+        .said
+        .send(TaskEvent::Call {
+            lease_id,
+            request_id,
+            body: Box::new(body),
+            answer,
+        })
+        .ok()?;
+    answered.await.ok()
+}
+
+/// Runs blocking file work on Tokio's blocking pool.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| error.to_string())?
+}

@@ -1,0 +1,120 @@
+//! The worker role of a node: runs tools in sandboxes, under leases from the control plane.
+//!
+//! ```text
+//! control plane ── session ── LeaseManager ── one task per lease ── warden ── sandbox ── tool
+//! ```
+//!
+//! [`open`] returns the [`LeaseManager`]. The agent in `palyra-node` owns the session and passes the worker's messages
+//! in and out. The [`warden`] is a watchdog process that enforces one lease's deadline. The agent also uses this
+//! crate's [`Error`], [`files`] and [`output`].
+//!
+//! Invariants: a tool starts only after the control plane has confirmed a renewal sent after the offer; the files that
+//! run are the attested ones, byte for byte; a lease's processes are dead before the lease can be reassigned, even if
+//! this process crashes; a lease is reported clean only after that was verified.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod config;
+pub mod egress;
+pub mod files;
+pub mod output;
+pub mod tools;
+pub mod warden;
+
+mod attestation;
+mod error;
+mod lease;
+mod manager;
+mod sandbox;
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::mpsc;
+
+use attestation::statement;
+use egress::uplink::Uplink;
+use lease::store;
+use output::Output;
+use sandbox::{cgroup, kernel, self_test};
+use warden::{execute, spec, supervise};
+
+pub use attestation::Signer;
+pub use error::{Error, Kind, Result};
+pub use lease::Runner;
+pub use manager::LeaseManager;
+pub use sandbox::machine::may_become;
+pub use sandbox::resources::Resources;
+
+/// Opens the worker's state in the node's data directory, cleans up leases left by an earlier process, and tests the
+/// sandbox.
+///
+/// Errors: this machine cannot start sandboxes; a tool or a record is invalid; the disk fails.
+pub fn open(
+    data_dir: &Path,
+    config: config::Config,
+    device_id: &str,
+    runner: Box<dyn Runner>,
+    uplink: Uplink,
+) -> Result<LeaseManager> {
+    let measured = tools::measure(&config)?;
+    let provider = statement::provider(&config)?;
+    let digests = &measured.digests;
+    tracing::info!(
+        image = hex::encode(digests.image),
+        build = hex::encode(digests.build),
+        artifact = hex::encode(digests.artifact),
+        tools = config.tools.len(),
+        slots = config.slots,
+        "this node is a worker"
+    );
+    if config.allow_network && config.egress.is_on() {
+        tracing::warn!(
+            "allow_network has no effect beside egress: tools reach the network only through the proxy"
+        );
+    }
+    let (said, heard) = mpsc::unbounded_channel();
+    let shared = lease::Shared {
+        config,
+        measured: Mutex::new(measured),
+        store: store::Store::open(data_dir)?,
+        base: data_dir.join("worker/leases"),
+        device_id: device_id.to_owned(),
+        runner,
+        uplink: Arc::new(uplink),
+        trying: Mutex::new(()),
+        said,
+    };
+    let shared = Arc::new(shared);
+    let manager = LeaseManager::open(Arc::clone(&shared), heard, provider)?;
+    tracing::info!("{}", kernel::summary());
+    cgroup::prepare();
+    match self_test::run(&shared) {
+        Err(error) if error.code == "N1006" => return Err(error),
+        // Not fatal: a full disk may have room later, and otherwise the run reports the error.
+        Err(error) => tracing::error!(%error, "the sandbox self-test could not be run"),
+        Ok(()) => {}
+    }
+    Ok(manager)
+}
+
+/// Starts a warden for each lease.
+pub struct Wardens(pub supervise::Program);
+
+impl Runner for Wardens {
+    fn run<'a>(
+        &'a self,
+        spec: &'a spec::Spec,
+        control: &'a mut execute::Control,
+        output: &'a Output,
+    ) -> futures::future::BoxFuture<'a, std::io::Result<execute::Execution>> {
+        Box::pin(execute::execute(&self.0, spec, control, |piece| {
+            output.write(piece)
+        }))
+    }
+
+    fn try_out(&self, spec: &spec::Spec) -> std::result::Result<(), String> {
+        let tried = supervise::try_out(&self.0, spec);
+        tried.unwrap_or_else(|error| Err(format!("no warden could be started: {error}")))
+    }
+}

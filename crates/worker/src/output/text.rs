@@ -1,0 +1,113 @@
+//! Converts a program's output into the results and messages that the control plane accepts.
+
+/// The deepest JSON nesting that the control plane accepts.
+const JSON_DEPTH: usize = 64;
+
+/// Makes text safe for a message: one line of at most `max` bytes, without control characters.
+pub fn plain(text: &str, max: usize) -> String {
+    let mut plain = String::with_capacity(text.len().min(max));
+    for symbol in text.chars() {
+        let symbol = if symbol.is_control() { ' ' } else { symbol };
+        if plain.len() + symbol.len_utf8() > max {
+            break;
+        }
+        plain.push(symbol);
+    }
+    plain
+}
+
+/// Converts a successful program's stdout to JSON: valid JSON is kept, and other text becomes a JSON string. Trailing
+/// whitespace is removed.
+///
+/// Errors: an error code, and what is wrong with the output.
+pub fn to_json(mut output: Vec<u8>, most: usize) -> Result<Vec<u8>, (&'static str, String)> {
+    output.truncate(output.trim_ascii_end().len());
+    if is_json(&output) {
+        return Ok(output);
+    }
+    let unfit = |what: &str| {
+        (
+            "output_not_json",
+            format!("its output of {} bytes is {what}", output.len()),
+        )
+    };
+    let text = std::str::from_utf8(&output).map_err(|_| unfit("neither JSON nor text in UTF-8"))?;
+    if serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok() {
+        return Err(unfit(&format!("JSON of more than {JSON_DEPTH} levels")));
+    }
+    let string = serde_json::Value::from(text).to_string();
+    if string.len() > most {
+        let why = format!(
+            "its text takes {} bytes as a JSON string, more than the {most} allowed",
+            string.len()
+        );
+        return Err(("output_too_large", why));
+    }
+    Ok(string.into_bytes())
+}
+
+/// Whether `bytes` are exactly one UTF-8 JSON value within the depth limit. Does not recurse.
+pub fn is_json(bytes: &[u8]) -> bool {
+    std::str::from_utf8(bytes).is_ok_and(|text| {
+        depth(bytes) <= JSON_DEPTH && serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()
+    })
+}
+
+/// Returns the deepest nesting of brackets outside strings. Safe for any input, but meaningful only for JSON.
+fn depth(bytes: &[u8]) -> usize {
+    let (mut now, mut deepest, mut in_string, mut escaped) = (0usize, 0usize, false, false);
+    for byte in bytes {
+        match (in_string, byte) {
+            (true, _) if escaped => escaped = false,
+            (true, b'\\') => escaped = true,
+            (_, b'"') => in_string = !in_string,
+            (false, b'[' | b'{') => {
+                now += 1;
+                deepest = deepest.max(now);
+            }
+            (false, b']' | b'}') => now = now.saturating_sub(1),
+            _ => {}
+        }
+    }
+    deepest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_text_output_becomes_json_string() {
+        let told = |output: &str| String::from_utf8(to_json(output.into(), 100).unwrap()).unwrap();
+        for (output, expected) in [
+            ("{\"a\": 1}\n", "{\"a\": 1}"),
+            ("Size Used\n 20G   7G\n", "\"Size Used\\n 20G   7G\""),
+            ("1 2", "\"1 2\""),
+            ("[info] up", "\"[info] up\""),
+            ("", "\"\""),
+        ] {
+            assert_eq!(told(output), expected);
+            assert!(is_json(told(output).as_bytes()));
+        }
+        assert_eq!(
+            to_json("\u{1}".repeat(99).into(), 100).unwrap_err().0,
+            "output_too_large"
+        );
+        let deep = "[".repeat(JSON_DEPTH + 1) + &"]".repeat(JSON_DEPTH + 1);
+        assert!(to_json(deep.into(), 1000).unwrap_err().1.contains("64 levels"));
+    }
+
+    #[test]
+    fn json_depth_is_limited() {
+        let nested = |levels: usize| "[".repeat(levels) + &"]".repeat(levels);
+        assert!(is_json(nested(JSON_DEPTH).as_bytes()) && !is_json(nested(JSON_DEPTH + 1).as_bytes()));
+        assert!(
+            !is_json(nested(1_000_000).as_bytes()),
+            "no input exhausts the stack"
+        );
+        assert!(
+            is_json(format!("\"{}\\\"[\"", "[".repeat(100)).as_bytes()),
+            "brackets in a string"
+        );
+    }
+}

@@ -1,0 +1,327 @@
+//! Builds a lease's private root: read-only programs and libraries, the tool's files, the working directory, the
+//! scope's parts of the workspace, and a private `/tmp`, `/proc` and `/dev`. Nothing else is visible, in particular not
+//! the node's key or other leases. Landlock (see `sandbox`) enforces the same restrictions independently.
+
+use std::fs;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::statvfs::{FsFlags, statvfs};
+
+use super::{DEVICES, ETC, ETC_NETWORK, SYSTEM, View, directory, touch};
+use crate::egress::bundle;
+use crate::warden::spec::Spec;
+
+/// The tool's files, inside the sandbox.
+const TOOL: &str = "/palyra/tool";
+/// The working directory, inside the sandbox.
+const WORK: &str = "/work";
+/// The named workspace, inside the sandbox.
+const WORKSPACE: &str = "/workspace";
+/// The maximum size of `/tmp`. It counts towards the memory limit.
+const TMP_MAX: u64 = 64 << 20;
+/// The size of `/dev/shm`.
+const SHM: u64 = 16 << 20;
+/// The largest `/etc/passwd` or `/etc/group` that is copied into the root.
+const ACCOUNTS_MAX: usize = 256 << 10;
+/// Top-level directories that the sandbox creates itself instead of taking them from the image.
+const OWN: [&str; 7] = ["proc", "dev", "tmp", "sys", "work", "workspace", "palyra"];
+
+/// A mount error: whether it is fatal (no fallback without a private root), and the message.
+type Broken = (bool, String);
+
+/// The paths that a tool may execute, inside the sandbox.
+pub(crate) fn programs(spec: &Spec, view: &View) -> Vec<PathBuf> {
+    let mut all: Vec<PathBuf> = match (&spec.image, view.own_root) {
+        (Some(image), true) => entries(image)
+            .into_iter()
+            .map(|name| Path::new("/").join(name))
+            .collect(),
+        _ => SYSTEM.iter().map(PathBuf::from).collect(),
+    };
+    all.extend(spec.read.iter().cloned());
+    all
+}
+
+/// The host's configuration files that a tool may read.
+pub(crate) fn readable(spec: &Spec) -> Vec<PathBuf> {
+    if spec.image.is_some() {
+        return Vec::new();
+    }
+    let network = ETC_NETWORK.iter().filter(|_| spec.bounds.network);
+    let mut all: Vec<PathBuf> = ETC.iter().chain(network).map(PathBuf::from).collect();
+    // Java needs its settings, which Debian keeps in one directory per Java release.
+    let listed = fs::read_dir("/etc").into_iter().flatten().filter_map(Result::ok);
+    let java = listed.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"java"));
+    all.extend(java.map(|entry| entry.path()));
+    all
+}
+
+/// Builds the private root and pivots into it.
+pub(crate) fn build(spec: &Spec, held: &mut Vec<String>) -> Result<View, Broken> {
+    let root = &spec.root_dir;
+    let early = |what: String| move |error: nix::Error| (false, format!("{what}: {error}"));
+    let none: Option<&str> = None;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
+        .map_err(early("private mounts".to_owned()))?;
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    mount(
+        Some("tmpfs"),
+        root,
+        Some("tmpfs"),
+        flags,
+        Some("size=1m,mode=755"),
+    )
+    .map_err(early("a root of its own".to_owned()))?;
+    // Mount these first, because host paths that are mounted later may be under `/tmp`.
+    private(spec, root, held)?;
+    system(spec, root)?;
+    authorities(spec, root)?;
+    accounts(spec, root)?;
+    // A missing scope path is fatal, and must not trigger the fallback without a private root.
+    work(spec, root).map_err(|(_, why)| (true, why))?;
+    pivot(root).map_err(|why| (true, why))?;
+    Ok(View {
+        tool: PathBuf::from(TOOL),
+        work: PathBuf::from(WORK),
+        workspace: PathBuf::from(if spec.workspace.is_some() { WORKSPACE } else { WORK }),
+        tmp: PathBuf::from("/tmp"),
+        own_root: true,
+    })
+}
+
+fn io(path: &Path) -> impl Fn(std::io::Error) -> Broken + '_ {
+    move |error| (false, format!("{}: {error}", path.display()))
+}
+
+fn entries(image: &Path) -> Vec<String> {
+    let listed = fs::read_dir(image)
+        .into_iter()
+        .flatten()
+        .filter_map(std::result::Result::ok);
+    let names = listed.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| !OWN.contains(&name.as_str())).collect()
+}
+
+/// Mounts the programs and libraries, from the image or from the host.
+fn system(spec: &Spec, root: &Path) -> Result<(), Broken> {
+    let mut shown = readable(spec);
+    if let Some(image) = &spec.image {
+        for name in entries(image) {
+            show(&image.join(&name), &root.join(&name), false)?;
+        }
+    } else {
+        for path in SYSTEM.iter().map(Path::new) {
+            show(path, &below(root, path), false)?;
+        }
+        shown.extend(SYSTEM.iter().map(PathBuf::from));
+        for path in readable(spec) {
+            show(&leads_to(&path, &shown), &below(root, &path), false)?;
+        }
+    }
+    shown.extend(spec.read.iter().cloned());
+    for path in &spec.read {
+        if !below(root, path).exists() {
+            show(&leads_to(path, &shown), &below(root, path), false)?;
+        }
+    }
+    Ok(())
+}
+
+/// Mounts the lease's CA bundle over the system's, for programs that ignore the environment variables.
+fn authorities(spec: &Spec, root: &Path) -> Result<(), Broken> {
+    if !spec.egress.as_ref().is_some_and(|egress| egress.has_bundle) {
+        return Ok(());
+    }
+    let places = bundle::SYSTEM.iter().map(|path| root.join(path));
+    let mut files = places.filter(|path| path.symlink_metadata().is_ok_and(|meta| meta.is_file()));
+    files.try_for_each(|path| bind(&spec.tool_dir.join(bundle::PEM), &path, false))
+}
+
+/// Gives the tool's user and group the name `tool`: `whoami`, Python and Node.js fail for an id without an entry.
+fn accounts(spec: &Spec, root: &Path) -> Result<(), Broken> {
+    let Some(id) = spec.uid else { return Ok(()) };
+    let entries = [
+        ("passwd", format!("tool:x:{id}:{id}::/tmp:/bin/sh\n")),
+        ("group", format!("tool:x:{id}:\n")),
+    ];
+    // An image may have links here that lead out of the root.
+    let is_plain = |path: &Path| {
+        fs::canonicalize(root)
+            .is_ok_and(|real| fs::canonicalize(root.join(path)).is_ok_and(|found| found == real.join(path)))
+    };
+    for (name, entry) in entries {
+        let path = Path::new("etc").join(name);
+        let Some(known) = is_plain(&path).then(|| fs::read(root.join(&path)).ok()).flatten() else {
+            continue;
+        };
+        let copy = root.join("palyra").join(name);
+        fs::create_dir_all(root.join("palyra")).map_err(io(root))?;
+        // The root holds 1 MiB: a larger list of accounts is left out.
+        let known = if known.len() < ACCOUNTS_MAX {
+            &known[..]
+        } else {
+            &[]
+        };
+        fs::write(&copy, [entry.as_bytes(), known].concat()).map_err(io(&copy))?;
+        bind(&copy, &root.join(&path), false)?;
+    }
+    Ok(())
+}
+
+/// Resolves a symlink whose target is not mounted, such as `/etc/resolv.conf` into `/run`, so that the target is
+/// mounted in its place.
+fn leads_to(path: &Path, shown: &[PathBuf]) -> PathBuf {
+    match fs::canonicalize(path) {
+        Ok(real) if path.is_symlink() && !shown.iter().any(|one| real.starts_with(one)) => real,
+        _ => path.to_owned(),
+    }
+}
+
+fn below(root: &Path, path: &Path) -> PathBuf {
+    root.join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// Bind-mounts a host path, read-only unless `writable`. A missing path is skipped, and a symlink is recreated.
+fn show(from: &Path, to: &Path, writable: bool) -> Result<(), Broken> {
+    let Ok(meta) = fs::symlink_metadata(from) else {
+        return Ok(());
+    };
+    if let Some(parent) = to.parent() {
+        fs::create_dir_all(parent).map_err(io(parent))?;
+    }
+    if meta.is_symlink() {
+        let target = fs::read_link(from).map_err(io(from))?;
+        return symlink(target, to).map_err(io(to));
+    }
+    if meta.is_dir() {
+        fs::create_dir_all(to).map_err(io(to))?;
+    } else {
+        touch(to).map_err(io(to))?;
+    }
+    bind(from, to, writable)
+}
+
+fn bind(from: &Path, to: &Path, writable: bool) -> Result<(), Broken> {
+    let none: Option<&str> = None;
+    let failed = |error: nix::Error| (false, format!("{} cannot be mounted: {error}", from.display()));
+    // Include submounts only if the kernel refuses a non-recursive bind.
+    let plain = mount(Some(from), to, none, MsFlags::MS_BIND, none);
+    plain
+        .or_else(|_| mount(Some(from), to, none, MsFlags::MS_BIND | MsFlags::MS_REC, none))
+        .map_err(failed)?;
+    let has = statvfs(to).map_err(failed)?.flags();
+    let mut flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    if !writable || has.contains(FsFlags::ST_RDONLY) {
+        flags |= MsFlags::MS_RDONLY;
+    }
+    let remount = |flags| mount(none, to, none, flags, none);
+    // A user namespace cannot clear the mount flags that the host has set.
+    let locked = has.contains(FsFlags::ST_NOEXEC);
+    match remount(flags) {
+        Err(nix::Error::EPERM) if locked => remount(flags | MsFlags::MS_NOEXEC),
+        done => done,
+    }
+    .map_err(failed)
+}
+
+/// Mounts a private `/tmp`, `/proc` and `/dev`.
+fn private(spec: &Spec, root: &Path, held: &mut Vec<String>) -> Result<(), Broken> {
+    let none: Option<&str> = None;
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    let tmpfs = |path: &Path, size: u64| -> Result<(), Broken> {
+        fs::create_dir_all(path).map_err(io(path))?;
+        let options = format!("size={size},mode=1777,nr_inodes=16384");
+        mount(Some("tmpfs"), path, Some("tmpfs"), flags, Some(options.as_str()))
+            .map_err(|error| (false, format!("{}: {error}", path.display())))
+    };
+    tmpfs(&root.join("tmp"), spec.bounds.disk_bytes.min(TMP_MAX))?;
+    let proc = root.join("proc");
+    fs::create_dir_all(&proc).map_err(io(&proc))?;
+    match mount(Some("proc"), &proc, Some("proc"), flags, none) {
+        Ok(()) => held.push("proc".to_owned()),
+        Err(error) => held.push(format!("-proc: {error}")),
+    }
+    let dev = root.join("dev");
+    fs::create_dir_all(&dev).map_err(io(&dev))?;
+    for name in DEVICES {
+        let (from, to) = (Path::new("/dev").join(name), dev.join(name));
+        touch(&to).map_err(io(&to))?;
+        mount(Some(&from), &to, none, MsFlags::MS_BIND, none)
+            .map_err(|error| (false, format!("{} cannot be mounted: {error}", from.display())))?;
+    }
+    for (name, target) in [
+        ("fd", "/proc/self/fd"),
+        ("stdin", "fd/0"),
+        ("stdout", "fd/1"),
+        ("stderr", "fd/2"),
+    ] {
+        symlink(target, dev.join(name)).map_err(io(&dev))?;
+    }
+    tmpfs(&dev.join("shm"), SHM)
+}
+
+/// Mounts the tool, the working directory, and the workspace paths that the scope names.
+fn work(spec: &Spec, root: &Path) -> Result<(), Broken> {
+    show(&spec.tool_dir, &below(root, Path::new(TOOL)), false)?;
+    let to = below(root, Path::new(WORK));
+    let Some(workspace) = &spec.workspace else {
+        show(&spec.work_dir, &to, true)?;
+        return read_only(&spec.work_dir, &to, &spec.read_only);
+    };
+    show(&spec.work_dir, &to, true)?;
+    let space = below(root, Path::new(WORKSPACE));
+    fs::create_dir_all(&space).map_err(io(&space))?;
+    fs::set_permissions(&space, fs::Permissions::from_mode(0o755)).map_err(io(&space))?;
+    for path in &spec.allowed {
+        show_below(workspace, path, &space, true)?;
+    }
+    read_only(workspace, &space, &spec.read_only)
+}
+
+fn read_only(from: &Path, to: &Path, paths: &[PathBuf]) -> Result<(), Broken> {
+    paths
+        .iter()
+        .try_for_each(|path| show_below(from, path, to, false))
+}
+
+/// Mounts a path from a directory that tools can write to, without following symlinks left by an earlier tool.
+fn show_below(from: &Path, path: &Path, to: &Path, writable: bool) -> Result<(), Broken> {
+    let whole = from.join(path);
+    let held = directory::hold_below(from, path).map_err(io(&whole))?;
+    let meta = held.metadata().map_err(io(&whole))?;
+    let to = to.join(path);
+    if let Some(parent) = to.parent() {
+        fs::create_dir_all(parent).map_err(io(parent))?;
+    }
+    if meta.is_dir() {
+        fs::create_dir_all(&to).map_err(io(&to))?;
+    } else if meta.is_file() {
+        touch(&to).map_err(io(&to))?;
+    } else {
+        return Err((
+            true,
+            format!("{} is neither a file nor a directory", whole.display()),
+        ));
+    }
+    bind(
+        &PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd())),
+        &to,
+        writable,
+    )
+}
+
+/// Pivots into `root` and detaches the old root, for this process and its children.
+fn pivot(root: &Path) -> Result<(), String> {
+    let failed = |what: &'static str| move |error: nix::Error| format!("{what}: {error}");
+    let none: Option<&str> = None;
+    nix::unistd::chdir(root).map_err(failed("the new root"))?;
+    nix::unistd::pivot_root(".", ".").map_err(failed("the new root"))?;
+    umount2(".", MntFlags::MNT_DETACH).map_err(failed("the old root"))?;
+    nix::unistd::chdir("/").map_err(failed("the new root"))?;
+    let flags =
+        MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    mount(none, "/", none, flags, none).map_err(failed("a root that is read only"))
+}
