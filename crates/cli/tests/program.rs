@@ -1,5 +1,5 @@
-//! The program as a shell sees it, without a cluster: exit codes, the two output channels, and what a birth
-//! leaves.
+//! Runs the `palyra` executable without a cluster, and checks exit codes, standard output and error, and the files of
+//! `cluster init`.
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-/// A home of its own, removed with the value.
+/// A temporary home directory that is removed on drop.
 struct Home(PathBuf);
 
 impl Home {
@@ -61,7 +61,7 @@ fn closed_port() -> u16 {
 }
 
 #[test]
-fn a_birth_is_whole_and_happens_once() {
+fn init_is_atomic_and_cannot_be_repeated() {
     let home = Home::new();
     let init = [
         "cluster",
@@ -109,7 +109,7 @@ fn a_birth_is_whole_and_happens_once() {
 }
 
 #[test]
-fn a_cluster_that_is_not_there_is_exit_code_four() {
+fn unreachable_cluster_exits_with_4() {
     let home = Home::new();
     let base = closed_port().to_string();
     let born = home.palyra(&["cluster", "init", "--data-dir", "r1", "--base-port", &base]);
@@ -128,7 +128,7 @@ fn a_cluster_that_is_not_there_is_exit_code_four() {
 }
 
 #[test]
-fn mistakes_on_the_command_line_are_exit_code_two() {
+fn usage_errors_exit_with_2() {
     let home = Home::new();
     for arguments in [
         &["no-such-noun"][..],
@@ -168,7 +168,7 @@ fn mistakes_on_the_command_line_are_exit_code_two() {
 }
 
 #[test]
-fn contexts_come_and_go() {
+fn contexts_can_be_added_switched_and_removed() {
     let home = Home::new();
     for (folder, context) in [("a", "first"), ("b", "second")] {
         assert_eq!(
@@ -223,7 +223,7 @@ fn contexts_come_and_go() {
 }
 
 #[test]
-fn pipes_get_no_colour_and_a_closed_one_is_no_failure() {
+fn piped_output_has_no_colour_and_closed_pipe_succeeds() {
     let home = Home::new();
     let script = home.palyra(&["completion", "bash"]);
     assert_eq!(script.code, 0);
@@ -238,7 +238,7 @@ fn pipes_get_no_colour_and_a_closed_one_is_no_failure() {
 }
 
 #[test]
-fn what_is_no_json_is_refused_before_anybody_is_asked() {
+fn invalid_json_input_fails_before_connecting() {
     let home = Home::new();
     let base = closed_port().to_string();
     let born = home.palyra(&["cluster", "init", "--data-dir", "r1", "--base-port", &base]);
@@ -267,7 +267,7 @@ fn what_is_no_json_is_refused_before_anybody_is_asked() {
         );
     }
     assert_eq!(invoke("@missing.json").code, 8);
-    // Nobody is there: whoever gets this far has asked.
+    // No cluster is running, so exit code 4 shows that the input passed validation.
     for good in ["{}", "-1", "@good.json"] {
         let ran = invoke(good);
         assert_eq!(ran.code, 4, "{good:?}: {}", ran.err);
@@ -275,7 +275,7 @@ fn what_is_no_json_is_refused_before_anybody_is_asked() {
 }
 
 #[test]
-fn what_a_killed_birth_left_is_told_and_left_alone() {
+fn leftover_of_killed_init_is_reported_and_kept() {
     let home = Home::new();
     let left = home.0.join(".r1.new-1");
     std::fs::create_dir(&left).unwrap();
@@ -290,7 +290,7 @@ fn what_a_killed_birth_left_is_told_and_left_alone() {
 }
 
 #[test]
-fn each_shell_gets_its_completion() {
+fn completion_script_exists_for_every_shell() {
     let home = Home::new();
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
         let script = home.palyra(&["completion", shell]);
@@ -302,7 +302,7 @@ fn each_shell_gets_its_completion() {
     }
 }
 
-/// What bash is offered for the last word of a line.
+/// The candidates that bash gets for the last word of `line`.
 fn completed(home: &Home, line: &str) -> Vec<String> {
     let folder = Path::new(env!("CARGO_BIN_EXE_palyra"))
         .parent()
@@ -331,7 +331,7 @@ fn completed(home: &Home, line: &str) -> Vec<String> {
 }
 
 #[test]
-fn bash_completes_what_is_there_and_no_files() {
+fn bash_completes_values_and_contexts_but_no_files() {
     let home = Home::new();
     let base = closed_port().to_string();
     let born = home.palyra(&[
@@ -351,7 +351,7 @@ fn bash_completes_what_is_there_and_no_files() {
     );
     assert_eq!(completed(&home, "palyra --context "), ["mine"]);
     assert_eq!(completed(&home, "palyra context describe m"), ["mine"]);
-    // Nobody is there to say which nodes there are.
+    // No cluster is running, so no node names can be offered.
     let offered = completed(&home, "palyra node describe ");
     assert!(offered.iter().all(|word| word.starts_with('-')), "{offered:?}");
     let own = completed(&home, "palyra node ls --");
@@ -363,7 +363,7 @@ fn bash_completes_what_is_there_and_no_files() {
 }
 
 #[test]
-fn help_begins_with_what_the_command_is_for() {
+fn help_lists_own_options_and_refers_to_global_ones() {
     let home = Home::new();
     let help = home.palyra(&["device", "ls", "--help"]).out;
     assert!(
@@ -385,7 +385,7 @@ fn help_begins_with_what_the_command_is_for() {
 }
 
 #[test]
-fn defaults_come_from_a_file_and_options_win() {
+fn config_file_sets_defaults_and_options_override_them() {
     let home = Home::new();
     let set = home.palyra(&["config", "set", "output", "json"]);
     assert_eq!(set.code, 0, "{}", set.err);
@@ -402,7 +402,7 @@ fn defaults_come_from_a_file_and_options_win() {
 }
 
 #[test]
-fn what_was_typed_before_a_question_does_not_answer_it() {
+fn input_typed_before_prompt_is_discarded() {
     use std::io::{Read, Write};
     let home = Home::new();
     let born = home.palyra(&["cluster", "init", "--data-dir", "r1", "--context", "home"]);
@@ -416,7 +416,7 @@ fn what_was_typed_before_a_question_does_not_answer_it() {
         .stdout(std::process::Stdio::piped())
         .spawn();
     let Ok(mut terminal) = started else {
-        let test = "what_was_typed_before_a_question_does_not_answer_it";
+        let test = "input_typed_before_prompt_is_discarded";
         writeln!(std::io::stdout(), "skipped: {test}: there is no `script` here").unwrap();
         return;
     };
@@ -440,7 +440,7 @@ fn what_was_typed_before_a_question_does_not_answer_it() {
 }
 
 #[test]
-fn egress_test_answers_with_its_exit_code() {
+fn egress_test_exit_code_reflects_decision() {
     let home = Home::new();
     let file = "\u{feff}[none]\r\n[api]\r\nschemes = ['https']\r\nhosts = ['a.example']\r\nports = [443]\r\n";
     std::fs::write(home.0.join("p.toml"), file).unwrap();
@@ -450,7 +450,7 @@ fn egress_test_answers_with_its_exit_code() {
         ("p.toml#api --answers 9.9.9.9,10.0.0.1", 6, "E1304"),
         ("p.toml#api --answers -", 6, "E1306"),
         ("p.toml#api --answers=", 6, "E1306"),
-        ("p.toml#api --answers 9.9.9", 2, "no IP address"),
+        ("p.toml#api --answers 9.9.9", 2, "not an IP address"),
         ("p.toml#api https://b.example", 6, "E1302"),
         ("p.toml#api a.example", 6, "E1300"),
         ("p.toml#none", 6, "nothing is allowed"),
@@ -468,7 +468,7 @@ fn egress_test_answers_with_its_exit_code() {
 }
 
 #[test]
-fn errors_quote_only_a_bounded_and_harmless_part_of_their_input() {
+fn errors_quote_only_short_sanitised_part_of_input() {
     let home = Home::new();
     let long = format!("\u{202e}{}", "x".repeat(100_000));
     std::fs::write(home.0.join("bad.toml"), format!("hosts = {long}\n")).unwrap();

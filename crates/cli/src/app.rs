@@ -1,0 +1,97 @@
+//! The top layer: builds the command tree, parses the command line and dispatches to a noun.
+//!
+//! The commands that concern this program itself (`login`, `context`, `config`, `completion`, ...) are here too.
+
+mod args;
+mod complete;
+mod context;
+mod login;
+mod man;
+mod settings;
+mod short_ids;
+mod version;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::{ArgMatches, FromArgMatches};
+
+use crate::shared::failure::{Failure, Result};
+use crate::shared::{hint, output};
+use crate::{extras, nouns};
+use args::{Cli, Command};
+
+/// Parses the command line, runs the command and returns its exit code.
+pub(crate) fn main() -> ExitCode {
+    complete::answer();
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let matches = args::tree()
+        .try_get_matches_from(&words)
+        .unwrap_or_else(|error| exit_with(&error));
+    let mut cli = read(&matches);
+    if let Command::Core(nouns::Command::Worker(nouns::worker::Verb::Warden(warden))) = cli.command {
+        return palyra_worker::warden::main(warden.init);
+    }
+    settings::apply(&mut cli.global, &matches);
+    let format = cli.global.output;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
+    let done = match runtime {
+        Ok(runtime) => {
+            let done = runtime.block_on(async {
+                if let Some(words) = short_ids::expand(&cli.global, &words, &matches).await? {
+                    cli.command = read(&args::tree().get_matches_from(words)).command;
+                }
+                run(cli).await
+            });
+            // Do not wait for leftover connections before exiting.
+            runtime.shutdown_background();
+            done
+        }
+        Err(error) => Err(Failure::from(error)),
+    };
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            let failure = failure.with_data_dir(hint::agent_data_dir(&matches));
+            let code = failure.exit_code();
+            output::report(failure, format);
+            ExitCode::from(code)
+        }
+    }
+}
+
+/// Prints a usage error or the help, and exits. A usage error quotes the argument, which may be long or hostile.
+fn exit_with(error: &clap::Error) -> ! {
+    let text = error.to_string();
+    let safe = output::table::harmless(&palyra_host::text::shorten(&text));
+    if text.starts_with("error:") && safe != text {
+        output::note(safe.trim_end());
+        std::process::exit(error.exit_code());
+    }
+    error.exit()
+}
+
+/// Converts the matches to [`Cli`]. Exits with a usage error if they are invalid.
+fn read(matches: &ArgMatches) -> Cli {
+    Cli::from_arg_matches(matches).unwrap_or_else(|error| error.format(&mut args::tree()).exit())
+}
+
+async fn run(cli: Cli) -> Result {
+    let global = cli.global;
+    match cli.command {
+        Command::Core(command) => nouns::run(&global, command).await,
+        Command::Extra(command) => extras::run(&global, command).await,
+        Command::Config(verb) => settings::run(&global, verb),
+        Command::Options => args::options(&global),
+        Command::Context(verb) => context::run(&global, verb),
+        Command::Login(options) => login::login(&global, options).await,
+        Command::Logout => login::logout(&global).await,
+        Command::Whoami => nouns::operator::whoami(&global).await,
+        Command::Version => version::version(&global).await,
+        Command::Completion { shell } => complete::script(&global, shell),
+        Command::Man { dir } => man::write(&global, &dir),
+    }
+}

@@ -1,0 +1,224 @@
+//! `palyra budget`: limits on the tokens and requests of model calls.
+
+use clap::{Args, Subcommand};
+use palyra_proto::model::v1::{BudgetInfo, SetBudgetRequest};
+use serde::Serialize;
+
+use super::{removal, show_change};
+use crate::shared::failure::Result;
+use crate::shared::global::Global;
+use crate::shared::output::Record;
+use crate::shared::output::table::{Field, column, text};
+use crate::shared::output::time::Moment;
+
+/// The subcommands of `palyra budget`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Create a budget, or change the given options of an existing one
+    #[command(visible_aliases = ["add", "create"], after_help = "Example:\n  \
+        palyra budget set all --tokens 50M --per month\n  \
+        palyra budget set fair --each --requests 60 --per minute")]
+    Set(Set),
+    /// List the budgets and their current usage
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra budget ls")]
+    Ls,
+    /// Delete a budget
+    #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra budget rm fair")]
+    Rm {
+        /// The budget's name
+        name: String,
+    },
+}
+
+/// The options of `palyra budget set`. An omitted option keeps its value.
+#[derive(Debug, Args)]
+pub(crate) struct Set {
+    /// The budget's name
+    name: String,
+    /// The most tokens (prompts plus responses) per window, such as 5000, 200k or 1.5M
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
+    tokens: Option<u64>,
+    /// The most model calls per window
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
+    requests: Option<u64>,
+    /// The window after which usage resets, in UTC: minute, hour, day or month
+    #[arg(long, value_name = "WINDOW")]
+    per: Option<String>,
+    /// Count only the calls of this operator, or of one token (OPERATOR/TOKEN)
+    #[arg(long)]
+    principal: Option<String>,
+    /// Apply the limits to each operator separately, instead of to their total
+    #[arg(long, conflicts_with = "principal")]
+    each: bool,
+    /// Count only the calls of this project
+    #[arg(long)]
+    project: Option<String>,
+    /// Count only the calls to this model
+    #[arg(long)]
+    model: Option<String>,
+    /// Reset the budget's current usage to zero
+    #[arg(long)]
+    reset: bool,
+}
+
+impl Set {
+    /// Raising a limit must not drop the budget's filters, so they come from `known`.
+    fn request(self, request_id: String, known: BudgetInfo) -> SetBudgetRequest {
+        let each = self.each.then(|| palyra_state::models::EACH.to_owned());
+        SetBudgetRequest {
+            request_id,
+            name: self.name,
+            principal: self.principal.or(each).unwrap_or(known.principal),
+            project: self.project.unwrap_or(known.project),
+            model: self.model.unwrap_or(known.model),
+            per: self.per.unwrap_or(known.per),
+            tokens: self.tokens.or(known.tokens),
+            requests: self.requests.or(known.requests),
+            reset: self.reset,
+        }
+    }
+}
+
+/// Parses a count such as `200k`. A comma may only separate thousands, because many readers take `1,5M` for 1.5M.
+fn parse_count(typed: &str) -> std::result::Result<u64, &'static str> {
+    let plain = typed.trim().to_lowercase().replace(['_', ' '], "");
+    let units = [("k", 3), ("m", 6), ("b", 9), ("g", 9)];
+    let (number, zeros) = units
+        .iter()
+        .find_map(|(unit, zeros)| Some((plain.strip_suffix(unit)?, *zeros)))
+        .unwrap_or((&plain, 0));
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let is_clear = !whole.is_empty()
+        && fraction.len() <= zeros
+        && whole.split(',').skip(1).all(|group| group.len() == 3);
+    let digits = format!("{}{fraction:0<zeros$}", whole.replace(',', ""));
+    digits
+        .parse()
+        .ok()
+        .filter(|_| is_clear)
+        .ok_or("write a whole number, such as 5000, 200k or 1.5M")
+}
+
+/// One budget, or one operator's share of it.
+#[derive(Serialize)]
+struct UsageView {
+    name: String,
+    principal: String,
+    operator: String,
+    project: String,
+    model: String,
+    per: String,
+    token_limit: Option<u64>,
+    request_limit: Option<u64>,
+    spent_tokens: u64,
+    reserved_tokens: u64,
+    requests: u64,
+    resets_at: Moment,
+}
+
+fn views_of(it: &BudgetInfo) -> impl Iterator<Item = UsageView> {
+    it.usages.iter().map(|usage| UsageView {
+        name: it.name.clone(),
+        principal: it.principal.clone(),
+        operator: usage.operator.clone(),
+        project: it.project.clone(),
+        model: it.model.clone(),
+        per: it.per.clone(),
+        token_limit: it.tokens,
+        request_limit: it.requests,
+        spent_tokens: usage.spent_tokens,
+        reserved_tokens: usage.reserved_tokens,
+        requests: usage.requests,
+        resets_at: Moment(usage.resets_at_ms),
+    })
+}
+
+impl Record for UsageView {
+    const COLUMNS: &'static [Field<Self>] = &[
+        column("NAME").cell(|row, _| row.name.clone()),
+        text("FOR").cell(|row, _| row.scope()),
+        column("PER").cell(|row, _| row.per.clone()),
+        column("TOKENS").cell(|row, _| used_of(row.spent_tokens, row.token_limit)),
+        column("RESERVED").cell(|row, _| row.reserved_tokens.to_string()),
+        column("REQUESTS").cell(|row, _| used_of(row.requests, row.request_limit)),
+        column("RESETS").cell(|row, now| row.resets_at.to_text(now)),
+    ];
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+}
+
+impl UsageView {
+    fn scope(&self) -> String {
+        let mut scope = match self.principal.as_str() {
+            "" => "everybody",
+            palyra_state::models::EACH => "each",
+            one => one,
+        }
+        .to_owned();
+        let filters = [
+            (": ", &self.operator),
+            (" in ", &self.project),
+            (" on ", &self.model),
+        ];
+        scope.extend(
+            filters
+                .iter()
+                .filter(|(_, name)| !name.is_empty())
+                .map(|(word, name)| format!("{word}{name}")),
+        );
+        scope
+    }
+}
+
+fn used_of(used: u64, limit: Option<u64>) -> String {
+    limit.map_or(used.to_string(), |limit| format!("{used} of {limit}"))
+}
+
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    let session = global.open()?;
+    let client = &session.client;
+    match verb {
+        Verb::Set(set) => {
+            let (name, all) = (set.name.clone(), client.list_budgets().await?.budgets);
+            let known = all
+                .into_iter()
+                .find(|one| one.name.eq_ignore_ascii_case(name.trim()));
+            let change = client
+                .set_budget(set.request(global.request_id(), known.unwrap_or_default()))
+                .await?;
+            show_change(global, "budget", &name, change)?;
+        }
+        Verb::Rm { name } => show_change(
+            global,
+            "removed",
+            &name,
+            client.remove_budget(removal(global, &name)).await?,
+        )?,
+        Verb::Ls => {
+            let answer = client.list_budgets().await?;
+            global.out().list(
+                &answer.budgets.iter().flat_map(views_of).collect::<Vec<_>>(),
+                answer.read.into(),
+            )?;
+        }
+    }
+    session.close().await;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_count;
+
+    #[test]
+    fn counts_accept_separators_and_unit_suffixes() {
+        for typed in ["1500000", "1,500,000", "1_500_000", "1 500 000", " 1.5M", "1500K"] {
+            assert_eq!(parse_count(typed), Ok(1_500_000), "{typed}");
+        }
+        for typed in ["", "k", "1,5M", "1.500", "-1", "1e6", "99999999999999999999"] {
+            assert!(parse_count(typed).is_err(), "{typed}");
+        }
+    }
+}

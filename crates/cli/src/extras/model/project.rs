@@ -1,0 +1,74 @@
+//! `palyra project`: operators and tokens whose model calls are counted together.
+
+use clap::Subcommand;
+use palyra_proto::model::v1::{ProjectInfo, SetProjectRequest};
+
+use super::{removal, show_change};
+use crate::shared::failure::Result;
+use crate::shared::global::Global;
+use crate::shared::output::table::{Field, column, text};
+
+/// The subcommands of `palyra project`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Create a project, or replace its members
+    #[command(
+        visible_alias = "create",
+        after_help = "Example:\n  palyra project set support --member ann,bob/chatbot"
+    )]
+    Set {
+        /// The project's name
+        name: String,
+        /// A member: OPERATOR or OPERATOR/TOKEN. Can be repeated. Members may call models even with the viewer role
+        #[arg(
+            long = "member",
+            value_name = "PRINCIPAL",
+            required = true,
+            value_delimiter = ','
+        )]
+        members: Vec<String>,
+    },
+    /// List projects
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra project ls")]
+    Ls,
+    /// Delete a project. Fails if a budget refers to it
+    #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra project rm support")]
+    Rm {
+        /// The project's name
+        name: String,
+    },
+}
+
+const COLUMNS: &[Field<ProjectInfo>] = &[
+    column("NAME").cell(|project, _| project.name.clone()),
+    text("MEMBERS").cell(|project, _| project.members.join(",")),
+];
+
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    let session = global.open()?;
+    let client = &session.client;
+    match verb {
+        Verb::Set { name, members } => {
+            let request = SetProjectRequest {
+                request_id: global.request_id(),
+                name: name.clone(),
+                members,
+            };
+            show_change(global, "project", &name, client.set_project(request).await?)?;
+        }
+        Verb::Rm { name } => show_change(
+            global,
+            "removed",
+            &name,
+            client.remove_project(removal(global, &name)).await?,
+        )?,
+        Verb::Ls => {
+            let answer = client.list_projects().await?;
+            global
+                .out()
+                .messages(&answer.projects, COLUMNS, answer.read.into())?;
+        }
+    }
+    session.close().await;
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! `palyra approval policy`: shows and changes the rules for approvals.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use palyra_client::{Client, wall_ms};
+use palyra_proto::approval::v1::{ApprovalPolicy, SetApprovalPolicyRequest};
+use serde::Serialize;
+
+use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
+use crate::shared::output::time::{Moment, millis, parse_duration, parse_limit, span};
+use crate::shared::output::view;
+
+/// The subcommands of `palyra approval policy`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Show the rules for approvals
+    #[command(visible_aliases = ["get", "describe"], after_help = "Example:\n  palyra approval policy show")]
+    Show,
+    /// Change the rules for approvals. An omitted option keeps its value
+    #[command(
+        after_help = "Example:\n  palyra approval policy set --four-eyes on --unbound-grants forbid\n  \
+             palyra approval policy set --wait-for 30m --max-timebox 8h\n\n\
+             With --four-eyes on, operators cannot approve their own requests, or pairings with their own codes.\n\
+             Pending requests keep their current deadlines."
+    )]
+    Set(Set),
+}
+
+/// On or off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Switch {
+    /// Enforce the rule
+    On,
+    /// Do not enforce the rule
+    Off,
+}
+
+/// Whether unbound grants may be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Unbound {
+    /// Unbound grants may be created and used
+    Allow,
+    /// Unbound grants are rejected, including those that are already active
+    Forbid,
+}
+
+/// The options of `palyra approval policy set`.
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct Set {
+    /// Require a second person: operators cannot approve their own requests
+    #[arg(long, value_enum, value_name = "SWITCH")]
+    four_eyes: Option<Switch>,
+    /// How long a grant request waits for a decision before it expires, from 1s to 7d
+    #[arg(long, value_parser = parse_limit, value_name = "DURATION")]
+    wait_for: Option<Duration>,
+    /// The longest --ttl of a session or timeboxed approval, at most 7d. Use 0 to forbid such approvals
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+    max_timebox: Option<Duration>,
+    /// Whether to accept grants that fix neither parameters nor network. Older clients can request only these
+    #[arg(long, value_enum, value_name = "RULE")]
+    unbound_grants: Option<Unbound>,
+}
+
+view! {
+    #[derive(Debug, Serialize)]
+    struct PolicyView from policy: ApprovalPolicy {
+        four_eyes: bool,
+        timeout_ms: u64,
+        max_timebox_ms: u64,
+        forbid_unbound: bool = policy.forbid_unbound(),
+        set_at: Moment = Moment(policy.set_at_ms),
+        set_by: String,
+    }
+}
+
+impl PolicyView {
+    fn four_eyes(&self) -> String {
+        if self.four_eyes {
+            "required: operators cannot approve their own requests"
+        } else {
+            "not required"
+        }
+        .to_owned()
+    }
+
+    fn timebox(&self) -> String {
+        match self.max_timebox_ms {
+            0 => "none: each grant needs its own approval".to_owned(),
+            longest => format!("at most {}", span(longest)),
+        }
+    }
+
+    fn facts(&self) -> Vec<(&'static str, String)> {
+        let set = match self.set_by.as_str() {
+            "" => "never; these are the defaults".to_owned(),
+            by => format!("{} by {by}", self.set_at.to_text(wall_ms())),
+        };
+        vec![
+            ("four eyes", self.four_eyes()),
+            ("grants wait", span(self.timeout_ms)),
+            ("reusable approvals", self.timebox()),
+            (
+                "unbound grants",
+                if self.forbid_unbound {
+                    "forbidden"
+                } else {
+                    "allowed"
+                }
+                .to_owned(),
+            ),
+            ("set", set),
+        ]
+    }
+
+    /// The settings that differ from `before`, each as `old -> new`.
+    fn changed_from(&self, before: &PolicyView) -> Vec<(&'static str, String)> {
+        let mut changed = before
+            .facts()
+            .into_iter()
+            .zip(self.facts())
+            .filter(|((name, old), (_, new))| *name != "set" && old != new)
+            .map(|((name, old), (_, new))| (name, format!("{old} -> {new}")))
+            .collect::<Vec<_>>();
+        if changed.is_empty() {
+            changed.push(("policy", "unchanged".to_owned()));
+        }
+        changed
+    }
+}
+
+pub(crate) async fn run(global: &Global, client: &Client, verb: Verb) -> Result {
+    let answer = client.approval_policy().await?;
+    let before = answer.policy.unwrap_or_default();
+    let Verb::Set(set) = verb else {
+        let view = PolicyView::from(before);
+        return global.out().one(&view, answer.read.into(), &view.facts());
+    };
+    let forbid_unbound = set.unbound_grants.map(|rule| rule == Unbound::Forbid);
+    if forbid_unbound == Some(true) && before.forbid_unbound.is_none() {
+        return Err(super::too_old("--unbound-grants forbid"));
+    }
+    let policy = ApprovalPolicy {
+        forbid_unbound,
+        four_eyes: set
+            .four_eyes
+            .map_or(before.four_eyes, |switch| switch == Switch::On),
+        timeout_ms: set.wait_for.map_or(before.timeout_ms, millis),
+        max_timebox_ms: set.max_timebox.map_or(before.max_timebox_ms, millis),
+        ..ApprovalPolicy::default()
+    };
+    let request = SetApprovalPolicyRequest {
+        request_id: global.request_id(),
+        policy: Some(policy),
+    };
+    let answer = client.set_approval_policy(request).await;
+    let look = |_: &str| "palyra approval policy show".to_owned();
+    let answer = answer.map_err(|error| Failure::from(error).with_recheck(look))?;
+    let view = PolicyView::from(answer.policy.unwrap_or_default());
+    let changed = view.changed_from(&before.into());
+    global.out().one(&view, answer.write.into(), &changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn policy_change_shows_old_and_new_value() {
+        let before = PolicyView::from(ApprovalPolicy {
+            timeout_ms: 3_600_000,
+            max_timebox_ms: 86_400_000,
+            ..ApprovalPolicy::default()
+        });
+        let after = PolicyView::from(ApprovalPolicy {
+            timeout_ms: 3_600_000,
+            max_timebox_ms: 0,
+            set_by: "operator/root".to_owned(),
+            ..ApprovalPolicy::default()
+        });
+        let rendered = [(
+            "reusable approvals",
+            "at most 1d -> none: each grant needs its own approval".to_owned(),
+        )];
+        assert_eq!(after.changed_from(&before), rendered);
+        assert_eq!(before.changed_from(&before)[0].0, "policy");
+    }
+}

@@ -1,0 +1,94 @@
+//! Runs `palyrad offline` for operations that need the database, which the CLI does not link.
+
+use std::io::{self, BufReader, Read, Write as _};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use palyra_backup::Reader;
+use palyra_backup::offline::{Refusal, Request, Restored, Target};
+use palyra_client::Class;
+use palyra_pki::Keyring;
+use serde::de::DeserializeOwned;
+
+use crate::shared::failure::{Failure, Result};
+
+/// The most bytes read from a key file. One key is 79 bytes.
+const KEY_FILE_MAX: u64 = 16 * 1024;
+
+/// The size of each write to the pipe, equal to the pipe's capacity.
+const PIPE: usize = 64 * 1024;
+
+/// Restores the backup that `reader` has opened at `path`, either for real or as a trial.
+pub(super) fn restore(path: &Path, reader: Reader<'_>, kek: &Path, target: Target) -> Result<Restored> {
+    let request = Request::Restore {
+        file: super::file::location_of(path).into(),
+        kek: read_kek(kek)?,
+        target,
+    };
+    ask_with(&request, path, reader.into_bytes())
+}
+
+pub(super) fn ask<T: DeserializeOwned>(request: &Request) -> Result<T> {
+    ask_with(request, Path::new(""), io::empty())
+}
+
+/// Runs the `palyrad` next to this program, or else the one in `PATH`, and sends it the request followed by `backup`.
+/// Keys are passed only through pipes.
+fn ask_with<T: DeserializeOwned>(request: &Request, path: &Path, backup: impl Read) -> Result<T> {
+    crate::shared::preflight::forbid_core_dumps();
+    let beside = std::env::current_exe()
+        .ok()
+        .map(|own| own.with_file_name("palyrad"));
+    let program = beside
+        .filter(|path| path.exists())
+        .unwrap_or_else(|| "palyrad".into());
+    let failed = |cause: &dyn std::fmt::Display| {
+        let message = format!("this command needs {}, which failed: {cause}", program.display());
+        Failure::local(
+            Class::Precondition,
+            message,
+            "run it on a machine that has palyrad of the same release",
+        )
+    };
+    let request =
+        serde_json::to_vec(request).map_err(|error| Failure::usage(error, "rename the file or directory"))?;
+    let mut command = Command::new(&program);
+    // `PALYRAD_*` variables override one replica's configuration, but here they would apply to every directory.
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PALYRAD_"))
+    {
+        command.env_remove(name);
+    }
+    let mut child = command
+        .arg("offline")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(|error| failed(&error))?;
+    let sent = child.stdin.take().map(|mut stdin| {
+        stdin.write_all(&request)?;
+        stdin.write_all(b"\n")?;
+        io::copy(&mut BufReader::with_capacity(PIPE, backup), &mut stdin)
+    });
+    let ended = child.wait_with_output().map_err(|error| failed(&error))?;
+    // A broken pipe means that `palyrad` exited early, and its response explains why. After any other read error it
+    // would wrongly report an intact backup as truncated.
+    if let Some(Err(error)) = sent
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        return Err(Failure::file("read", path, &error));
+    }
+    let answer: std::result::Result<T, Refusal> =
+        serde_json::from_slice(&ended.stdout).map_err(|_| failed(&ended.status))?;
+    Ok(answer?)
+}
+
+/// The text of a key file.
+pub(super) fn read_kek(path: &Path) -> Result<String> {
+    crate::shared::preflight::forbid_core_dumps();
+    let text = palyra_host::text::read_argument(path, KEY_FILE_MAX)
+        .map_err(|error| Failure::file("read", path, &error))?;
+    let next = "give a replica's kek.key, or the file from palyra vault kek export --out FILE";
+    Keyring::from_text(&text)
+        .map_err(|error| Failure::usage(format!("{} is {error}", path.display()), next))?;
+    Ok(text)
+}

@@ -1,0 +1,224 @@
+//! `palyra backup restore`, and what it shares with `palyra cluster recover`: the new cluster's options and report.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use palyra_backup::offline::{Restored, Target};
+use palyra_client::Class;
+use palyra_client::context::{Adding, Contexts, check_name};
+use palyra_pki::{Credential, layout};
+use serde_json::json;
+
+use super::file::{self, contents_text, place_text};
+use super::offline;
+use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
+use crate::shared::output::table::facts;
+use crate::shared::preflight::{refuse_context, refuse_existing};
+use crate::shared::values::parse_host;
+
+/// The options of `palyra backup restore`.
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    /// The backup file, or - for standard input
+    file: PathBuf,
+    /// The key encryption key that the cluster used when the backup was made. Use - for standard input
+    #[arg(long, value_name = "FILE")]
+    kek: PathBuf,
+    #[command(flatten)]
+    new: NewCluster,
+}
+
+/// The options that describe the new cluster.
+#[derive(Debug, Args)]
+pub(crate) struct NewCluster {
+    /// The data directory of the new cluster's first replica. It must be missing or empty
+    #[arg(long, value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Show what would be restored and lost, without writing anything
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// The name of the new cluster's first replica
+    #[arg(long)]
+    name: Option<String>,
+    /// The address for the replica to listen on
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    listen_host: Option<String>,
+    /// The host that others use to reach the replica. Nodes reconnect only to addresses of the old replicas
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    advertise_host: Option<String>,
+    /// The first of the replica's six consecutive ports
+    #[arg(long, value_name = "PORT")]
+    base_port: Option<u16>,
+    /// The name of a new admin, for whom a context is created. Default: restored
+    #[arg(long, value_name = "NAME")]
+    operator: Option<String>,
+    /// Reject certificates that were renewed after the restored state was saved
+    #[arg(long)]
+    no_readmit: bool,
+    /// Make the new context the current one. Default: only if there is no current context
+    #[arg(long = "use")]
+    make_current: bool,
+}
+
+pub(super) fn run(global: &Global, restore: &Restore) -> Result {
+    if restore.new.data_dir.is_none() && !restore.new.dry_run {
+        return Err(Failure::usage(
+            "no data directory was given for the new cluster",
+            "add --data-dir DIR, or --dry-run",
+        ));
+    }
+    let target = restore.new.target(global)?;
+    let reader = file::open(&restore.file, Some(&restore.kek))?;
+    let restored = offline::restore(&restore.file, reader, &restore.kek, target.clone())?;
+    let lost = "every later change, including revocations: repeat them".to_owned();
+    report(global, &restore.new, &target, restored, lost, None)
+}
+
+impl NewCluster {
+    /// Builds the target. Fails early if the directory or the context name is already in use.
+    pub(super) fn target(&self, global: &Global) -> Result<Target> {
+        let data_dir = self
+            .data_dir
+            .as_ref()
+            .map(|dir| std::path::absolute(dir).map_err(|error| Failure::file("find", dir, &error)))
+            .transpose()?;
+        data_dir.as_deref().map_or(Ok(()), refuse_existing)?;
+        let data_dir = data_dir.filter(|_| !self.dry_run);
+        if let (Some(name), Some(_)) = (&global.context, &data_dir) {
+            check_name(name)?;
+            refuse_context(&Global::home()?, name)?;
+        }
+        Ok(Target {
+            data_dir,
+            name: self.name.clone(),
+            listen_host: self.listen_host.clone(),
+            advertise_host: self.advertise_host.clone(),
+            base_port: self.base_port,
+            operator: self.operator.clone(),
+            no_readmit: self.no_readmit,
+        })
+    }
+}
+
+/// Saves the new admin's context, and prints what was restored and the next commands.
+pub(super) fn report(
+    global: &Global,
+    new: &NewCluster,
+    target: &Target,
+    mut restored: Restored,
+    lost: String,
+    survey: Option<&palyra_backup::offline::Survey>,
+) -> Result {
+    let credential = zeroize::Zeroizing::new(std::mem::take(&mut restored.credential));
+    if !restored.former_endpoints.contains(&restored.endpoint) {
+        let former = restored.former_endpoints.join(", ");
+        restored.notes.push(format!(
+            "nodes reconnect once a replica listens at one of {former}"
+        ));
+    }
+    let mut lines = vec![
+        ("state of", place_text(restored.last_index, restored.last_at_ms)),
+        ("restored", contents_text(restored.contents)),
+        ("lost", lost),
+        (
+            "ended",
+            format!(
+                "records that may have been used or run since then: {}",
+                ended_text(&restored)
+            ),
+        ),
+        (
+            "replica",
+            format!("{} at {}", restored.replica, restored.endpoint),
+        ),
+    ];
+    lines.extend(restored.notes.iter().map(|note| ("note", note.clone())));
+    let mut item = json!(restored);
+    item["dry_run"] = target.data_dir.is_none().into();
+    item["survey"] = json!(survey);
+    let Some(dir) = &target.data_dir else {
+        return global.out().plain(
+            &item,
+            &format!("{}\nThis was a dry run: nothing was written.\n", facts(&lines)),
+        );
+    };
+    let (context, current) =
+        add_context(global, &restored, &credential, new.make_current).map_err(|failure| {
+            let message = format!(
+                "{} is ready, but its admin's context could not be saved: {}",
+                dir.display(),
+                failure.words()
+            );
+            Failure::local(
+                Class::Precondition,
+                message,
+                "start the replica, and use an earlier context or palyrad admin-recover",
+            )
+        })?;
+    let config = dir.join(layout::CONFIG).display().to_string();
+    let (operator, was) = (&restored.operator, &restored.former_cluster_id);
+    let cleanup = format!(
+        "an unused admin blocks root CA rotations; once your own admin works again: palyra operator remove {operator}"
+    );
+    let (effect, option) = match current == context {
+        true => (String::new(), String::new()),
+        false => (
+            format!(
+                ": commands go to the new cluster only with --context {context}, or after palyra context use {context}"
+            ),
+            format!(" --context {context}"),
+        ),
+    };
+    lines.extend([
+        ("cluster", format!("{}, was {was}", restored.cluster_id)),
+        ("context", format!("{context}, as the new admin {operator}")),
+        ("current", format!("{current}{effect}")),
+        ("note", cleanup + &option),
+    ]);
+    let next =
+        format!("Next:\n  palyrad run --config {config}\n  palyra cluster join-token --name NAME{option}\n");
+    (item["context"], item["config"], item["current_context"]) =
+        (context.into(), config.into(), current.into());
+    global.out().plain(&item, &format!("{}\n{next}", facts(&lines)))
+}
+
+fn ended_text(restored: &Restored) -> String {
+    let counts = restored
+        .ended
+        .iter()
+        .map(|(kind, count)| format!("{} {count}", kind.replace('_', " ")));
+    counts.collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the names of the new context and of the current one. The restore may be only a drill, so by default the
+/// current context does not change.
+fn add_context(
+    global: &Global,
+    restored: &Restored,
+    credential: &str,
+    make_current: bool,
+) -> Result<(String, String)> {
+    let usual = || {
+        format!(
+            "palyra-{}",
+            crate::shared::output::table::short_id(&restored.cluster_id).to_ascii_lowercase()
+        )
+    };
+    let name = global.context.clone().unwrap_or_else(usual);
+    let credential =
+        Credential::from_json(credential).map_err(|error| Failure::local(Class::Internal, error, ""))?;
+    let home = Global::home()?;
+    let context = Contexts::add(
+        &home,
+        &name,
+        &credential,
+        Adding {
+            endpoints: None,
+            replace: false,
+            make_current,
+        },
+    )?;
+    context.note_restored_as(&home, &restored.cluster_id)?;
+    Ok((name, Contexts::load(&home)?.current.unwrap_or_default()))
+}

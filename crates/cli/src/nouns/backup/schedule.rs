@@ -1,0 +1,307 @@
+//! `palyra backup schedule` and `status`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use palyra_backup::offline::Refusal;
+use palyra_backup::size_text;
+use palyra_client::{Class, Client, wall_ms};
+use palyra_host::text;
+use palyra_proto::backup::v1 as wire;
+use serde_json::{Value, json};
+
+use super::file::place_text;
+use crate::shared::failure::{Failure, PROBLEMS, Result};
+use crate::shared::global::Global;
+use crate::shared::output::note;
+use crate::shared::output::time::{Moment, millis, parse_limit, span};
+
+/// The polling interval while waiting for the first backup.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+/// The feature level that brought session tokens, `--s3-ca` and `--s3-virtual-host`.
+const OPTIONS_LEVEL: u32 = 5;
+/// The error code for a target that failed its test write.
+const TARGET_FAILED: &str = "E1402";
+
+/// The options of `palyra backup schedule`.
+#[derive(Debug, Args)]
+pub(crate) struct Schedule {
+    /// Where to store backups: a directory that exists on every replica's machine, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "TARGET", required_unless_present = "off")]
+    to: Option<String>,
+    /// The time between backups, from 1m to 366d
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_limit)]
+    every: Duration,
+    /// The number of backups to keep. Use 0 to keep all
+    #[arg(long, value_name = "N", default_value_t = 24)]
+    keep: u32,
+    /// The time between trial restores. Use 0s to disable them
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = palyra_host::duration::parse)]
+    trial_every: Duration,
+    /// The URL of the S3-compatible store. Default: AWS S3
+    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
+    s3_endpoint: Option<String>,
+    /// The bucket's region. Default: AWS_REGION, AWS_DEFAULT_REGION, or us-east-1
+    #[arg(long, value_name = "REGION", env = "AWS_REGION")]
+    s3_region: Option<String>,
+    /// Put the bucket into the host name (BUCKET.HOST) instead of the path
+    #[arg(long)]
+    s3_virtual_host: bool,
+    /// Also trust this PEM file: a private CA, or the store's self-signed certificate
+    #[arg(long, value_name = "FILE")]
+    s3_ca: Option<PathBuf>,
+    /// The S3 access key id
+    #[arg(long, value_name = "ID", env = "AWS_ACCESS_KEY_ID")]
+    s3_access_key: Option<String>,
+    /// A file with the S3 secret access key, or - for standard input. Default: AWS_SECRET_ACCESS_KEY
+    #[arg(long, value_name = "FILE")]
+    s3_secret_file: Option<PathBuf>,
+    /// A file with the session token of temporary credentials. Default: AWS_SESSION_TOKEN
+    #[arg(long, value_name = "FILE")]
+    s3_session_token_file: Option<PathBuf>,
+    /// Replace the schedule without a test write to the new target
+    #[arg(long)]
+    force: bool,
+    /// Do not wait for the first backup
+    #[arg(long)]
+    no_wait: bool,
+    /// Stop scheduled backups. Existing backup files are kept
+    #[arg(long, conflicts_with = "to")]
+    off: bool,
+}
+
+fn read(path: &Path) -> Result<String> {
+    text::read_argument(path, text::MAX).map_err(|error| Failure::file("read", path, &error))
+}
+
+impl Schedule {
+    /// Builds the request. `variable` looks up an environment variable.
+    fn request(
+        self,
+        request_id: String,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<wire::SetBackupScheduleRequest> {
+        let variable = |name| variable(name).filter(|value| !value.is_empty());
+        let mut schedule = wire::BackupSchedule {
+            every_ms: millis(self.every),
+            target: self.to.unwrap_or_default(),
+            keep: self.keep,
+            trial_every_ms: millis(self.trial_every),
+            s3_virtual_host: self.s3_virtual_host,
+            ..Default::default()
+        };
+        if let Some(path) = &self.s3_ca {
+            // The file may hold the server's private key too, which stays on this machine.
+            let found =
+                palyra_pki::layout::certificates_from_pem(&read(path)?).filter(|found| !found.is_empty());
+            let message = format!("{} contains no certificate in PEM", path.display());
+            let found =
+                found.ok_or_else(|| Failure::usage(message, "give the CA's certificate to --s3-ca"))?;
+            schedule.s3_ca = palyra_pki::layout::certificates_to_pem(&found);
+        }
+        crate::shared::preflight::forbid_core_dumps();
+        let mut token = self.s3_session_token_file.as_deref().map(read).transpose()?;
+        let mut secret = None;
+        if schedule.target.trim().to_ascii_lowercase().starts_with("s3://") {
+            secret = self.s3_secret_file.as_deref().map(read).transpose()?;
+            // The token in the environment belongs to the key in the environment.
+            if secret.is_none() || self.s3_access_key == variable("AWS_ACCESS_KEY_ID") {
+                token = token.or(variable("AWS_SESSION_TOKEN"));
+            } else if token.is_none() && variable("AWS_SESSION_TOKEN").is_some() {
+                note("AWS_SESSION_TOKEN is ignored with another access key; see --s3-session-token-file");
+            }
+            secret = secret
+                .or(variable("AWS_SECRET_ACCESS_KEY"))
+                .filter(|secret| !secret.is_empty());
+            let next = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            let key = self.s3_access_key.filter(|_| secret.is_some());
+            schedule.s3_access_key =
+                key.ok_or_else(|| Failure::usage("a bucket needs an access key and its secret", next))?;
+            let region = self.s3_region.filter(|region| !region.is_empty());
+            schedule.s3_region = region
+                .or(variable("AWS_DEFAULT_REGION"))
+                .unwrap_or("us-east-1".to_owned());
+            schedule.s3_endpoint = self.s3_endpoint.unwrap_or_default();
+        }
+        Ok(wire::SetBackupScheduleRequest {
+            request_id,
+            schedule: Some(schedule),
+            s3_secret_key: secret.unwrap_or_default(),
+            s3_session_token: token.unwrap_or_default(),
+            force: self.force,
+        })
+    }
+}
+
+async fn replace(client: &Client, request: wire::SetBackupScheduleRequest) -> Result {
+    let is_temporary = !request.s3_session_token.is_empty();
+    let has_options = request
+        .schedule
+        .as_ref()
+        .is_some_and(|it| it.s3_virtual_host || !it.s3_ca.is_empty());
+    // A replica of an earlier release would drop these fields without an error.
+    if (is_temporary || has_options) && client.status().await?.feature_level < OPTIONS_LEVEL {
+        return Err(Failure::local(
+            Class::Unsupported,
+            format!("a session token, --s3-ca and --s3-virtual-host need feature level {OPTIONS_LEVEL}"),
+            "palyra cluster upgrade status",
+        ));
+    }
+    match client.set_backup_schedule(request).await {
+        // The same exit code as for a first backup that fails.
+        Err(error) if error.code == TARGET_FAILED => {
+            let message = format!("{}; {}", error.message, error.next);
+            return Err(Refusal {
+                code: error.code,
+                message,
+                exit: PROBLEMS,
+            }
+            .into());
+        }
+        set => set?,
+    };
+    if is_temporary {
+        note("these credentials are temporary: set the schedule again before the session token expires");
+    }
+    Ok(())
+}
+
+pub(super) async fn set(global: &Global, options: Schedule) -> Result {
+    let (session, request_id, waits) = (
+        global.open()?,
+        global.request_id(),
+        !options.no_wait && !options.off,
+    );
+    let client = &session.client;
+    if options.off {
+        client
+            .remove_backup_schedule(wire::RemoveBackupScheduleRequest { request_id })
+            .await?;
+    } else {
+        replace(
+            client,
+            options.request(request_id, |name| std::env::var(name).ok())?,
+        )
+        .await?;
+    }
+    if waits {
+        note("the schedule is set; waiting for its first backup");
+        let is_under_way =
+            |status: wire::BackupStatus| status.schedule.is_some() && status.scheduled_at_ms == 0;
+        while client.get_backups().await?.status.is_some_and(is_under_way) {
+            tokio::time::sleep(LOOKUP_TIMEOUT).await;
+        }
+    }
+    show(global, client).await?;
+    session.close().await;
+    Ok(())
+}
+
+pub(super) async fn status(global: &Global) -> Result {
+    let session = global.open()?;
+    show(global, &session.client).await?;
+    session.close().await;
+    Ok(())
+}
+
+/// Prints the status. Fails if the last scheduled backup failed.
+async fn show(global: &Global, client: &Client) -> Result {
+    let answer = client.get_backups().await?;
+    let (status, now) = (answer.status.unwrap_or_default(), wall_ms());
+    let mut facts = match &status.newest {
+        Some(file) => vec![
+            ("newest", place_text(file.index, file.taken_at_ms)),
+            ("file", format!("{} ({})", file.location, size_text(file.size))),
+        ],
+        None => vec![("newest", "none".to_owned())],
+    };
+    facts.push(("trial restore", trial_text(&status, now)));
+    match &status.schedule {
+        Some(it) => {
+            let keep = if it.keep == 0 {
+                "all".to_owned()
+            } else {
+                it.keep.to_string()
+            };
+            facts.push((
+                "schedule",
+                format!("every {} to {}, keeping {keep}", span(it.every_ms), it.target),
+            ));
+            facts.push(("next", Moment(status.next_at_ms).to_text(now)));
+        }
+        None => facts.push(("schedule", "none: palyra backup schedule --help".to_owned())),
+    }
+    facts.extend((!status.failure.is_empty()).then(|| ("failed", status.failure.clone())));
+    if status.kek_unexported && (status.schedule.is_some() || status.newest.is_some()) {
+        let next = "a restore needs the KEK, which is not exported: palyra vault kek export --out kek.key";
+        facts.push(("key", next.to_owned()));
+    }
+    global.out().one(&to_json(&status), answer.read.into(), &facts)?;
+    if status.failure.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::Silent(PROBLEMS))
+    }
+}
+
+fn trial_text(status: &wire::BackupStatus, now: u64) -> String {
+    match status.tried_at_ms {
+        0 => "never".to_owned(),
+        at => Moment(at).to_text(now),
+    }
+}
+
+/// The backup line of `palyra cluster status`.
+pub(crate) fn summary(status: &wire::BackupStatus, now: u64) -> String {
+    match &status.newest {
+        Some(file) => format!(
+            "{}; trial restore: {}",
+            Moment(file.taken_at_ms).to_text(now),
+            trial_text(status, now)
+        ),
+        None => "none: palyra backup save FILE".to_owned(),
+    }
+}
+
+pub(crate) fn to_json(status: &wire::BackupStatus) -> Value {
+    let newest = status.newest.as_ref().map(|it| {
+        json!({ "index": it.index, "taken_at": Moment(it.taken_at_ms), "location": it.location, "size": it.size })
+    });
+    let schedule = status.schedule.as_ref().map(|it| {
+        json!({
+            "every_ms": it.every_ms, "target": it.target, "keep": it.keep, "trial_every_ms": it.trial_every_ms,
+            "s3_endpoint": it.s3_endpoint, "s3_region": it.s3_region, "next_at": Moment(status.next_at_ms),
+            "s3_access_key": it.s3_access_key,
+            "s3_virtual_host": it.s3_virtual_host, "s3_ca": it.s3_ca, "has_session_token": status.has_session_token,
+        })
+    });
+    let failure = Some(&status.failure).filter(|text| !text.is_empty());
+    json!({
+        "newest": newest, "tried_at": Moment(status.tried_at_ms), "schedule": schedule, "failure": failure,
+        "failed_step": Some(&status.failed_step).filter(|step| !step.is_empty()),
+        "kek_unexported": status.kek_unexported,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches as _;
+
+    use super::*;
+
+    #[test]
+    fn region_and_session_token_come_from_environment() {
+        let command = Schedule::augment_args(clap::Command::new("schedule"));
+        let matches = command.get_matches_from(["schedule", "--to", "s3://b", "--s3-access-key", "key"]);
+        let options = Schedule {
+            s3_region: None,
+            ..Schedule::from_arg_matches(&matches).unwrap()
+        };
+        let request = options
+            .request(String::new(), |name| Some(name.to_owned()))
+            .unwrap();
+        assert_eq!(request.s3_session_token, "AWS_SESSION_TOKEN");
+        assert_eq!(request.schedule.unwrap().s3_region, "AWS_DEFAULT_REGION");
+    }
+}

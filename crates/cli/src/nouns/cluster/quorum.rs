@@ -1,0 +1,49 @@
+//! Quorum arithmetic for error messages and advice.
+
+use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
+
+/// Whether a replica is reachable and has had recent contact with a quorum.
+pub(super) fn takes_part(replica: &ReplicaStatus) -> bool {
+    replica.reachable && replica.contact_age_ms <= replica.max_staleness_ms
+}
+
+/// The number of voters that are reachable and in contact with a quorum.
+pub(super) fn present(status: &StatusResponse) -> u32 {
+    let counts = |replica: &ReplicaStatus| u32::from(replica.status == "voter" && takes_part(replica));
+    status.replicas.iter().map(counts).sum()
+}
+
+/// The smallest majority of `voters`.
+pub(super) fn majority(voters: u32) -> u32 {
+    voters / 2 + 1
+}
+
+/// A warning that an even number of voters adds no fault tolerance. Empty for an odd number.
+pub(super) fn advice(voters: u32) -> String {
+    if voters == 0 || !voters.is_multiple_of(2) {
+        return String::new();
+    }
+    let (fewer, more, tolerated) = (voters - 1, voters + 1, voters / 2);
+    format!("{voters} voters tolerate no more failures than {fewer}; {more} would tolerate {tolerated}")
+}
+
+/// A healthy cluster whose replicas have these feature levels, led by the first.
+#[cfg(test)]
+pub(super) fn example(levels: &[u32]) -> StatusResponse {
+    let replica = |(id, level): (u64, &u32)| ReplicaStatus {
+        id,
+        name: format!("r{id}"),
+        status: "voter".to_owned(),
+        reachable: true,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        feature_level: *level,
+        ..ReplicaStatus::default()
+    };
+    StatusResponse {
+        leader_id: 1,
+        voters: u32::try_from(levels.len()).unwrap(),
+        feature_level: levels.iter().copied().min().unwrap(),
+        replicas: (1..).zip(levels).map(replica).collect(),
+        ..StatusResponse::default()
+    }
+}

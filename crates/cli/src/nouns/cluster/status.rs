@@ -1,0 +1,506 @@
+//! `palyra cluster status`: prints the cluster and its replicas, once or on every change.
+//!
+//! Raft roles and reachability produce no journal rows, so the watch also polls once a second.
+
+use std::time::Duration;
+
+use palyra_client::wall_ms;
+use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
+use serde::Serialize;
+
+use super::fleet::{FleetView, WorkView};
+use super::quorum::advice;
+use crate::nouns::backup::schedule;
+use crate::nouns::journal::retention::RetentionView;
+use crate::shared::failure::Result;
+use crate::shared::global::Global;
+use crate::shared::output::table::{Field, Style, column, draw, facts, text, wide};
+use crate::shared::output::time::{Moment, span};
+use crate::shared::output::{Format, Out, Record, Source, clock, note, view};
+use crate::shared::session::Session;
+use crate::shared::watch::{after, changed};
+
+/// The polling interval of `--watch`.
+const EVERY: Duration = Duration::from_secs(1);
+/// How long a watch waits for a response before it reports that there is none.
+const ASK: Duration = Duration::from_secs(5);
+/// The clock skew above which a warning is printed.
+const SKEW_MS: u64 = 500;
+/// A replica without quorum contact for this long is reported as following no leader.
+const ALONE_MS: u64 = 5_000;
+
+/// The cluster, in the form that the CLI prints.
+#[derive(Debug, Clone, Serialize)]
+struct StatusView {
+    cluster_id: String,
+    trust_domain: String,
+    leader_id: u64,
+    term: u64,
+    feature_level: u32,
+    voters: u32,
+    failures_tolerated: u32,
+    fleet: FleetView,
+    work: Option<WorkView>,
+    replicas: Vec<ReplicaView>,
+    warnings: Vec<String>,
+    backups: Option<serde_json::Value>,
+    journal: Option<RetentionView>,
+    #[serde(skip)]
+    backup_ages: String,
+}
+
+view! {
+    #[derive(Debug, Clone, Serialize)]
+    struct ReplicaView from replica: ReplicaStatus {
+        id: u64,
+        name: String,
+        status: String,
+        role: String,
+        reachable: bool,
+        node_addr: String,
+        quic_addr: String,
+        enrol_addr: String,
+        peer_addr: String,
+        metrics_addr: String,
+        last_log_index: u64,
+        applied_index: u64,
+        /// The number of log entries that the replica has not applied, relative to the longest known log.
+        lag: u64 = 0,
+        snapshot_index: u64,
+        contact_age_ms: u64,
+        clock_skew_ms: u64,
+        sessions: u64,
+        version: String,
+        state_hash: String,
+        certificate_not_after: Moment = Moment(replica.certificate_not_after_ms),
+        max_staleness_ms: u64,
+        draining: bool,
+        attaches_waiting: u64,
+        feature_level: u32,
+        diverged_index: u64,
+        disk_free_bytes: u64,
+        disk_bytes: u64,
+        disk_free_inodes: u64,
+        disk_inodes: u64,
+        disk_sync_us: u64,
+        conditions: Vec<String>,
+    }
+}
+
+impl From<StatusResponse> for StatusView {
+    fn from(answer: StatusResponse) -> StatusView {
+        let mut replicas: Vec<ReplicaView> = answer.replicas.into_iter().map(ReplicaView::from).collect();
+        let head = replicas
+            .iter()
+            .map(|replica| replica.last_log_index)
+            .max()
+            .unwrap_or(0);
+        for replica in &mut replicas {
+            replica.lag = head.saturating_sub(replica.applied_index);
+        }
+        StatusView {
+            backups: answer.backups.as_ref().map(schedule::to_json),
+            backup_ages: answer
+                .backups
+                .map_or_else(String::new, |known| schedule::summary(&known, wall_ms())),
+            journal: answer.journal.map(RetentionView::from),
+            cluster_id: answer.cluster_id,
+            trust_domain: answer.trust_domain,
+            leader_id: answer.leader_id,
+            term: answer.term,
+            feature_level: answer.feature_level,
+            voters: answer.voters,
+            failures_tolerated: answer.failures_tolerated,
+            fleet: answer.fleet.unwrap_or_default().into(),
+            work: answer.work.map(WorkView::from),
+            replicas,
+            warnings: answer.warnings,
+        }
+    }
+}
+
+impl Record for ReplicaView {
+    const COLUMNS: &'static [Field<Self>] = &[
+        column("NAME").cell(|row, _| row.name.clone()),
+        column("STATUS").cell(|row, _| row.status.clone()),
+        column("ROLE").cell(|row, _| match (row.reachable, row.draining) {
+            (true, false) => row.role.clone(),
+            (true, true) => format!("{}, draining", row.role),
+            (false, _) => "unreachable".to_owned(),
+        }),
+        column("LAG").cell(|row, _| row.if_reachable(row.lag.to_string())),
+        column("SESSIONS").cell(|row, _| row.if_reachable(row.sessions.to_string())),
+        column("CONTACT").cell(|row, _| {
+            row.if_reachable(match row.contact_age_ms {
+                // No contact since the replica started.
+                u64::MAX => "never".to_owned(),
+                age_ms => format!("{} ago", span(age_ms)),
+            })
+        }),
+        text("NODES AT").cell(|row, _| row.node_addr.clone()),
+        wide("ID").cell(|row, _| row.id.to_string()),
+        wide("APPLIED").cell(|row, _| row.if_reachable(row.applied_index.to_string())),
+        wide("LOG").cell(|row, _| row.if_reachable(row.last_log_index.to_string())),
+        wide("SNAPSHOT").cell(|row, _| row.if_reachable(row.snapshot_index.to_string())),
+        wide("QUIC AT").cell(|row, _| row.quic_addr.clone()),
+        wide("ENROL AT").cell(|row, _| row.enrol_addr.clone()),
+        wide("PEERS AT").cell(|row, _| row.peer_addr.clone()),
+        wide("METRICS AT").cell(|row, _| row.metrics_addr.clone()),
+        wide("SKEW").cell(|row, _| row.if_reachable(span(row.clock_skew_ms))),
+        wide("VERSION").cell(|row, _| row.version.clone()),
+        wide("STATE").cell(|row, _| row.state_hash.chars().take(12).collect()),
+        wide("CERTIFICATE").cell(|row, now| row.certificate_not_after.to_text(now)),
+        wide("STALE AFTER").cell(|row, _| row.if_reachable(span(row.max_staleness_ms))),
+        wide("WAITING").cell(|row, _| row.if_reachable(row.attaches_waiting.to_string())),
+        wide("CONDITIONS").cell(|row, _| row.conditions.join(",")),
+    ];
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+}
+
+impl ReplicaView {
+    /// An unreachable replica reports no figures, so its cell stays empty.
+    fn if_reachable(&self, text: String) -> String {
+        if self.reachable { text } else { String::new() }
+    }
+}
+
+impl StatusView {
+    /// The values that a watch compares. Constantly changing numbers, such as indexes, are excluded.
+    fn shape(&self) -> impl PartialEq + use<> {
+        let replicas: Vec<_> = self
+            .replicas
+            .iter()
+            .map(|replica| {
+                (
+                    replica.id,
+                    replica.status.clone(),
+                    replica.role.clone(),
+                    replica.reachable,
+                    replica.sessions,
+                    replica.conditions.clone(),
+                )
+            })
+            .collect();
+        (
+            self.leader_id,
+            self.term,
+            self.voters,
+            self.fleet.clone(),
+            self.work.as_ref().map(|work| (work.schedules(), work.failures())),
+            replicas,
+        )
+    }
+
+    fn text(&self, style: Style) -> String {
+        let leader = match self.replicas.iter().find(|replica| replica.id == self.leader_id) {
+            Some(leader) => format!("{} (replica {}), term {}", leader.name, leader.id, self.term),
+            None => format!("none, term {}", self.term),
+        };
+        let tolerates = match self.failures_tolerated {
+            1 => "1 more failure is tolerated".to_owned(),
+            count => format!("{count} more failures are tolerated"),
+        };
+        let work = self.work.clone().unwrap_or_default();
+        let head = facts(&[
+            ("cluster", format!("{} ({})", self.cluster_id, self.trust_domain)),
+            ("leader", leader),
+            ("voters", format!("{}; {tolerates}", self.voters)),
+            ("advice", advice(self.voters)),
+            (
+                "versions",
+                format!("{}; feature level {}", self.versions(), self.feature_level),
+            ),
+            ("state", self.state()),
+            ("disks", self.disks()),
+            ("clocks", self.clocks()),
+            (
+                "journal",
+                self.journal.iter().map(RetentionView::summary).collect(),
+            ),
+            ("backup", self.backup_ages.clone()),
+            ("fleet", self.fleet.line()),
+            ("mediation", work.mediation()),
+            ("schedules", work.schedules()),
+            ("failures", work.failures()),
+        ]);
+        let rows: Vec<Vec<String>> = self.shown().map(|replica| replica.cells(wall_ms())).collect();
+        format!("{head}\n{}", draw(&ReplicaView::columns(), &rows, style, true))
+    }
+
+    /// The common version, such as `0.1.0`, or each replica's version if they differ.
+    fn versions(&self) -> String {
+        let known = || self.shown().filter(|replica| !replica.version.is_empty());
+        let first = known()
+            .next()
+            .map(|replica| replica.version.clone())
+            .unwrap_or_default();
+        if known().all(|replica| replica.version == first) {
+            return first;
+        }
+        let each: Vec<String> = known()
+            .map(|replica| format!("{} {}", replica.name, replica.version))
+            .collect();
+        each.join(", ")
+    }
+
+    /// Summarises whether the state hashes agree. Only replicas at the newest applied index can be compared here.
+    fn state(&self) -> String {
+        let diverged = self.shown().filter(|replica| replica.role == "diverged");
+        let names: Vec<&str> = diverged.map(|replica| replica.name.as_str()).collect();
+        if !names.is_empty() {
+            return format!("diverged on {}", names.join(", "));
+        }
+        let answering = || self.shown().filter(|replica| replica.reachable);
+        let Some(newest) = answering().max_by_key(|replica| replica.applied_index) else {
+            return String::new();
+        };
+        let index = newest.applied_index;
+        let level = || answering().filter(|replica| replica.applied_index == index);
+        match level().count() {
+            1 => format!("index {index}"),
+            count if level().all(|replica| replica.state_hash == newest.state_hash) => {
+                format!("index {index}; same hash on {count} replicas")
+            }
+            _ => format!("index {index}; hashes differ"),
+        }
+    }
+
+    /// The fullest and the slowest disk.
+    fn disks(&self) -> String {
+        let known = || self.shown().filter(|replica| replica.disk_bytes > 0);
+        let fullest = known().min_by_key(|replica| replica.disk_free_bytes);
+        let room = fullest.map(|replica| match replica.disk_free_bytes >> 20 {
+            mib @ 0..10_240 => format!("least free space {mib} MiB ({})", replica.name),
+            mib => format!("least free space {} GiB ({})", mib >> 10, replica.name),
+        });
+        let slowest = known().max_by_key(|replica| replica.disk_sync_us);
+        let speed = slowest.filter(|replica| replica.disk_sync_us > 0).map(|replica| {
+            let time = span(replica.disk_sync_us.div_ceil(1_000));
+            format!("; slowest syncs {time} ({})", replica.name)
+        });
+        room.into_iter().chain(speed).collect()
+    }
+
+    /// The largest clock skew among the reachable replicas.
+    fn clocks(&self) -> String {
+        let skews = self
+            .shown()
+            .filter(|replica| replica.reachable)
+            .map(|replica| replica.clock_skew_ms);
+        skews
+            .max()
+            .map_or_else(String::new, |skew| format!("within {}", span(skew)))
+    }
+
+    fn shown(&self) -> impl Iterator<Item = &ReplicaView> {
+        self.replicas.iter().filter(|replica| replica.status != "removed")
+    }
+
+    /// The cluster's own warnings, plus those derived from the replicas' status.
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.warnings.clone();
+        for replica in self.shown().filter(|replica| replica.diverged_index == 0) {
+            if !replica.reachable {
+                warnings.push(format!(
+                    "replica {0} ({1}) cannot be reached; if it is lost: palyra cluster replace {1}",
+                    replica.id, replica.name
+                ));
+            } else if replica.contact_age_ms > replica.max_staleness_ms.max(ALONE_MS) {
+                warnings.push(format!(
+                    "replica {} ({}) follows no leader, and does not count towards the quorum: check its log",
+                    replica.id, replica.name
+                ));
+            } else if replica.clock_skew_ms > SKEW_MS {
+                let skew = span(replica.clock_skew_ms);
+                warnings.push(format!(
+                    "the clock of replica {} is off by {skew}: check NTP",
+                    replica.id
+                ));
+            }
+        }
+        for replica in self
+            .shown()
+            .filter(|replica| replica.reachable && !replica.state_hash.is_empty())
+        {
+            let other = self.shown().find(|other| {
+                other.reachable
+                    && other.id > replica.id
+                    && other.diverged_index.max(replica.diverged_index) == 0
+                    && other.applied_index == replica.applied_index
+                    && !other.state_hash.is_empty()
+                    && other.state_hash != replica.state_hash
+            });
+            if let Some(other) = other {
+                warnings.push(format!(
+                    "replicas {} and {} differ at index {}: keep both data directories and report it",
+                    replica.id, other.id, replica.applied_index
+                ));
+            }
+        }
+        if self.voters > 1 && self.failures_tolerated == 0 {
+            warnings.push("no further failure is tolerated".to_owned());
+        }
+        warnings
+    }
+}
+
+/// Prints only the table of replicas.
+pub(crate) async fn list(global: &Global, session: &Session) -> Result {
+    let answer = session.client.status().await?;
+    session.learn(&answer);
+    let source = Source::from(answer.read);
+    let replicas: Vec<ReplicaView> = StatusView::from(answer).shown().cloned().collect();
+    global.out().list(&replicas, source)
+}
+
+/// Prints the status once.
+pub(crate) async fn once(global: &Global, session: &Session) -> Result {
+    let answer = session.client.status().await?;
+    session.learn(&answer);
+    let source = Source::from(answer.read);
+    print(global.out(), &StatusView::from(answer), source)
+}
+
+fn print(out: Out, view: &StatusView, source: Source) -> Result {
+    if out.format == Format::Name {
+        return out.write(
+            &view
+                .shown()
+                .map(|replica| replica.key() + "\n")
+                .collect::<String>(),
+        );
+    }
+    if !out.format.is_table() {
+        return out.one(view, source, &[]);
+    }
+    out.write(&view.text(out.style))?;
+    for warning in view.warnings() {
+        note(&format!("warning: {warning}"));
+    }
+    Ok(())
+}
+
+/// Prints the status on every change until interrupted. If replicas become unreachable, even all of them, it reports
+/// that and keeps waiting.
+pub(crate) async fn watch(global: &Global, session: &Session) -> Result {
+    let mut out = global.out();
+    if out.format == Format::Json {
+        out.format = Format::Jsonl;
+    }
+    let answer = session.client.status().await?;
+    session.learn(&answer);
+    let mut index = answer.read.map_or(0, |read| read.index);
+    let mut feed = session.client.events(after(index), None);
+    let mut source = Source::from(answer.read);
+    let mut view = StatusView::from(answer);
+    print(out, &view, source)?;
+    let client = session.client.clone().with_timeout(global.timeout.unwrap_or(ASK));
+    let mut rendered = None;
+    loop {
+        // A journal event wakes the loop at once. Role and reachability changes appear at the next poll.
+        match tokio::time::timeout(EVERY, changed(&mut feed, &mut index)).await {
+            Ok(Err(failure)) if !failure.is_retryable() => return Err(failure),
+            _ => {}
+        }
+        let next = match client.status().await {
+            Ok(answer) => {
+                source = Source::from(answer.read);
+                rendered = None;
+                StatusView::from(answer)
+            }
+            Err(error) if error.retryable => {
+                // Report each error once. The feed does not report replicas that respond but have no quorum.
+                if rendered.as_deref() != Some(error.message.as_str()) {
+                    note(&format!("{}; still watching", error.message));
+                    rendered = Some(error.message);
+                }
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if next.shape() != view.shape() {
+            if out.format.is_table() {
+                out.write(&format!(
+                    "\n{} {}\n",
+                    clock::to_text(Moment(wall_ms())),
+                    clock::zone_now()
+                ))?;
+            }
+            print(out, &next, source)?;
+        }
+        view = next;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shared::output::check;
+
+    fn view() -> StatusView {
+        let replica = |id: u64, role: &str, hash: &str| ReplicaStatus {
+            id,
+            name: format!("r{id}"),
+            status: "voter".to_owned(),
+            role: role.to_owned(),
+            reachable: true,
+            applied_index: 9,
+            state_hash: hash.to_owned(),
+            ..ReplicaStatus::default()
+        };
+        StatusView::from(StatusResponse {
+            leader_id: 1,
+            voters: 2,
+            failures_tolerated: 1,
+            replicas: vec![replica(1, "leader", "aa"), replica(2, "follower", "aa")],
+            ..StatusResponse::default()
+        })
+    }
+
+    #[test]
+    fn json_field_names_are_stable() {
+        let value = serde_json::to_value(view()).unwrap();
+        assert_eq!((&value["voters"], &value["leader_id"]), (&2.into(), &1.into()));
+        assert_eq!(value["replicas"][1]["reachable"], true);
+        assert_eq!(value["replicas"][1]["applied_index"], 9);
+    }
+
+    #[test]
+    fn diverged_unreachable_and_isolated_replicas_cause_warnings() {
+        assert!(view().warnings().is_empty(), "{:?}", view().warnings());
+        let mut differing = view();
+        differing.replicas[1].state_hash = "bb".to_owned();
+        assert!(differing.warnings()[0].contains("differ at index 9"));
+        let mut lost = view();
+        lost.replicas[1].reachable = false;
+        assert!(lost.warnings()[0].contains("cannot be reached"));
+        let mut alone = view();
+        alone.replicas[1].contact_age_ms = u64::MAX;
+        assert!(alone.warnings()[0].contains("follows no leader"));
+    }
+
+    #[test]
+    fn watch_ignores_constantly_changing_fields() {
+        let mut next = view();
+        next.replicas[0].applied_index = 10;
+        next.replicas[0].contact_age_ms = 7;
+        assert!(next.shape() == view().shape());
+        next.leader_id = 2;
+        assert!(next.shape() != view().shape());
+    }
+
+    #[test]
+    fn list_follows_table_conventions() {
+        let mut view = view();
+        for replica in &mut view.replicas {
+            replica.role = "follower".to_owned();
+            replica.draining = true;
+            replica.node_addr = format!("{}.palyra.example.com:17441", replica.name);
+            replica.contact_age_ms = 850;
+        }
+        check::list(&view.replicas, 3_599_000);
+    }
+}

@@ -1,0 +1,103 @@
+//! `palyra egress`: controls which hosts the tools on workers may connect to.
+//!
+//! The egress decision itself is made in `palyra_state::allowlist`.
+
+mod file;
+mod log;
+mod policy;
+mod proxies;
+mod test;
+
+use clap::Subcommand;
+
+use crate::shared::failure::Result;
+use crate::shared::global::Global;
+
+/// The subcommands of `palyra egress`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Check URLs against the current egress policy or a policy file. Exits with code 6 if one is refused
+    #[command(after_help = "Example:\n  palyra egress test https://api.example.com\n  \
+                            palyra egress test https://git.corp.example --policy egress.toml --answers 10.1.2.3")]
+    Test(test::Test),
+    /// Run this machine as an egress proxy. It pairs with the cluster like any node
+    #[command(after_help = "Example:\n  palyra egress run --ticket-file ticket --advertise proxy-1.example")]
+    Run(Box<proxies::Run>),
+    #[command(flatten)]
+    Cluster(ClusterVerb),
+}
+
+/// The subcommands that need a connection to the cluster.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterVerb {
+    /// Show or replace the egress policy that all proxies enforce
+    #[command(subcommand)]
+    Policy(policy::Verb),
+    /// Add a URL's scheme, host and port to the policy, after showing the change
+    #[command(after_help = "Example:\n  palyra egress allow https://api.example.com\n  \
+        palyra egress allow https://10.1.2.3:8443 --private\n  \
+        palyra egress allow https://git.corp.example --private=10.1.0.0/16")]
+    Allow {
+        /// The URL, such as https://api.example.com
+        url: String,
+        /// Also allow a private address: the IP address in the URL, or with =RANGE the range that its host resolves to
+        #[arg(long, value_name = "RANGE", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+        private: Option<String>,
+        #[command(flatten)]
+        change: policy::Change,
+    },
+    /// List refused requests, newest first, with the commands that would allow them
+    #[command(
+        visible_alias = "logs",
+        after_help = "Example:\n  palyra egress log --worker web-1"
+    )]
+    Log(log::Log),
+    /// List the egress proxies
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra egress ls")]
+    Ls,
+    /// Show one egress proxy
+    #[command(
+        visible_alias = "describe",
+        after_help = "Example:\n  palyra egress get proxy-1"
+    )]
+    Get {
+        /// The proxy's name
+        name: String,
+    },
+    /// Trust a device as an egress proxy. It then receives the secrets of running tools
+    #[command(after_help = "Example:\n  palyra egress trust proxy-1 --build SHA256")]
+    Trust(proxies::Trust),
+    /// Stop trusting an egress proxy
+    #[command(visible_alias = "rm", after_help = "Example:\n  palyra egress remove proxy-1")]
+    Remove {
+        /// The proxy's name
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// Runs a subcommand of `palyra egress`.
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    let verb = match verb {
+        Verb::Test(args) => return test::run(global, &args).await,
+        Verb::Run(args) => return proxies::run(global, *args).await,
+        Verb::Cluster(verb) => verb,
+    };
+    let session = global.open()?;
+    let client = &session.client;
+    match verb {
+        ClusterVerb::Policy(verb) => policy::run(global, client, verb).await?,
+        ClusterVerb::Allow { url, private, change } => {
+            policy::allow(global, client, &url, private, change).await?
+        }
+        ClusterVerb::Log(args) => log::run(global, client, args).await?,
+        ClusterVerb::Ls => proxies::list(global, client, None).await?,
+        ClusterVerb::Get { name } => proxies::list(global, client, Some(name)).await?,
+        ClusterVerb::Trust(args) => proxies::trust(global, client, args).await?,
+        ClusterVerb::Remove { name, yes } => proxies::remove(global, client, name, yes).await?,
+    }
+    session.close().await;
+    Ok(())
+}

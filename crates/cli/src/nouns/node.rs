@@ -1,0 +1,236 @@
+//! `palyra node`: the operators' commands for the fleet, and the commands for the agent on this machine.
+
+pub(crate) mod agent;
+mod check;
+pub(crate) mod invoke;
+mod mediation;
+mod options;
+mod proof;
+mod rename;
+mod view;
+
+use clap::{Args, Subcommand};
+use palyra_client::Client;
+use palyra_proto::node::v1::{GetNodeRequest, ListNodesRequest};
+
+use crate::shared::bulk::{self, SELECTED, Selection};
+use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
+use crate::shared::labels;
+use crate::shared::output::{Out, note};
+use crate::shared::search::{ListFields, Listing, Search};
+use crate::shared::values::one_of;
+use view::NodeView;
+
+/// The subcommands of `palyra node`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// List nodes
+    #[command(
+        visible_alias = "list",
+        after_help = "Example:\n  palyra node ls --status online -l site=brno\n  \
+                      palyra node ls --search web --status suspect,offline --sort name\n  palyra node ls -w"
+    )]
+    Ls(List),
+    /// Show one node with its capabilities
+    #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra node describe web-1")]
+    Describe {
+        /// The node's name, id, or id prefix
+        node: String,
+    },
+    /// Runs a capability of a node and prints its result
+    #[command(
+        after_help = "Example:\n  palyra node invoke web-1 echo --input '{\"hello\":1}'\n  \
+             palyra node invoke web-1 logs.summary --input @query.json --timeout 2m\n  \
+             make-query | palyra node invoke web-1 logs.summary --input -\n\n\
+             --timeout sets the job's deadline. Default: 30s, or more if the capability has a longer timeout.\n\
+             Ctrl-C stops waiting but does not cancel the job. To cancel it: palyra job cancel ID.\n\
+             Exit codes: 0 succeeded, 1 failed, 6 rejected, 7 cancelled or never sent to the node, 13 timed out, \
+             session lost or still running"
+    )]
+    Invoke(invoke::Invoke),
+    /// Rename a node. If two nodes have the same name, identify the node by its id
+    #[command(
+        after_help = "Example:\n  palyra node rename web-1 web-2\n  palyra node rename \
+            01J9ZKWM3V3BQ0YH5B7RF4X2CN web-1-old"
+    )]
+    Rename(rename::Rename),
+    /// Stop giving new jobs and runs to nodes. Their current work continues
+    #[command(
+        after_help = "Example:\n  palyra node cordon web-1 --reason \"new disks\"\n  \
+             palyra node cordon --selector zone=b --dry-run\n\nExit code 12: the action failed for some of the nodes."
+    )]
+    Cordon(Targets),
+    /// Let cordoned nodes receive work again
+    #[command(
+        after_help = "Example:\n  palyra node uncordon web-1\n  palyra node uncordon --selector zone=b"
+    )]
+    Uncordon(Targets),
+    /// Pair this machine with a cluster as a node, using a PIN or a ticket
+    #[command(
+        after_help = "Example:\n  palyra node pair --pin 48219034 --enrol r1.example:7442,r2.example:7442\n  \
+                            palyra node pair --ticket-file ticket.txt"
+    )]
+    Pair(agent::Pair),
+    /// Run this machine's agent in the foreground. Pairs first if a PIN or ticket is given
+    #[command(
+        after_help = "Example:\n  palyra node run --capabilities capabilities.toml\n  \
+                            palyra node run --pin 48219034 --enrol r1.example:7442"
+    )]
+    Run(agent::Run),
+    /// Start this machine's agent in the background. It reuses its previous options unless you override them
+    #[command(after_help = "Example:\n  palyra node start --capabilities capabilities.toml")]
+    Start(agent::Start),
+    /// Stop this machine's agent
+    #[command(after_help = "Example:\n  palyra node stop")]
+    Stop(agent::Stop),
+    /// Restart this machine's agent. It reuses its previous options unless you override them
+    #[command(
+        after_help = "Example:\n  palyra node restart\n  palyra node restart -l role=db\n  \
+                            palyra node restart --forget labels\n\n\
+                            The running agent is left alone if the files or options are invalid.\n\
+                            Inside a job, the agent restarts when that job has finished."
+    )]
+    Restart(agent::Start),
+    /// Show the status of this machine's agent
+    #[command(after_help = "Example:\n  palyra node status -o json")]
+    Status(agent::DataDir),
+    /// Validate capability files as the agent would, without running any program
+    #[command(after_help = check::help())]
+    Check(check::Check),
+    /// Install this machine's agent as a service that starts at boot
+    #[command(
+        after_help = "Example:\n  palyra node install --system --capabilities /etc/palyra/capabilities.toml"
+    )]
+    Install(agent::Install),
+    /// Remove the service that `install` created. The node's identity and data are kept
+    #[command(after_help = "Example:\n  palyra node uninstall")]
+    Uninstall(agent::DataDir),
+    /// Allow or deny the jobs that wait for consent on this machine
+    #[command(subcommand)]
+    Mediation(mediation::Verb),
+}
+
+/// The options of `palyra node ls`.
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    /// Show only nodes in these states. '!STATE' excludes a state
+    #[arg(long, visible_alias = "state", value_name = "STATE", value_delimiter = ',')]
+    #[arg(value_parser = one_of(&["online", "suspect", "offline", "gone", "cordoned"]))]
+    status: Vec<String>,
+    #[command(flatten)]
+    search: Search,
+}
+
+/// The options of `palyra node cordon` and `uncordon`.
+#[derive(Debug, Args)]
+pub(crate) struct Targets {
+    /// The nodes, each given by name, id or id prefix
+    #[arg(required_unless_present = SELECTED, conflicts_with = SELECTED)]
+    node: Vec<String>,
+    #[command(flatten)]
+    selection: Selection,
+    /// The reason, recorded in the journal
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+}
+
+impl Targets {
+    /// Applies the action without confirmation, because a cordon stops no work and can be undone.
+    async fn apply(self, action: bulk::Action, global: &Global, client: &Client) -> Result {
+        let request = self.selection.request(self.node, &self.reason)?;
+        action.run(global, client, request, true).await
+    }
+}
+
+/// Runs a subcommand of `palyra node`.
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    let out = global.out();
+    match verb {
+        Verb::Pair(pair) => return agent::pair(global, pair).await,
+        Verb::Run(run) => return agent::run(global, run, None, None).await,
+        Verb::Start(start) => return agent::start(global, start).await,
+        Verb::Stop(stop) => return agent::stop(global, stop).await,
+        Verb::Restart(start) => return agent::restart(global, start).await,
+        Verb::Status(folder) => return agent::status(out, folder).await,
+        Verb::Check(check) => return check::run(out, &check),
+        Verb::Install(install) => return agent::install(global, install),
+        Verb::Uninstall(folder) => return agent::uninstall(out, &folder),
+        Verb::Mediation(verb) => return mediation::run(out, verb).await,
+        Verb::Ls(_)
+        | Verb::Describe { .. }
+        | Verb::Invoke(_)
+        | Verb::Rename(_)
+        | Verb::Cordon(_)
+        | Verb::Uncordon(_) => {}
+    }
+    let session = global.open()?;
+    let client = &session.client;
+    match verb {
+        Verb::Ls(list) => ls(client, out, &list).await?,
+        Verb::Describe { node } => describe(client, out, node).await?,
+        Verb::Rename(rename) => rename::run(global, client, rename).await?,
+        Verb::Cordon(targets) => targets.apply(bulk::CORDON, global, client).await?,
+        Verb::Uncordon(targets) => targets.apply(bulk::UNCORDON, global, client).await?,
+        Verb::Invoke(invoke) => {
+            let done = invoke::run(global, client, invoke).await;
+            session.close().await;
+            return done;
+        }
+        _ => {}
+    }
+    session.close().await;
+    Ok(())
+}
+
+async fn ls(client: &Client, out: Out, list: &List) -> Result {
+    let selector = list.search.filters.labels.selector();
+    let fetch = async |client: &Client, asked: ListFields| {
+        let request = ListNodesRequest {
+            labels: selector.equalities(),
+            status: asked.state,
+            query: asked.query,
+            page: asked.page,
+            read: None,
+        };
+        let mut answer = client.list_nodes(request).await?;
+        answer.nodes.retain(|node| labels::is_selected(&selector, node));
+        let items = answer.nodes.into_iter().map(NodeView::from).collect();
+        Ok((items, answer.page, answer.read.into()))
+    };
+    let listed = list
+        .search
+        .run(client, out, &list.status, Listing::Labelled, fetch)
+        .await?;
+    let empty = listed.is_some_and(|items| items.is_empty());
+    if empty && !selector.is_all() {
+        note(&format!(
+            "no node matches {selector}; to see all labels: palyra node ls -o wide"
+        ));
+    } else if empty && out.format.is_table() {
+        note(if list.status.is_empty() && !list.search.is_filtered() {
+            "there are no nodes yet; to enrol one: palyra pairing code"
+        } else {
+            "no node matches the filters: palyra node ls -o wide"
+        });
+    }
+    Ok(())
+}
+
+async fn describe(client: &Client, out: Out, node: String) -> Result {
+    let answer = client
+        .get_node(GetNodeRequest {
+            device_id: node,
+            read: None,
+        })
+        .await?;
+    let Some(node) = answer.node else {
+        return Err(Failure::local(
+            palyra_client::Class::Internal,
+            "the response contains no node",
+            "palyra version",
+        ));
+    };
+    let view = NodeView::from(node);
+    out.one(&view, answer.read.into(), &view.facts())
+}

@@ -1,0 +1,475 @@
+//! The commands that pair, run, start, stop and install the agent on this machine.
+//!
+//! The agent itself is in `palyra_node`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use palyra_client::Class;
+use palyra_node::run::WorkerConfig;
+use palyra_node::service::{self, AgentStatus, STOP_WAIT, ServiceStatus, StartConfig};
+use palyra_node::{Options, PairConfig, Paired, RunConfig};
+use serde::Serialize;
+
+use super::options::{Offer, Relaunch};
+use super::proof::{PairingProgress, Proof};
+use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
+use crate::shared::output::time::{Moment, parse_duration, span};
+use crate::shared::output::{Out, note, table};
+
+/// The default time that a pairing waits for an operator's approval.
+const PAIR_WAIT: Duration = Duration::from_secs(30 * 60);
+/// How long the agent may take to start.
+const START_WAIT: Duration = Duration::from_secs(15);
+/// How long to wait for the agent to exit before explaining the delay.
+const TELL_AFTER: Duration = Duration::from_secs(5);
+/// The error code of a node that is already paired.
+const PAIRED_ALREADY: &str = "N0105";
+
+/// The option that selects an agent by its data directory.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DataDir {
+    /// The node's data directory. Default: ~/.local/share/palyra/node
+    #[arg(long, value_name = "DIR", env = "PALYRA_NODE_DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+impl DataDir {
+    /// Adds this `--data-dir` to the commands in a hint.
+    fn hint(&self, text: &str) -> String {
+        crate::shared::hint::with_data_dir(text, self.data_dir.as_deref())
+    }
+
+    /// The directory as an absolute path, so that it is also valid in a background process.
+    pub(crate) fn dir(&self) -> PathBuf {
+        let dir = self
+            .data_dir
+            .clone()
+            .unwrap_or_else(palyra_node::data_dir::default_dir);
+        std::path::absolute(&dir).unwrap_or(dir)
+    }
+}
+
+/// The options of `palyra node pair`.
+#[derive(Debug, Args)]
+pub(crate) struct Pair {
+    #[command(flatten)]
+    folder: DataDir,
+    #[command(flatten)]
+    proof: Proof,
+    /// The name for this node. Default: the machine's host name
+    #[arg(long)]
+    name: Option<String>,
+    /// Pair again even if the data directory has an identity. The machine gets a new device id
+    #[arg(long)]
+    replace: bool,
+}
+
+/// The options of `palyra node run`.
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    #[command(flatten)]
+    folder: DataDir,
+    #[command(flatten)]
+    proof: Proof,
+    /// The name for this node, if it pairs now. Default: the machine's host name
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    offer: Offer,
+    /// Internal: marks an agent that `palyra node start` launched
+    #[arg(long, hide = true)]
+    detached: bool,
+}
+
+impl Run {
+    /// The node's data directory.
+    pub(crate) fn dir(&self) -> PathBuf {
+        self.folder.dir()
+    }
+}
+
+/// The options of `palyra node start` and `restart`.
+#[derive(Debug, Args)]
+pub(crate) struct Start {
+    #[command(flatten)]
+    folder: DataDir,
+    #[command(flatten)]
+    again: Relaunch,
+    /// Enrolment addresses at which to look for the cluster if its replicas have moved
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    enrol: Vec<String>,
+}
+
+/// The options of `palyra node stop`.
+#[derive(Debug, Args)]
+pub(crate) struct Stop {
+    #[command(flatten)]
+    folder: DataDir,
+    /// Stop the agent even from inside one of its jobs; the node stays offline until it is started on the machine
+    #[arg(long)]
+    force: bool,
+}
+
+/// The options of `palyra node install`.
+#[derive(Debug, Args)]
+pub(crate) struct Install {
+    #[command(flatten)]
+    folder: DataDir,
+    #[command(flatten)]
+    again: Relaunch,
+    /// Install a system-wide service instead of a user service. Requires root
+    #[arg(long)]
+    system: bool,
+    /// How long the agent may take to start
+    #[arg(long, value_parser = parse_duration, value_name = "DURATION", default_value = "15s")]
+    start_timeout: Duration,
+}
+
+#[derive(Serialize)]
+struct PairedView {
+    device_id: String,
+    cluster_id: String,
+    certificate_fingerprint: String,
+    certificate_not_after: Moment,
+}
+
+fn print_paired(out: Out, paired: Paired, next: &str) -> Result {
+    let view = PairedView {
+        device_id: paired.device_id,
+        cluster_id: paired.cluster_id,
+        certificate_fingerprint: paired.fingerprint,
+        certificate_not_after: Moment(paired.not_after_ms),
+    };
+    let facts = [
+        ("paired", view.device_id.clone()),
+        ("cluster", view.cluster_id.clone()),
+        ("certificate", view.certificate_fingerprint.clone()),
+        ("next", next.to_owned()),
+    ];
+    out.plain(&view, &table::facts(&facts))
+}
+
+/// Pairs this machine with a cluster.
+pub(crate) async fn pair(global: &Global, pair: Pair) -> Result {
+    let method = pair.proof.method()?;
+    let wait = global.timeout.unwrap_or(PAIR_WAIT);
+    let config = PairConfig {
+        data_dir: pair.folder.dir(),
+        name: pair.name,
+        method,
+        wait,
+        replace: pair.replace,
+    };
+    let paired = palyra_node::pair(config, &PairingProgress).await?;
+    print_paired(global.out(), paired, &pair.folder.hint("palyra node start"))
+}
+
+/// Runs the agent until it is stopped. Pairs first if a secret is given and the node is not paired yet.
+pub(crate) async fn run(
+    global: &Global,
+    run: Run,
+    worker: Option<WorkerConfig>,
+    proxy: Option<palyra_node::egress::ProxyConfig>,
+) -> Result {
+    log_to_stderr();
+    let data_dir = run.folder.dir();
+    let options = Options {
+        worker: worker.as_ref().and_then(|worker| worker.file.clone()),
+        ..run.offer.options()
+    };
+    let method = run.proof.method()?;
+    let mut replicas = palyra_node::replicas_at(&method.endpoints(), &endpoints(global))?;
+    if !method.resumes() {
+        // A pairing secret works only once, so validate the options before spending it.
+        palyra_node::check(&data_dir, &options)?;
+        let config = PairConfig {
+            data_dir: data_dir.clone(),
+            name: run.name,
+            method,
+            wait: global.timeout.unwrap_or(PAIR_WAIT),
+            replace: false,
+        };
+        match palyra_node::pair(config, &PairingProgress).await {
+            Ok(paired) => {
+                print_paired(
+                    global.out(),
+                    paired,
+                    "an operator can now see this node: palyra node ls",
+                )?;
+                // The pairing has just stored the current replica addresses.
+                replicas.clear();
+            }
+            Err(error) if error.code == PAIRED_ALREADY => {
+                note("already paired; running with the identity and name in this data directory");
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let config = RunConfig {
+        data_dir,
+        options,
+        replicas,
+        worker,
+        proxy,
+        detached: run.detached,
+    };
+    palyra_node::run(config).await?;
+    Ok(())
+}
+
+/// The replica addresses given with `--endpoint`.
+fn endpoints(global: &Global) -> Vec<String> {
+    let named = global.endpoint.iter().flat_map(|list| list.split(','));
+    let named = named.map(|address| address.trim().to_owned());
+    named.filter(|address| !address.is_empty()).collect()
+}
+
+/// Sets up the agent's log: one line per event, filtered by `PALYRA_LOG` (default: info).
+fn log_to_stderr() {
+    use tracing_subscriber::EnvFilter;
+    let filter = EnvFilter::try_from_env("PALYRA_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
+    let logging = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        // Otherwise a failed write, for example on a full disk, would panic the thread that logs.
+        .log_internal_errors(false)
+        .with_ansi(false);
+    // Ignore the error if logging is already set up.
+    let _ = logging.try_init();
+}
+
+fn start_config(folder: &DataDir, again: Relaunch, wait: Duration) -> Result<StartConfig> {
+    let program = std::env::current_exe().map_err(|error| {
+        Failure::local(
+            Class::Internal,
+            format!("cannot find the path of this program: {error}"),
+            "",
+        )
+    })?;
+    let data_dir = folder.dir();
+    Ok(StartConfig {
+        options: again.options(&data_dir)?,
+        data_dir,
+        program,
+        replicas: Vec::new(),
+        wait,
+    })
+}
+
+fn print_started(out: Out, agent: &AgentStatus, folder: &DataDir) -> Result {
+    let facts = [
+        ("running", format!("process {}", agent.pid)),
+        ("device", agent.device_id.clone()),
+        ("state", agent.state.clone()),
+        ("cannot be run", agent.obstacles.join("\n")),
+        ("next", folder.hint("palyra node status")),
+    ];
+    out.plain(agent, &table::facts(&facts))
+}
+
+/// Starts the agent in the background.
+pub(crate) async fn start(global: &Global, start: Start) -> Result {
+    let folder = start.folder.clone();
+    let config = start_of(global, start)?;
+    print_started(global.out(), &service::start(config).await?, &folder)
+}
+
+/// Stops the agent and starts it again.
+pub(crate) async fn restart(global: &Global, start: Start) -> Result {
+    let folder = start.folder.clone();
+    let config = start_of(global, start)?;
+    let keeper = service::keeper(&config.data_dir)?;
+    let restarted = patiently(service::restart(config, global.timeout.unwrap_or(STOP_WAIT))).await?;
+    print_started(global.out(), &restarted, &folder)?;
+    if restarted.state == "restarting" {
+        note("the agent restarts when this job has finished");
+    } else if let Some(start) = keeper {
+        note(&folder.hint(&format!(
+            "systemd does not supervise this agent; to hand it back: palyra node stop, then {start}"
+        )));
+    }
+    Ok(())
+}
+
+fn start_of(global: &Global, start: Start) -> Result<StartConfig> {
+    let replicas = palyra_node::replicas_at(&start.enrol, &endpoints(global))?;
+    let wait = global.timeout.unwrap_or(START_WAIT);
+    Ok(StartConfig {
+        replicas,
+        ..start_config(&start.folder, start.again, wait)?
+    })
+}
+
+/// Waits for the agent to exit, and explains the delay if that takes long.
+async fn patiently<T>(ending: impl Future<Output = T>) -> T {
+    tokio::pin!(ending);
+    tokio::select! {
+        ended = &mut ending => return ended,
+        () = tokio::time::sleep(TELL_AFTER) => {}
+    }
+    note("the agent is waiting for its programs to exit");
+    ending.await
+}
+
+#[derive(Serialize)]
+struct Stopped {
+    stopped: bool,
+    pid: Option<u32>,
+}
+
+/// Stops the agent.
+pub(crate) async fn stop(global: &Global, stop: Stop) -> Result {
+    let dir = stop.folder.dir();
+    if !stop.force {
+        service::check_outside_job(&dir)?;
+    }
+    let pid = patiently(service::stop(&dir, global.timeout.unwrap_or(STOP_WAIT))).await?;
+    let text = pid.map_or_else(
+        || "no agent was running\n".to_owned(),
+        |pid| format!("stopped: process {pid}\n"),
+    );
+    global.out().plain(
+        &Stopped {
+            stopped: pid.is_some(),
+            pid,
+        },
+        &text,
+    )
+}
+
+/// Prints the agent's status. Exits with code 7 if it is not running.
+pub(crate) async fn status(out: Out, folder: DataDir) -> Result {
+    let status = service::status(&folder.dir()).await?;
+    out.plain(&status, &table::facts(&status_facts(&status)))?;
+    if status.running {
+        Ok(())
+    } else {
+        Err(Failure::Silent(7))
+    }
+}
+
+fn status_facts(status: &ServiceStatus) -> Vec<(&'static str, String)> {
+    let mut facts = vec![(
+        "agent",
+        if status.running { "running" } else { "stopped" }.to_owned(),
+    )];
+    if let Some(agent) = &status.agent {
+        let session = if agent.replica_id == 0 {
+            agent.state.clone()
+        } else {
+            format!(
+                "{} to replica {} ({}) over {}",
+                agent.state, agent.replica_id, agent.endpoint, agent.transport
+            )
+        };
+        facts.extend([
+            ("process", format!("{}, up {}", agent.pid, span(agent.uptime_ms))),
+            ("device", agent.device_id.clone()),
+            ("name", agent.name.clone()),
+            ("session", session),
+            ("fallback", agent.fallback.clone()),
+            (
+                "heard",
+                Moment(agent.last_heard_at_ms).to_text(palyra_client::wall_ms()),
+            ),
+            ("running", agent.running.join(" ")),
+            ("awaiting consent", agent.mediation.join(" ")),
+            ("unreported", agent.unreported.join(" ")),
+            ("worker", agent.worker.clone()),
+            ("capabilities", agent.capabilities.join(" ")),
+            ("cannot be run", agent.obstacles.join("\n")),
+            (
+                "certificate",
+                format!("{} expires {}", agent.fingerprint, end_text(agent.not_after_ms)),
+            ),
+            ("renewals", renewals(agent)),
+            ("certificate problem", agent.certificate_problem.clone()),
+            ("last error", agent.last_error.clone()),
+        ]);
+    }
+    facts.push(("log", status.log_file.display().to_string()));
+    facts.push((
+        "installed",
+        status
+            .installed
+            .as_ref()
+            .map(|path| path.display().to_string())
+            .unwrap_or_default(),
+    ));
+    facts
+}
+
+fn renewals(agent: &AgentStatus) -> String {
+    match (agent.renewals, agent.renewed_at_ms) {
+        (0, 0) => String::new(),
+        (count, 0) => format!("{count}, none since the agent's start"),
+        (count, at_ms) => format!("{count}, the last {}", end_text(at_ms)),
+    }
+}
+
+fn end_text(at_ms: u64) -> String {
+    Moment(at_ms).to_text(palyra_client::wall_ms())
+}
+
+#[derive(Serialize)]
+struct InstalledView {
+    path: PathBuf,
+    systemd: bool,
+    next: String,
+}
+
+/// Installs the agent as a service that starts at boot.
+pub(crate) fn install(global: &Global, install: Install) -> Result {
+    let config = start_config(&install.folder, install.again, install.start_timeout)?;
+    if let Err(error) = palyra_node::check(&config.data_dir, &config.options) {
+        // Only warn: the problem may be fixed before the next boot.
+        note(&format!(
+            "the agent would fail to start with the current files: {error}"
+        ));
+    }
+    let scope = if install.system {
+        service::Scope::System
+    } else {
+        service::Scope::User
+    };
+    let done = service::install(&config, scope)?;
+    let view = InstalledView {
+        path: done.path,
+        systemd: done.systemd,
+        next: done.next,
+    };
+    let facts = [
+        ("installed", view.path.display().to_string()),
+        ("next", view.next.clone()),
+    ];
+    global.out().plain(&view, &table::facts(&facts))
+}
+
+#[derive(Serialize)]
+struct Uninstalled {
+    removed: Option<PathBuf>,
+    next: String,
+}
+
+/// Removes the service that [`install`] created.
+pub(crate) fn uninstall(out: Out, folder: &DataDir) -> Result {
+    let Some(done) = service::uninstall(&folder.dir())? else {
+        let nothing = Uninstalled {
+            removed: None,
+            next: String::new(),
+        };
+        return out.plain(&nothing, "nothing was installed\n");
+    };
+    let facts = [
+        ("removed", done.path.display().to_string()),
+        ("next", done.next.clone()),
+    ];
+    let view = Uninstalled {
+        removed: Some(done.path),
+        next: done.next,
+    };
+    out.plain(&view, &table::facts(&facts))
+}

@@ -1,0 +1,162 @@
+//! `palyra node check`: validates capability files without starting an agent or running any program.
+//!
+//! The rules are in `palyra_node`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use palyra_node::capability::{Action, Reviewed, review};
+use serde::Serialize;
+
+use crate::shared::failure::{Failure, PROBLEMS, Result};
+use crate::shared::output::table::{Field, column, or_dash, text, wide, yes_no};
+use crate::shared::output::time::span;
+use crate::shared::output::{Out, Record, Source, note};
+
+/// A capability file for `--help`.
+const EXAMPLE: &str = r#"[[capability]]
+name = "disk.used"
+description = "how full the disk is, in percent"
+program = "./disk-used"        # absolute, relative to this file, or in PATH
+effect = "idempotent"          # or "once": must not happen twice
+timeout = "30s"
+env = ["PATH"]                 # no other variable is passed on
+
+[[capability]]
+name = "disk.table"
+program = "df"
+args = ["-h"]
+effect = "idempotent"
+"#;
+/// The `disk-used` program of [`EXAMPLE`].
+const PROGRAM: &str = "#!/bin/sh
+df --output=pcent / | tail -n 1 | tr -dc 0-9
+";
+
+/// The text that `--help` prints after the options.
+pub(super) fn help() -> String {
+    let shown = |text: &str| text.lines().map(|line| format!("  {line}\n")).collect::<String>();
+    format!(
+        "Example:\n  palyra node check capabilities.toml\n  palyra node restart --capabilities capabilities.toml\n  \
+         palyra node invoke web-1 disk.used\n\nA capability file:\n{}\n\
+         Programs get JSON on standard input and print JSON or text. This one, `disk-used`, prints a number:\n{}\n\
+         Exit code 14: a capability cannot be run, or an agent would refuse the file.",
+        shown(EXAMPLE),
+        shown(PROGRAM)
+    )
+}
+
+/// The options of `palyra node check`.
+#[derive(Debug, Args)]
+pub(crate) struct Check {
+    /// The capability files. Several files are checked together, as if one node loaded them all
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+}
+
+/// An entry of a capability file, in the form that the CLI prints.
+#[derive(Debug, Clone, Serialize)]
+struct CheckedView {
+    /// Empty when the file as a whole can't be read.
+    name: String,
+    file: PathBuf,
+    ok: bool,
+    problem: String,
+    description: String,
+    effect: String,
+    timeout_ms: u64,
+    program: PathBuf,
+    args: Vec<String>,
+}
+
+impl From<Reviewed> for CheckedView {
+    fn from(reviewed: Reviewed) -> CheckedView {
+        let mut view = CheckedView {
+            name: reviewed.name,
+            file: reviewed.file,
+            ok: reviewed.problem.is_empty(),
+            problem: reviewed.problem,
+            description: String::new(),
+            effect: String::new(),
+            timeout_ms: 0,
+            program: PathBuf::new(),
+            args: Vec::new(),
+        };
+        if let Some(capability) = reviewed.capability {
+            view.description = capability.description;
+            view.effect = capability.effect.as_str().to_owned();
+            view.timeout_ms = u64::try_from(capability.timeout.as_millis()).unwrap_or(u64::MAX);
+            if let Action::Program(program) = capability.action {
+                (view.program, view.args) = (program.path, program.args);
+            }
+        }
+        view
+    }
+}
+
+impl Record for CheckedView {
+    const COLUMNS: &'static [Field<Self>] = &[
+        column("CAPABILITY").cell(|row, _| row.name.clone()),
+        column("STARTS").cell(|row, _| yes_no(row.ok)),
+        column("EFFECT").cell(|row, _| row.effect.clone()),
+        column("TIMEOUT").cell(|row, _| or_dash((row.timeout_ms > 0).then(|| span(row.timeout_ms)))),
+        text("PROGRAM").cell(|row, _| {
+            [&[row.program.display().to_string()], &row.args[..]]
+                .concat()
+                .join(" ")
+        }),
+        wide("DESCRIPTION").cell(|row, _| row.description.clone()),
+        column("PROBLEM").cell(|row, _| row.problem.clone()),
+    ];
+
+    fn key(&self) -> String {
+        if self.name.is_empty() {
+            return self.file.display().to_string();
+        }
+        self.name.clone()
+    }
+}
+
+/// Prints how an agent would read the files. Exits with code 14 if they have a problem.
+pub(super) fn run(out: Out, check: &Check) -> Result {
+    let items: Vec<CheckedView> = review(&check.files).into_iter().map(CheckedView::from).collect();
+    out.list(&items, Source::default())?;
+    if items.is_empty() && out.format.is_table() {
+        note("the files declare no capability; for an example: palyra node check --help");
+    }
+    if items.iter().all(|item| item.ok) {
+        Ok(())
+    } else {
+        Err(Failure::Silent(PROBLEMS))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn example_in_help_is_valid_and_runs() {
+        let dir = std::env::temp_dir().join(format!("palyra-check-{}", palyra_client::new_ulid()));
+        std::fs::create_dir(&dir).unwrap();
+        let (file, program) = (dir.join("capabilities.toml"), dir.join("disk-used"));
+        std::fs::write(&file, EXAMPLE).unwrap();
+        std::fs::write(&program, PROGRAM).unwrap();
+        std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
+        let all = review(std::slice::from_ref(&file));
+        assert!(
+            all.len() == 2 && all.iter().all(|one| one.problem.is_empty()),
+            "{all:?}"
+        );
+        // Run it through `sh`: a process that another test forks may still hold the file open for writing (ETXTBSY).
+        let answer = std::process::Command::new("sh")
+            .arg(&program)
+            .output()
+            .unwrap()
+            .stdout;
+        assert!(serde_json::from_slice::<u8>(&answer).unwrap() <= 100);
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+}

@@ -1,0 +1,139 @@
+//! The agent's start options: those on the command line, merged with those saved from the last start.
+//!
+//! `palyra_node` interprets them.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, ValueEnum};
+use palyra_node::Options;
+
+use crate::shared::failure::Result;
+use crate::shared::labels::{GivenLabels, parse_given};
+
+/// The agent's capabilities, labels and connection options.
+#[derive(Debug, Args)]
+pub(crate) struct Offer {
+    /// A file that declares this node's capabilities. Can be repeated
+    #[arg(long, value_name = "FILE")]
+    capabilities: Vec<PathBuf>,
+    /// Labels that operators can select this node by, such as role=web,site=brno. Can be repeated
+    #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_given)]
+    labels: Vec<GivenLabels>,
+    /// How long the node may be offline before it counts as gone and nothing waits for it: 24h, 30d or never
+    #[arg(long, value_name = "TIME", value_parser = parse_away)]
+    lost_after: Option<String>,
+    /// The transport to the cluster. `auto` uses QUIC, and falls back to gRPC if UDP is blocked. Default: auto
+    #[arg(long, value_name = "TRANSPORT", value_parser = ["auto", "quic", "grpc"])]
+    transport: Option<String>,
+}
+
+/// Validates `--lost-after`. The agent receives the text unchanged.
+fn parse_away(text: &str) -> std::result::Result<String, String> {
+    palyra_node::parse_lost_after(text).map(|_| text.to_owned())
+}
+
+impl Offer {
+    /// The given options, with absolute paths so that they are also valid in a background process.
+    pub(crate) fn options(self) -> Options {
+        let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
+        Options {
+            capabilities: self.capabilities.into_iter().map(absolute).collect(),
+            labels: self.labels.into_iter().flat_map(|given| given.0).collect(),
+            lost_after: self.lost_after,
+            transport: self.transport,
+            worker: None,
+        }
+    }
+}
+
+/// A group of saved options that `--forget` can discard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum OptionKind {
+    Capabilities,
+    Labels,
+    LostAfter,
+    Transport,
+    /// The file of `palyra worker run --config`
+    Worker,
+    All,
+}
+
+/// Options that are merged over those of the agent's last start.
+#[derive(Debug, Args)]
+pub(crate) struct Relaunch {
+    #[command(flatten)]
+    offer: Offer,
+    /// Discard these options of the previous start. All other previous options are kept unless you override them
+    #[arg(long, value_name = "WHAT", value_enum, value_delimiter = ',')]
+    forget: Vec<OptionKind>,
+}
+
+impl Relaunch {
+    /// The options of the last start in `dir`, minus the forgotten ones, overridden by the given ones.
+    ///
+    /// Fails if the directory does not exist.
+    pub(crate) fn options(self, dir: &Path) -> Result<Options> {
+        let mut before = palyra_node::remembered(dir)?;
+        for part in self.forget {
+            match part {
+                OptionKind::Capabilities => before.capabilities.clear(),
+                OptionKind::Labels => before.labels.clear(),
+                OptionKind::LostAfter => before.lost_after = None,
+                OptionKind::Transport => before.transport = None,
+                OptionKind::Worker => before.worker = None,
+                OptionKind::All => before = Options::default(),
+            }
+        }
+        Ok(self.offer.options().over(before))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        again: Relaunch,
+    }
+
+    fn named(words: &[&'static str]) -> Relaunch {
+        Line::parse_from(std::iter::once("start").chain(words.iter().copied())).again
+    }
+
+    #[test]
+    fn previous_start_options_persist_until_forgotten() {
+        let dir = std::env::temp_dir().join(format!("palyra-offer-{}", palyra_client::new_ulid()));
+        palyra_node::DataDir::create(&dir).unwrap();
+        let last = r#"["--capabilities", "/c.toml", "--label", "site=brno", "--label", "role=web",
+            "--transport", "grpc"]"#;
+        std::fs::write(dir.join("run/started.json"), last).unwrap();
+        let words = |line: &[&'static str]| {
+            let options = named(line).options(&dir).unwrap();
+            let words = options
+                .arguments()
+                .into_iter()
+                .map(|word| word.into_string().unwrap());
+            words.collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(
+            words(&["-l", "role=db"]),
+            "--capabilities /c.toml --label role=db --label site=brno --transport grpc"
+        );
+        assert_eq!(
+            words(&["--forget", "labels,transport", "-l", "role=db"]),
+            "--capabilities /c.toml --label role=db"
+        );
+        assert_eq!(words(&["--forget", "all"]), "");
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn background_agent_gets_absolute_paths() {
+        let offer = named(&["--capabilities", "c.toml"]).offer;
+        assert!(offer.options().capabilities[0].is_absolute());
+    }
+}

@@ -1,0 +1,149 @@
+//! The PIN and ticket options for pairing, and the pairing's progress messages.
+//!
+//! Every secret can come from a file, because other users of a machine can read the command lines of its processes.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use palyra_host::text;
+use palyra_node::pair::PairMethod;
+use palyra_node::{PairEvent, PairUi};
+use zeroize::Zeroizing;
+
+use crate::nouns::pairing::grouped;
+use crate::shared::failure::{Failure, Result};
+use crate::shared::output::time::span;
+use crate::shared::output::{note, table};
+
+/// The secret that proves this machine was invited: a PIN or a ticket.
+#[derive(Debug, Args)]
+pub(crate) struct Proof {
+    /// The eight-digit PIN from `palyra pairing code`. Spaces and dashes are ignored
+    #[arg(long, value_name = "DIGITS", requires = "enrol")]
+    #[arg(conflicts_with_all = ["pin_file", "ticket", "ticket_file"])]
+    pin: Option<String>,
+    /// Read the PIN from this file
+    #[arg(long, value_name = "FILE", requires = "enrol", conflicts_with_all = ["ticket", "ticket_file"])]
+    pin_file: Option<PathBuf>,
+    /// The pairing code's number (C3 or 3). Needed only if several codes are open
+    #[arg(long, value_name = "NUMBER", value_parser = parse_code)]
+    #[arg(default_value = "0", hide_default_value = true)]
+    code: u32,
+    /// The replicas' enrolment addresses. They override a ticket's. A paired node uses them to find moved replicas
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+    enrol: Vec<String>,
+    /// The ticket text from `palyra pairing ticket`
+    #[arg(long, value_name = "TEXT", conflicts_with = "ticket_file")]
+    ticket: Option<String>,
+    /// Read the ticket from this file
+    #[arg(long, value_name = "FILE")]
+    ticket_file: Option<PathBuf>,
+}
+
+fn parse_code(text: &str) -> std::result::Result<u32, String> {
+    let digits = text.strip_prefix(['C', 'c']).unwrap_or(text);
+    digits
+        .parse()
+        .map_err(|_| format!("{text:?} is not a code number: write C3 or 3"))
+}
+
+impl Proof {
+    /// The pairing method for these options. Without a secret, it resumes an interrupted pairing.
+    pub(super) fn method(self) -> Result<PairMethod> {
+        let pin = secret(self.pin, self.pin_file.as_deref())?;
+        if let Some(pin) = pin {
+            return Ok(PairMethod::Pin {
+                pin,
+                code: self.code,
+                endpoints: self.enrol,
+            });
+        }
+        let Some(ticket) = secret(self.ticket, self.ticket_file.as_deref())? else {
+            return Ok(PairMethod::ResumeAt(self.enrol));
+        };
+        if self.code != 0 {
+            note("--code is for a PIN, and has no effect with a ticket");
+        }
+        Ok(PairMethod::ticket_at(ticket, &self.enrol)?)
+    }
+}
+
+fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<Zeroizing<String>>> {
+    match (given, file) {
+        (Some(text), _) => Ok(Some(Zeroizing::new(text))),
+        (None, Some(path)) => {
+            let text =
+                text::read_argument(path, text::MAX).map_err(|error| Failure::file("read", path, &error))?;
+            Ok(Some(Zeroizing::new(Zeroizing::new(text).trim().to_owned())))
+        }
+        (None, None) => Ok(None),
+    }
+}
+
+/// Prints a pairing's progress to standard error.
+pub(super) struct PairingProgress;
+
+impl PairUi for PairingProgress {
+    fn event(&self, event: PairEvent) {
+        match event {
+            PairEvent::Trying { endpoint } => note(&format!("asking {endpoint}")),
+            PairEvent::Failed { endpoint, why } => note(&format!("{endpoint}: {why}; trying another")),
+            PairEvent::Resumed => note("resuming the interrupted pairing"),
+            PairEvent::Proved {
+                sas,
+                device_id,
+                pairing_id,
+                key_fingerprint,
+                expires_at_ms,
+            } => {
+                let sas: String = sas.chars().filter(char::is_ascii_digit).collect();
+                let left = span(expires_at_ms.saturating_sub(palyra_client::wall_ms()));
+                note(&table::facts(&[
+                    ("check digits:", grouped(&sas)),
+                    ("device:", device_id),
+                    ("key:", key_fingerprint),
+                    (
+                        "next:",
+                        format!(
+                            "an operator compares the digits: palyra pairing approve {pairing_id} --sas {sas}"
+                        ),
+                    ),
+                    ("", format!("waiting; the request expires in {left}")),
+                ]));
+            }
+            PairEvent::Approved => note("approved"),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn code_number_parses_with_or_without_prefix() {
+        assert_eq!(parse_code("C3"), Ok(3));
+        assert_eq!(parse_code("12"), Ok(12));
+        assert!(parse_code("X").is_err());
+    }
+
+    #[test]
+    fn secrets_can_come_from_a_file() {
+        let file = std::env::temp_dir().join(format!("palyra-secret-{}", std::process::id()));
+        for text in ["1234 5678\n", "\u{feff}1234 5678\r\n"] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(secret(None, Some(&file)).unwrap().unwrap().as_str(), "1234 5678");
+        }
+        std::fs::write(&file, b"1\0").unwrap();
+        let refused = secret(None, Some(&file)).unwrap_err();
+        assert!(
+            refused.exit_code() == 2 && refused.words().contains("UTF-16"),
+            "{}",
+            refused.words()
+        );
+        std::fs::remove_file(&file).unwrap();
+        assert!(secret(None, Some(&file)).is_err());
+        assert!(secret(None, None).unwrap().is_none());
+    }
+}

@@ -1,0 +1,239 @@
+//! `palyra secret`: manages the credentials that the egress proxy adds to the requests of tools.
+//!
+//! A value is read from standard input or a file, never from an argument, and is never printed.
+
+mod view;
+
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use palyra_client::Client;
+use palyra_host::text;
+use palyra_proto::vault::v1 as wire;
+use serde_json::json;
+
+use crate::shared::failure::{Failure, Result};
+use crate::shared::global::Global;
+use crate::shared::output::{Source, ask_hidden, confirm};
+use crate::shared::preflight::forbid_core_dumps;
+use view::SecretView;
+
+/// The most bytes read for a value. The cluster enforces its own length limit.
+const FILE_MAX: u64 = 64 * 1024;
+/// The length, in bytes, at which a terminal silently truncates a typed line.
+const TYPED_MAX: usize = 4_095;
+
+/// The subcommands of `palyra secret`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Verb {
+    /// Create a secret or a new version of it. The value is read from standard input
+    #[command(
+        visible_aliases = ["create", "add"],
+        after_help = "Example:\n  palyra secret set github --host api.github.com --tool pr-bot \
+                      --header 'Authorization: Bearer {}' -f token\n  \
+                      palyra secret set github --version 1 < new-token"
+    )]
+    Set(Set),
+    /// List the secrets
+    #[command(visible_alias = "list", after_help = "Example:\n  palyra secret ls")]
+    Ls,
+    /// Show a secret's hosts, tools and versions. The value is never shown
+    #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra secret describe github")]
+    Describe {
+        /// The secret's name
+        name: String,
+    },
+    /// Activate another version of a secret, including that version's hosts, header and tools
+    #[command(after_help = "Example:\n  palyra secret use github --version 1")]
+    Use(OneVersion),
+    /// Permanently delete the value of one version of a secret
+    #[command(after_help = "Example:\n  palyra secret destroy github --version 1")]
+    Destroy {
+        #[command(flatten)]
+        which: OneVersion,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Delete a secret with all its versions
+    #[command(visible_alias = "remove", after_help = "Example:\n  palyra secret rm github")]
+    Rm {
+        /// The secret's name
+        name: String,
+        /// The reason, recorded in the journal
+        #[arg(long, default_value = "", hide_default_value = true)]
+        reason: String,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+/// The options of `palyra secret set`.
+#[derive(Debug, Args)]
+pub(crate) struct Set {
+    /// The secret's name. It may contain a-z, 0-9, '.', '-' and '_'
+    name: String,
+    /// Catches a value passed as an argument, so that it can be rejected without being printed
+    #[arg(hide = true)]
+    stray: Vec<String>,
+    /// The exact name of a host that may receive the secret. Can be repeated
+    #[arg(long, value_delimiter = ',')]
+    host: Vec<String>,
+    /// The HTTP header to add, with {} as the placeholder for the secret's value
+    #[arg(long, short = 'H')]
+    header: Option<String>,
+    /// A tool whose runs may use the secret. Can be repeated
+    #[arg(long, value_delimiter = ',')]
+    tool: Vec<String>,
+    /// Also send the secret over unencrypted http://
+    #[arg(long)]
+    plain: bool,
+    /// The currently active version, which the new one replaces. Omitted options keep that version's values
+    #[arg(long, alias = "expect-version", value_name = "N")]
+    version: Option<u64>,
+    /// Read the value from this file. Default: standard input
+    #[arg(long, short, default_value = "-", hide_default_value = true)]
+    file: PathBuf,
+    /// The reason, recorded in the journal
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+}
+
+/// A version of a secret.
+#[derive(Debug, Args)]
+pub(crate) struct OneVersion {
+    /// The secret's name
+    name: String,
+    /// The secret's version number
+    #[arg(long, value_name = "N")]
+    version: u64,
+    /// The reason, recorded in the journal
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+}
+
+/// Runs a subcommand of `palyra secret`.
+pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
+    let session = global.open()?;
+    let (client, out) = (&session.client, global.out());
+    match verb {
+        Verb::Set(args) => set(global, client, args).await?,
+        Verb::Ls => {
+            let answer = client.list_secrets(Default::default()).await?;
+            let items: Vec<SecretView> = answer.secrets.into_iter().map(Into::into).collect();
+            out.list(&items, answer.read.into())?;
+        }
+        Verb::Describe { name } => view::describe(out, get(client, &name).await?)?,
+        Verb::Use(which) => {
+            let request = wire::UseSecretVersionRequest {
+                request_id: global.request_id(),
+                name: which.name.clone(),
+                version: which.version,
+                reason: which.reason,
+            };
+            let answer = client.use_secret_version(request).await?;
+            tell(global, &which.name, which.version, "active", answer.write.into())?;
+        }
+        Verb::Destroy { which, yes } => destroy(global, client, which, yes).await?,
+        Verb::Rm { name, reason, yes } => {
+            if !yes {
+                get(client, &name).await?;
+                let effect =
+                    format!("all versions of {name} will be deleted, and running tools lose the secret");
+                confirm(&effect, &format!("palyra secret rm {name} --yes"))?;
+            }
+            let request = wire::RemoveSecretRequest {
+                request_id: global.request_id(),
+                name: name.clone(),
+                reason,
+            };
+            let answer = client.remove_secret(request).await?;
+            out.one(
+                &json!({ "removed": name }),
+                answer.write.into(),
+                &[("removed", name)],
+            )?;
+        }
+    }
+    session.close().await;
+    Ok(())
+}
+
+async fn get(client: &Client, name: &str) -> Result<wire::GetSecretResponse> {
+    let request = wire::GetSecretRequest {
+        read: None,
+        name: name.to_owned(),
+    };
+    Ok(client.get_secret(request).await?)
+}
+
+async fn set(global: &Global, client: &Client, args: Set) -> Result {
+    if !args.stray.is_empty() || args.name.contains('=') {
+        return Err(Failure::usage(
+            "the value cannot be an argument, because other users and the shell's history could see it",
+            "pipe it in, give a file with -f, or type it at the prompt",
+        ));
+    }
+    forbid_core_dumps();
+    let request = wire::SetSecretRequest {
+        value: read_value(&args.file)?,
+        request_id: global.request_id(),
+        name: args.name.clone(),
+        version: args.version.unwrap_or(0),
+        hosts: args.host,
+        header: args.header.unwrap_or_default(),
+        tools: args.tool,
+        plain: args.plain,
+        reason: args.reason,
+    };
+    let answer = client.set_secret(request).await?;
+    tell(global, &args.name, answer.version, "active", answer.write.into())
+}
+
+fn read_value(file: &Path) -> Result<String> {
+    if file != Path::new("-") || !std::io::stdin().is_terminal() {
+        return text::read_argument(file, FILE_MAX).map_err(|error| Failure::file("read", file, &error));
+    }
+    let typed = ask_hidden("Value (not shown): ")?;
+    if typed.len() >= TYPED_MAX {
+        return Err(Failure::usage(
+            "the value is too long for a terminal",
+            "pipe it in, or give a file with -f",
+        ));
+    }
+    Ok(typed)
+}
+
+async fn destroy(global: &Global, client: &Client, which: OneVersion, yes: bool) -> Result {
+    let (name, version) = (which.name, which.version);
+    if !yes {
+        let current = get(client, &name).await?.secret.and_then(|secret| secret.current);
+        let mut effect = format!("version {version} of {name} will be deleted permanently");
+        if current.is_some_and(|current| current.version == version) {
+            effect += "; it is in use, so running tools lose the secret";
+        }
+        confirm(
+            &effect,
+            &format!("palyra secret destroy {name} --version {version} --yes"),
+        )?;
+    }
+    let request = wire::DestroySecretVersionRequest {
+        request_id: global.request_id(),
+        name: name.clone(),
+        version,
+        reason: which.reason,
+    };
+    let answer = client.destroy_secret_version(request).await?;
+    tell(global, &name, version, "destroyed", answer.write.into())
+}
+
+fn tell(global: &Global, name: &str, version: u64, status: &str, source: Source) -> Result {
+    let facts = [
+        ("secret", name.to_owned()),
+        ("version", format!("{version}, {status}")),
+    ];
+    let item = json!({ "name": name, "version": version, "status": status });
+    global.out().one(&item, source, &facts)
+}

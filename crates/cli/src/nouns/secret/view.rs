@@ -1,0 +1,95 @@
+//! The output of secrets and their versions.
+
+use palyra_client::wall_ms;
+use palyra_proto::vault::v1 as wire;
+use serde::Serialize;
+
+use crate::shared::failure::Result;
+use crate::shared::output::table::{Field, column, text, wide};
+use crate::shared::output::time::Moment;
+use crate::shared::output::{Out, Record, Source, view};
+
+view! {
+    #[derive(Serialize)]
+    pub(super) struct SecretView from info: wire::SecretInfo {
+        name: String,
+        #[serde(flatten)]
+        current: VersionView = info.current.unwrap_or_default().into(),
+        last_used_at: Moment = Moment(info.last_used_at_ms),
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        versions: Vec<VersionView> = Vec::new(),
+    }
+}
+
+view! {
+    #[derive(Serialize)]
+    struct VersionView from info: wire::SecretVersion {
+        version: u64,
+        status: String,
+        hosts: Vec<String>,
+        header: String,
+        tools: Vec<String>,
+        plain: bool,
+        set_at: Moment = Moment(info.set_at_ms),
+        set_by: String,
+        destroyed_at: Moment = Moment(info.destroyed_at_ms),
+    }
+}
+
+pub(super) fn describe(out: Out, answer: wire::GetSecretResponse) -> Result {
+    let view = SecretView {
+        versions: answer.versions.into_iter().map(Into::into).collect(),
+        ..answer.secret.unwrap_or_default().into()
+    };
+    let current = &view.current;
+    let schemes = if current.plain { "https, http" } else { "https" };
+    let facts = [
+        ("secret", view.name.clone()),
+        ("version", format!("{}, {}", current.version, current.status)),
+        ("hosts", current.hosts.join(", ")),
+        ("over", schemes.to_owned()),
+        ("header", current.header.clone()),
+        ("tools", current.tools.join(", ")),
+        ("last used", view.last_used_at.to_text(wall_ms())),
+    ];
+    out.one(&view, answer.read.into(), &facts)?;
+    if out.format.is_table() {
+        out.write("\n")?;
+        out.list(&view.versions, Source::default())?;
+    }
+    Ok(())
+}
+
+impl Record for SecretView {
+    const COLUMNS: &'static [Field<Self>] = &[
+        column("NAME").cell(|row, _| row.name.clone()),
+        column("VERSION").cell(|row, _| row.current.key()),
+        column("STATUS").cell(|row, _| row.current.status.clone()),
+        text("HOSTS").cell(|row, _| row.current.hosts.join(",")),
+        text("TOOLS").cell(|row, _| row.current.tools.join(",")),
+        column("SET").cell(|row, now| row.current.set_at.to_text(now)),
+        wide("BY").cell(|row, _| row.current.set_by.clone()),
+        wide("HEADER").cell(|row, _| row.current.header.clone()),
+        column("LAST USED").cell(|row, now| row.last_used_at.to_text(now)),
+    ];
+
+    fn key(&self) -> String {
+        self.name.clone()
+    }
+}
+
+impl Record for VersionView {
+    const COLUMNS: &'static [Field<Self>] = &[
+        column("VERSION").cell(|row, _| row.key()),
+        column("STATUS").cell(|row, _| row.status.clone()),
+        text("HOSTS").cell(|row, _| row.hosts.join(",")),
+        text("TOOLS").cell(|row, _| row.tools.join(",")),
+        column("SET").cell(|row, now| row.set_at.to_text(now)),
+        column("BY").cell(|row, _| row.set_by.clone()),
+        wide("HEADER").cell(|row, _| row.header.clone()),
+    ];
+
+    fn key(&self) -> String {
+        self.version.to_string()
+    }
+}

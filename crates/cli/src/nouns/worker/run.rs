@@ -1,0 +1,111 @@
+//! `palyra worker run`: runs this machine as a worker. The worker itself is in `palyra_worker`.
+//!
+//! The warden (watchdog process) must start before this process has any other thread, because namespaces and Landlock
+//! apply only to the thread that sets them up.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use palyra_node::DataDir;
+use palyra_node::run::WorkerConfig;
+
+use serde::Serialize;
+
+use super::policy;
+use crate::nouns::node::agent;
+use crate::shared::failure::Result;
+use crate::shared::global::Global;
+use crate::shared::output::{Format, table};
+
+/// The options of `palyra worker run`.
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    #[command(flatten)]
+    node: agent::Run,
+    /// The worker's configuration file. Default: the [worker] table in node.toml
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Print the digests that this worker would attest, and exit. With -o toml, print a policy that admits it
+    #[arg(long)]
+    digests: bool,
+}
+
+/// The options of `palyra worker warden`.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Warden {
+    /// Run as the init process (PID 1) of the sandbox
+    #[arg(long)]
+    pub(crate) init: bool,
+}
+
+/// The digests that a worker on this machine would attest.
+#[derive(Debug, Serialize)]
+struct DigestsView {
+    evidence: String,
+    image: String,
+    build: String,
+    artifact: String,
+    supervisor: String,
+    tools: Vec<String>,
+}
+
+/// Runs the worker until it is stopped.
+pub(crate) async fn run(global: &Global, run: Run) -> Result {
+    if run.digests {
+        return digests(global, &run);
+    }
+    let file = run.config.map(|path| std::path::absolute(&path).unwrap_or(path));
+    agent::run(global, run.node, Some(WorkerConfig { file, warden: None }), None).await
+}
+
+fn digests(global: &Global, run: &Run) -> Result {
+    let config = match &run.config {
+        Some(file) => palyra_worker::config::Config::read(file)?,
+        None => palyra_node::worker::configuration(&DataDir::open(&run.node.dir())?, None)?,
+    };
+    let digests = palyra_worker::tools::measure(&config)?.digests;
+    let level = match config.evidence {
+        palyra_worker::config::Level::SelfReported => "self-reported",
+        palyra_worker::config::Level::Supervisor => "supervisor",
+        palyra_worker::config::Level::Hardware => "hardware",
+    };
+    let view = DigestsView {
+        evidence: level.to_owned(),
+        image: hex::encode(digests.image),
+        build: hex::encode(digests.build),
+        artifact: hex::encode(digests.artifact),
+        supervisor: digests.supervisor.map(hex::encode).unwrap_or_default(),
+        tools: config
+            .tools
+            .iter()
+            .map(|tool| format!("{}@{}", tool.name, tool.authority))
+            .collect(),
+    };
+    if global.out().format == Format::Toml {
+        let names = |tool: &'_ palyra_worker::config::Tool| (tool.name.clone(), tool.authority.clone());
+        let tools: Vec<(String, String)> = config.tools.iter().map(names).collect();
+        return global.out().write(&policy::that_admits(&policy::Measured {
+            image: &view.image,
+            build: &view.build,
+            artifact: &view.artifact,
+            supervisor: &view.supervisor,
+            evidence: &view.evidence,
+            tools: tools
+                .iter()
+                .map(|(name, by)| (name.as_str(), by.as_str()))
+                .collect(),
+            sdk_protocol: config.sdk_protocol,
+            wit_abi: &config.wit_abi,
+            slots: config.slots,
+        })?);
+    }
+    let facts = [
+        ("evidence", view.evidence.clone()),
+        ("image", view.image.clone()),
+        ("build", view.build.clone()),
+        ("artifact", view.artifact.clone()),
+        ("supervisor", view.supervisor.clone()),
+        ("tools", view.tools.join(" ")),
+    ];
+    global.out().plain(&view, &table::facts(&facts))
+}

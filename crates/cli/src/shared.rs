@@ -1,0 +1,24 @@
+//! Machinery that all commands share: global options, sessions, output, failures, paging, search and watch.
+//!
+//! This is the lowest layer. It imports no command.
+
+pub(crate) mod admins;
+pub(crate) mod bearer;
+pub(crate) mod bulk;
+pub(crate) mod failure;
+pub(crate) mod global;
+pub(crate) mod hint;
+pub(crate) mod labels;
+pub(crate) mod lookup;
+pub(crate) mod output;
+pub(crate) mod pages;
+pub(crate) mod preflight;
+pub(crate) mod registry;
+pub(crate) mod reports;
+pub(crate) mod search;
+pub(crate) mod session;
+pub(crate) mod signals;
+pub(crate) mod stopped;
+pub(crate) mod values;
+pub(crate) mod wait;
+pub(crate) mod watch;

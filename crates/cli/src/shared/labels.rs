@@ -1,0 +1,129 @@
+//! The `-l` option: label selectors, and the labels given to a node.
+//!
+//! Replicas of earlier releases support only `key=value` selectors, so the result is filtered again here.
+
+use clap::Args;
+use palyra_client::Client;
+use palyra_proto::common::v1::Query;
+use palyra_proto::node::v1::{ListNodesRequest, NodeInfo};
+use palyra_state::labels::Selector;
+
+use crate::shared::failure::Result;
+use crate::shared::output::Source;
+use crate::shared::pages::Limit;
+use crate::shared::values::parse_label;
+
+/// Label selectors, in kubectl's syntax.
+#[derive(Debug, Clone, Default, Args)]
+pub(crate) struct Labels {
+    /// Filter by the labels of the node or worker: role=web,site!=brno or 'role in (web,db)' or role or '!role'. If
+    /// repeated, all must match
+    #[arg(short, long = "label", visible_alias = "selector", value_name = "SELECTOR", value_parser = Selector::parse)]
+    labels: Vec<Selector>,
+}
+
+impl Labels {
+    /// All given selectors, combined with AND.
+    pub(crate) fn selector(&self) -> Selector {
+        self.labels
+            .iter()
+            .cloned()
+            .fold(Selector::default(), Selector::and)
+    }
+}
+
+/// Lists the nodes that match `selector` and have `status`. An empty status matches all.
+pub(crate) async fn nodes(
+    client: &Client,
+    status: &str,
+    selector: &Selector,
+    limit: Limit,
+) -> Result<(Vec<NodeInfo>, Source)> {
+    limit
+        .all(async |page| {
+            let request = ListNodesRequest {
+                status: status.to_owned(),
+                labels: selector.equalities(),
+                query: Some(Query {
+                    selector: selector.to_string(),
+                    ..Query::default()
+                }),
+                page: Some(page),
+                read: None,
+            };
+            let mut answer = client.list_nodes(request).await?;
+            answer.nodes.retain(|node| is_selected(selector, node));
+            Ok((answer.nodes, answer.page, answer.read.into()))
+        })
+        .await
+}
+
+pub(crate) fn is_selected(selector: &Selector, node: &NodeInfo) -> bool {
+    selector.is_all() || selector.matches(&node.labels)
+}
+
+/// Parses `KEY=VALUE`, or several comma-separated pairs. Unless every part is a pair, commas belong to the value.
+pub(crate) fn parse_given(text: &str) -> std::result::Result<GivenLabels, String> {
+    let several = text.contains(',') && text.split(',').all(|part| parse_label(part.trim()).is_ok());
+    let parts: Vec<&str> = if several {
+        text.split(',').map(str::trim).collect()
+    } else {
+        vec![text]
+    };
+    parts
+        .into_iter()
+        .map(parse_label)
+        .collect::<std::result::Result<_, _>>()
+        .map(GivenLabels)
+}
+
+/// The labels of one `-l` option.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct GivenLabels(pub(crate) Vec<(String, String)>);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selectors_are_also_applied_on_client() {
+        let labels = Labels {
+            labels: ["role=web", "site!=brno"]
+                .map(|text| Selector::parse(text).unwrap())
+                .to_vec(),
+        };
+        let node = |labels: &[(&str, &str)]| NodeInfo {
+            labels: labels
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect(),
+            ..NodeInfo::default()
+        };
+        let selector = labels.selector();
+        assert_eq!(selector.to_string(), "role=web,site!=brno");
+        assert!(is_selected(&selector, &node(&[("role", "web")])));
+        assert!(!is_selected(
+            &selector,
+            &node(&[("role", "web"), ("site", "brno")])
+        ));
+        assert!(is_selected(&Labels::default().selector(), &node(&[])));
+    }
+
+    #[test]
+    fn one_option_can_set_several_labels() {
+        let given = |text| {
+            let pairs = parse_given(text).map(|given| given.0);
+            pairs.map(|pairs| {
+                pairs
+                    .into_iter()
+                    .map(|(name, value)| format!("{name}:{value}"))
+                    .collect::<Vec<_>>()
+            })
+        };
+        assert_eq!(given("role=web,site=brno").unwrap(), ["role:web", "site:brno"]);
+        assert_eq!(given("note=a, b=c").unwrap(), ["note:a", "b:c"]);
+        assert_eq!(given("note=first, second").unwrap(), ["note:first, second"]);
+        assert_eq!(given("a=b=c").unwrap(), ["a:b=c"]);
+        assert!(given("role").is_err());
+    }
+}

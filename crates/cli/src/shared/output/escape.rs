@@ -1,0 +1,97 @@
+//! YAML and TOML in which no character can control a terminal or reorder text.
+//!
+//! Neither library lets us choose what it escapes. Both do escape U+0001, and use double quotes for a string that has
+//! it. So each unsafe character is replaced by U+0001, a random tag and its code, and the result by a `\uXXXX` escape.
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::encoding;
+use super::table::is_unsafe;
+use crate::shared::failure::Result;
+
+pub(super) fn yaml<T: Serialize>(item: &T) -> Result<String> {
+    let text = serde_yaml_ng::to_string(item).map_err(|error| encoding(&error))?;
+    if !text.contains(needs_escape) {
+        return Ok(text);
+    }
+    let value = serde_json::to_value(item).map_err(|error| encoding(&error))?;
+    escaped(value, r"\x01", serde_yaml_ng::to_string)
+}
+
+/// TOML has no null, so a field without a value is left out.
+pub(crate) fn toml(mut value: Value) -> Result<String> {
+    super::without_nulls(&mut value);
+    escaped(value, r"\u0001", toml::to_string)
+}
+
+/// Whether a character must not be written as it is.
+pub(crate) fn needs_escape(c: char) -> bool {
+    is_unsafe(c) && c != '\n'
+}
+
+/// `marker` is how `render` writes U+0001.
+fn escaped<E: std::fmt::Display>(
+    mut value: Value,
+    marker: &str,
+    render: impl Fn(&Value) -> std::result::Result<String, E>,
+) -> Result<String> {
+    let tag = palyra_client::new_ulid();
+    mark(&mut value, &tag);
+    let text = render(&value).map_err(|error| encoding(&error))?;
+    Ok(text.replace(&format!("{marker}{tag}"), r"\u"))
+}
+
+fn mark(value: &mut Value, tag: &str) {
+    let marked = |text: &str| {
+        let mut marked = String::with_capacity(text.len());
+        for c in text.chars() {
+            if needs_escape(c) {
+                marked.push_str(&format!("\u{1}{tag}{:04x}", u32::from(c)));
+            } else {
+                marked.push(c);
+            }
+        }
+        marked
+    };
+    match value {
+        Value::String(text) => *text = marked(text),
+        Value::Array(items) => items.iter_mut().for_each(|item| mark(item, tag)),
+        Value::Object(fields) => {
+            for (name, mut field) in std::mem::take(fields) {
+                mark(&mut field, tag);
+                fields.insert(marked(&name), field);
+            }
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn yaml_and_toml_escape_unsafe_characters_and_keep_the_value() {
+        let pieces = [
+            "\u{9b}", "\u{202e}", "\u{61c}", "\u{2028}", "\u{85}", "\u{1}", "\u{1b}", "\u{7f}", "\t", "\r",
+            "\n", "\\", r"\x01", r"\u0001", "'", "\"", "a b", "",
+        ];
+        for a in pieces {
+            for (b, c) in pieces.iter().flat_map(|b| pieces.map(|c| (b, c))) {
+                let text = format!("{a}{b}{c}");
+                let value = json!({ "list": [text], "map": { format!("k{text}"): 1 } });
+                let yaml = yaml(&value).unwrap();
+                let toml = toml(value.clone()).unwrap();
+                assert!(
+                    !yaml.contains(needs_escape) && !toml.contains(needs_escape),
+                    "{yaml:?} {toml:?}"
+                );
+                assert_eq!(serde_yaml_ng::from_str::<Value>(&yaml).unwrap(), value, "{yaml}");
+                assert_eq!(::toml::from_str::<Value>(&toml).unwrap(), value, "{toml}");
+            }
+        }
+    }
+}

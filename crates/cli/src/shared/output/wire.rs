@@ -1,0 +1,131 @@
+//! Prints protobuf messages directly, so that a new noun needs a list of columns and no view struct.
+//!
+//! Tables come from the columns. JSON, YAML and TOML come from the protobuf descriptors, and have the fields of the
+//! HTTP API. The descriptors are decoded on first use, so tables and other commands do not pay for them.
+
+use palyra_client::wall_ms;
+use prost::Message;
+use serde::ser::Error as _;
+use serde::{Serialize, Serializer};
+
+use super::table::{self, Field, cells, columns};
+use super::{Format, List, Out, Source, json_line, name_line};
+use crate::shared::failure::Result;
+
+/// A protobuf message that serialises as in the HTTP API, without its `read` or `write` metadata.
+struct Wire<'a, M>(&'a M, Format);
+
+impl<M: Message> Serialize for Wire<'_, M> {
+    fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
+        let (message, formats) = palyra_json::reflect(self.0).map_err(S::Error::custom)?;
+        let is_write = message.has_field_by_name("write");
+        let without = if is_write { "write" } else { "read" };
+        let json = palyra_json::MessageJson {
+            message: &message,
+            forms: formats,
+            without,
+        };
+        if self.1 != Format::Yaml {
+            return json.serialize(to);
+        }
+        // Fields that contain JSON are written as raw text, which only a JSON serialiser understands.
+        let text = serde_json::to_string(&json).map_err(S::Error::custom)?;
+        let value: serde_yaml_ng::Value = serde_json::from_str(&text).map_err(S::Error::custom)?;
+        value.serialize(to)
+    }
+}
+
+impl Out {
+    /// Prints a page of protobuf messages in any format. `-o name` prints the first column.
+    pub(crate) fn messages<M: Message>(self, items: &[M], fields: &[Field<M>], source: Source) -> Result {
+        self.write(&self.render_messages(items, fields, source)?)?;
+        if self.format.is_table() {
+            self.age_note(source);
+        }
+        Ok(())
+    }
+
+    /// Prints one protobuf message in any format. The table formats show `facts`, one `name: value` per line.
+    pub(crate) fn message(self, item: &impl Message, source: Source, facts: &[(&str, String)]) -> Result {
+        self.one(&Wire(item, self.format), source, facts)
+    }
+
+    fn render_messages<M: Message>(self, items: &[M], fields: &[Field<M>], source: Source) -> Result<String> {
+        let now_ms = wall_ms();
+        let rows = items.iter().map(|item| cells(fields, item, now_ms));
+        let items = &Vec::from_iter(items.iter().map(|item| Wire(item, self.format)));
+        match self.format {
+            Format::Table | Format::Wide => Ok(table::draw(
+                &columns(fields),
+                &Vec::from_iter(rows),
+                self.style,
+                true,
+            )),
+            Format::Name => Ok(rows.map(|row| name_line(&row[0])).collect()),
+            Format::Jsonl => items.iter().map(json_line).collect(),
+            Format::Json | Format::Yaml | Format::Toml => self.render(&List { items, source }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palyra_proto::dispatch::v1::DispatchInfo;
+    use palyra_proto::limit::v1::PoolInfo;
+    use palyra_proto::worker::v1::ReapResponse;
+
+    use super::super::check::out;
+    use super::*;
+
+    #[test]
+    fn messages_print_in_every_format() {
+        let pool = PoolInfo {
+            name: "jobs".to_owned(),
+            bound: 9,
+            held: Some(0),
+            ..PoolInfo::default()
+        };
+        let fields: &[Field<PoolInfo>] = &[
+            table::column("POOL").cell(|pool, _| pool.name.clone()),
+            table::wide("BOUND").cell(|pool, _| pool.bound.to_string()),
+        ];
+        let json = r#"{"name":"jobs","scope":"","used":0,"bound":9,"held":0,"share":null}"#;
+        let yaml = "items:\n- name: jobs\n  scope: ''\n  used: 0\n  bound: 9\n  held: 0\n  share: null\n";
+        let toml = "[[items]]\nbound = 9\nheld = 0\nname = \"jobs\"\nscope = \"\"\nused = 0\n";
+        let render = |format| {
+            out(format, None)
+                .render_messages(std::slice::from_ref(&pool), fields, Source::default())
+                .unwrap()
+        };
+        assert_eq!(render(Format::Table), "POOL\njobs\n");
+        assert_eq!(render(Format::Wide), "POOL  BOUND\njobs  9\n");
+        assert_eq!(render(Format::Name), "jobs\n");
+        assert_eq!(render(Format::Jsonl), format!("{json}\n"));
+        assert_eq!(
+            render(Format::Json).replace([' ', '\n'], ""),
+            format!("{{\"items\":[{json}]}}")
+        );
+        assert_eq!(render(Format::Yaml), yaml);
+        assert_eq!(render(Format::Toml), toml);
+    }
+
+    #[test]
+    fn response_metadata_is_omitted_from_json() {
+        let response = ReapResponse {
+            write: Some(Default::default()),
+            ..ReapResponse::default()
+        };
+        let json = json_line(&Wire(&response, Format::Json)).unwrap();
+        assert_eq!(json, "{\"leases\":0,\"workers\":0}\n");
+    }
+
+    #[test]
+    fn embedded_json_becomes_yaml() {
+        let job = DispatchInfo {
+            payload: r#"{"a":1}"#.into(),
+            ..DispatchInfo::default()
+        };
+        let yaml = out(Format::Yaml, None).render(&Wire(&job, Format::Yaml)).unwrap();
+        assert!(yaml.contains("payload:\n  a: 1\n"), "{yaml}");
+    }
+}

@@ -1,0 +1,170 @@
+//! Fetches paginated lists, up to the `--limit` option.
+
+use std::collections::VecDeque;
+
+use clap::Args;
+use palyra_proto::common::v1::{Page, PageInfo};
+
+use crate::shared::failure::Result;
+use crate::shared::output::{Source, note};
+
+/// The most entries requested in one page.
+pub(crate) const PAGE: usize = 1_000;
+
+/// The `--limit` option of a list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
+pub(crate) struct Limit {
+    /// The maximum number of entries to list. Lists ordered by time keep the newest
+    #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = parse_count)]
+    limit: usize,
+}
+
+/// No limit. A watch uses it, because entries pushed out by a limit would look removed.
+pub(crate) const ALL: Limit = Limit { limit: usize::MAX };
+
+impl Default for Limit {
+    fn default() -> Limit {
+        ALL
+    }
+}
+
+fn parse_count(text: &str) -> std::result::Result<usize, String> {
+    match text.parse() {
+        Ok(count) if count > 0 => Ok(count),
+        _ => Err("write a number, 1 or more".to_owned()),
+    }
+}
+
+/// One page: its entries, the continuation token, and its source.
+pub(crate) type Part<T> = (Vec<T>, Option<PageInfo>, Source);
+
+impl Limit {
+    #[cfg(test)]
+    pub(crate) fn of(limit: usize) -> Limit {
+        Limit { limit }
+    }
+
+    /// The limit as a number.
+    pub(crate) fn count(self) -> usize {
+        self.limit
+    }
+
+    /// Fetches pages until the list or the limit is exhausted. Returns the first page's source, from whose index a
+    /// watch can continue without missing a change.
+    pub(crate) async fn all<T, F>(self, fetch: F) -> Result<(Vec<T>, Source)>
+    where
+        F: AsyncFn(Page) -> Result<Part<T>>,
+    {
+        self.take("first", fetch).await
+    }
+
+    /// Like [`Limit::all`]. `which` ("first" or "newest") describes the entries in the note about a truncated list.
+    pub(crate) async fn take<T, F>(self, which: &str, fetch: F) -> Result<(Vec<T>, Source)>
+    where
+        F: AsyncFn(Page) -> Result<Part<T>>,
+    {
+        let mut items = Vec::new();
+        let mut first = None;
+        let mut after = String::new();
+        loop {
+            let limit = PAGE.min(self.limit - items.len());
+            let page = Page {
+                after,
+                limit: u32::try_from(limit).unwrap_or(0),
+            };
+            let (part, info, source) = fetch(page).await?;
+            items.extend(part);
+            let source = *first.get_or_insert(source);
+            after = info.map(|info| info.next).unwrap_or_default();
+            if items.len() >= self.limit && !after.is_empty() {
+                note(&format!(
+                    "showing only the {which} {} entries: --limit shows more",
+                    items.len()
+                ));
+                after.clear();
+            }
+            if after.is_empty() {
+                items.truncate(self.limit);
+                return Ok((items, source));
+            }
+        }
+    }
+}
+
+impl Limit {
+    /// For lists ordered oldest first: fetches all pages, and keeps the newest entries up to the limit.
+    pub(crate) async fn newest<T, F>(self, fetch: F) -> Result<(Vec<T>, Source)>
+    where
+        F: AsyncFn(Page) -> Result<Part<T>>,
+    {
+        let mut items = VecDeque::new();
+        let mut first = None;
+        let mut left_out = 0;
+        let mut after = String::new();
+        loop {
+            let limit = u32::try_from(PAGE).unwrap_or(0);
+            let (part, info, source) = fetch(Page { after, limit }).await?;
+            let source = *first.get_or_insert(source);
+            items.extend(part);
+            let excess = items.len().saturating_sub(self.limit);
+            left_out += items.drain(..excess).count();
+            after = info.map(|info| info.next).unwrap_or_default();
+            if after.is_empty() {
+                if left_out > 0 {
+                    note(&format!(
+                        "{left_out} older entries are not shown: --limit shows more"
+                    ));
+                }
+                return Ok((items.into(), source));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Eight entries in pages of three.
+    fn page(page: &Page) -> Result<Part<usize>> {
+        let from: usize = page.after.parse().unwrap_or(0);
+        let to = (from + 3).min(8).min(from + page.limit as usize);
+        let next = if to < 8 { to.to_string() } else { String::new() };
+        Ok((
+            (from..to).collect(),
+            Some(PageInfo {
+                next,
+                ..PageInfo::default()
+            }),
+            Source::default(),
+        ))
+    }
+
+    async fn pages(limit: usize) -> (Vec<usize>, usize) {
+        let calls = std::cell::Cell::new(0);
+        let list = Limit { limit }.all(async |asked: Page| {
+            calls.set(calls.get() + 1);
+            page(&asked)
+        });
+        (list.await.unwrap().0, calls.get())
+    }
+
+    #[tokio::test]
+    async fn newest_keeps_last_entries_of_all_pages() {
+        let newest = async |limit| {
+            Limit { limit }
+                .newest(async |asked: Page| page(&asked))
+                .await
+                .unwrap()
+                .0
+        };
+        assert_eq!(newest(100).await, (0..8).collect::<Vec<_>>());
+        assert_eq!(newest(2).await, [6, 7]);
+    }
+
+    #[tokio::test]
+    async fn pages_are_joined_up_to_limit() {
+        assert_eq!(pages(100).await, ((0..8).collect(), 3));
+        assert_eq!(pages(4).await, ((0..4).collect(), 2));
+    }
+}

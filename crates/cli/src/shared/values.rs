@@ -1,0 +1,117 @@
+//! Parsers for the argument values that several commands share.
+
+use std::ffi::OsStr;
+
+use clap::builder::{PossibleValue, TypedValueParser};
+use clap::{Arg, Command};
+use palyra_pki::address::read_host;
+
+use crate::shared::failure::{Failure, Result};
+
+/// Parses a `key=value` pair.
+pub(crate) fn parse_label(text: &str) -> std::result::Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err(format!("{text:?} is not a label: write KEY=VALUE")),
+    }
+}
+
+/// Parses a host name or IP address without a port.
+pub(crate) fn parse_host(text: &str) -> std::result::Result<String, String> {
+    read_host(text).map_err(|error| error.told())
+}
+
+/// Rejects an empty `--reason`.
+pub(crate) fn required_reason(reason: &str) -> Result {
+    if reason.trim().is_empty() {
+        return Err(Failure::usage(
+            "the reason is empty",
+            "give a reason: --reason \"...\"",
+        ));
+    }
+    Ok(())
+}
+
+/// The units in which sizes are printed, largest first.
+pub(crate) const SIZES: [(&str, u64); 9] = [
+    ("TiB", 1 << 40),
+    ("TB", 1_000_000_000_000),
+    ("GiB", 1 << 30),
+    ("GB", 1_000_000_000),
+    ("MiB", 1 << 20),
+    ("MB", 1_000_000),
+    ("KiB", 1 << 10),
+    ("kB", 1000),
+    ("B", 1),
+];
+
+/// Parses a size in bytes, ignoring case. `512m` and `512MiB` are powers of 1024; `512MB` is a power of 1000.
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
+    let short = [("", 1), ("k", 1 << 10), ("m", 1 << 20), ("g", 1 << 30)];
+    let text = text.trim();
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let (_, factor) = SIZES
+        .iter()
+        .chain(&short)
+        .find(|(name, _)| name.eq_ignore_ascii_case(unit))?;
+    number.trim_end().parse::<u64>().ok()?.checked_mul(*factor)
+}
+
+/// Offers `words` for help and completion but accepts any value, because a newer cluster may know more.
+pub(crate) fn one_of(words: &'static [&'static str]) -> Words {
+    Words(words)
+}
+
+/// See [`one_of`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Words(&'static [&'static str]);
+
+impl TypedValueParser for Words {
+    type Value = String;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        _arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> std::result::Result<String, clap::Error> {
+        let text = value.to_str().map(str::to_owned);
+        text.ok_or_else(|| clap::Error::new(clap::error::ErrorKind::InvalidUtf8).with_cmd(command))
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(self.0.iter().map(PossibleValue::new)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_requires_non_empty_key() {
+        assert_eq!(parse_label("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
+        assert_eq!(parse_label("a="), Ok(("a".to_owned(), String::new())));
+        assert!(parse_label("=b").is_err() && parse_label("a").is_err());
+    }
+
+    #[test]
+    fn sizes_accept_short_binary_and_decimal_units() {
+        for text in [
+            "512m",
+            "+512M",
+            "512MiB",
+            " 512 mib ",
+            "524288k",
+            "536870912",
+            "536870912B",
+        ] {
+            assert_eq!(parse_size(text), Some(512 << 20), "{text}");
+        }
+        assert_eq!(parse_size("2kB"), Some(2_000));
+        assert_eq!(parse_size("1TiB"), Some(1 << 40));
+        for text in ["", "m", "-1", "1.5g", "1 2", "1mm", "1é", "18446744073709551615g"] {
+            assert_eq!(parse_size(text), None, "{text}");
+        }
+    }
+}
