@@ -25,7 +25,7 @@ use tonic::{Status, Streaming};
 
 use super::auth::Principal;
 use super::calls::Call;
-use super::json::Shown;
+use super::json::MessageJson;
 use super::problem::Problem;
 use super::{Api, rpc, text_of};
 
@@ -166,7 +166,7 @@ impl Api {
     }
 
     fn text(&self, message: &DynamicMessage, without: &str) -> Vec<u8> {
-        let shown = Shown {
+        let shown = MessageJson {
             message,
             forms: &self.forms,
             without,

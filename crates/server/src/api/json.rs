@@ -1,23 +1,18 @@
-//! Messages of the protocol as JSON, and back.
+//! Reads JSON bodies and query parameters into protobuf messages. `palyra-json` writes them.
 //!
-//! Not protobuf's own JSON: fields have the names of the `.proto` files, zeros are written out, numbers stay numbers,
-//! and bytes are shown as what they hold. Invariant: what is written reads back to the same message, but for numbers
-//! above 2^53 - 1, which scripts in browsers would round: they mean "for ever", and so does the largest exact one.
+//! Written JSON reads back as the same message, except for numbers above 2^53 - 1, which the writer caps.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
+pub(super) use palyra_json::{BytesFormat, BytesFormats, MessageJson};
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage as _,
-    Value,
+    DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage as _, Value,
 };
-use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value as Json;
 use serde_json::value::RawValue;
 
-/// The largest whole number that JavaScript holds exactly: 2^53 - 1.
-const EXACT: u64 = (1 << 53) - 1;
 /// Names a query or a message may nest.
 const DEPTH: usize = 16;
 
@@ -39,185 +34,9 @@ impl Wrong {
     }
 }
 
-/// What the bytes of a field are, by the option `palyra.http.v1.bytes`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Holds {
-    Anything,
-    Json,
-    Text,
-    Hash,
-    Certificate,
-}
-
-/// What the fields with bytes hold, by full name; those that are not here hold anything.
-#[derive(Debug, Default)]
-pub(super) struct Forms(HashMap<String, Holds>);
-
-impl Forms {
-    pub(super) fn of(pool: &DescriptorPool) -> Forms {
-        let Some(option) = pool.get_extension_by_name("palyra.http.v1.bytes") else {
-            return Forms::default();
-        };
-        let fields = pool.all_messages().flat_map(|message| {
-            let fields: Vec<FieldDescriptor> = message.fields().collect();
-            fields
-        });
-        let held = fields.filter_map(|field| {
-            let options = field.options();
-            let number = options
-                .has_extension(&option)
-                .then(|| options.get_extension(&option))?;
-            let holds = match number.as_enum_number()? {
-                1 => Holds::Json,
-                2 => Holds::Text,
-                3 => Holds::Hash,
-                4 => Holds::Certificate,
-                _ => Holds::Anything,
-            };
-            Some((field.full_name().to_owned(), holds))
-        });
-        Forms(held.collect())
-    }
-
-    pub(super) fn held_by(&self, field: &FieldDescriptor) -> Holds {
-        self.0.get(field.full_name()).copied().unwrap_or(Holds::Anything)
-    }
-}
-
-/// A message that is about to be written.
-pub(super) struct Shown<'a> {
-    pub(super) message: &'a DynamicMessage,
-    pub(super) forms: &'a Forms,
-    /// A field that is left out; empty: none.
-    pub(super) without: &'a str,
-}
-
-impl Serialize for Shown<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut map = to.serialize_map(None)?;
-        for field in self.message.descriptor().fields() {
-            let is_set = self.message.has_field(&field);
-            let is_choice = field
-                .containing_oneof()
-                .is_some_and(|oneof| !oneof.is_synthetic());
-            if field.name() == self.without || is_choice && !is_set {
-                continue;
-            }
-            if field.supports_presence() && !is_set {
-                map.serialize_entry(field.name(), &())?;
-                continue;
-            }
-            let value = self.message.get_field(&field);
-            let part = Part {
-                value: &value,
-                field: &field,
-                forms: self.forms,
-            };
-            map.serialize_entry(field.name(), &part)?;
-        }
-        map.end()
-    }
-}
-
-struct Part<'a> {
-    value: &'a Value,
-    field: &'a FieldDescriptor,
-    forms: &'a Forms,
-}
-
-impl<'a> Part<'a> {
-    fn with(&self, value: &'a Value) -> Part<'a> {
-        Part { value, ..*self }
-    }
-}
-
-impl Serialize for Part<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        match self.value {
-            Value::Bool(value) => to.serialize_bool(*value),
-            Value::I32(value) => to.serialize_i32(*value),
-            Value::U32(value) => to.serialize_u32(*value),
-            Value::F32(value) => to.serialize_f32(*value),
-            Value::F64(value) => to.serialize_f64(*value),
-            Value::I64(value) => to.serialize_i64(*value),
-            Value::U64(value) => to.serialize_u64((*value).min(EXACT)),
-            Value::String(value) => to.serialize_str(value),
-            Value::Bytes(bytes) => show_bytes(self.forms.held_by(self.field), bytes, to),
-            Value::EnumNumber(number) => {
-                let kind = self.field.kind();
-                let named = kind.as_enum().and_then(|kind| kind.get_value(*number));
-                match named {
-                    Some(value) => to.serialize_str(value.name()),
-                    None => to.serialize_i32(*number),
-                }
-            }
-            Value::Message(message) => Shown {
-                message,
-                forms: self.forms,
-                without: "",
-            }
-            .serialize(to),
-            Value::List(items) => to.collect_seq(items.iter().map(|item| self.with(item))),
-            Value::Map(map) => {
-                let kind = self.field.kind();
-                let value_field = kind.as_message().map(MessageDescriptor::map_entry_value_field);
-                let field = value_field.as_ref().unwrap_or(self.field);
-                // In order, so that the same content is the same text.
-                let sorted: BTreeMap<String, &Value> =
-                    map.iter().map(|(key, value)| (key_text(key), value)).collect();
-                let forms = self.forms;
-                to.collect_map(
-                    sorted
-                        .into_iter()
-                        .map(|(key, value)| (key, Part { value, field, forms })),
-                )
-            }
-        }
-    }
-}
-
-fn key_text(key: &MapKey) -> String {
-    match key {
-        MapKey::Bool(key) => key.to_string(),
-        MapKey::I32(key) => key.to_string(),
-        MapKey::I64(key) => key.to_string(),
-        MapKey::U32(key) => key.to_string(),
-        MapKey::U64(key) => key.to_string(),
-        MapKey::String(key) => key.clone(),
-    }
-}
-
-fn show_bytes<S: Serializer>(holds: Holds, bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-    match holds {
-        Holds::Anything => to.serialize_str(&STANDARD.encode(bytes)),
-        Holds::Hash => to.collect_str(&Hex(bytes)),
-        Holds::Text => to.serialize_str(&String::from_utf8_lossy(bytes)),
-        Holds::Json if bytes.is_empty() => to.serialize_unit(),
-        Holds::Json => match serde_json::from_slice(bytes).and_then(one_line) {
-            Ok(value) => value.serialize(to),
-            Err(_) => to.serialize_str(&String::from_utf8_lossy(bytes)),
-        },
-        Holds::Certificate if bytes.is_empty() => to.serialize_str(""),
-        Holds::Certificate => to.serialize_str(&palyra_pki::layout::certificates_to_pem(&[bytes])),
-    }
-}
-
-/// JSON as it was written, on one line. A parsed value would round long numbers and sort keys.
-fn one_line(json: &RawValue) -> serde_json::Result<Box<RawValue>> {
-    RawValue::from_string(json.get().replace(['\r', '\n'], ""))
-}
-
-struct Hex<'a>(&'a [u8]);
-
-impl std::fmt::Display for Hex<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
 /// Reads JSON and queries into messages.
 pub(super) struct Reader<'a> {
-    pub(super) forms: &'a Forms,
+    pub(super) forms: &'a BytesFormats,
 }
 
 impl Reader<'_> {
@@ -231,7 +50,7 @@ impl Reader<'_> {
         let mut others = serde_json::Map::new();
         for (name, raw) in fields {
             match field_of(&into.descriptor(), &name).filter(|field| !field.is_list()) {
-                Some(field) if self.forms.held_by(&field) == Holds::Json => {
+                Some(field) if self.forms.format_of(&field) == BytesFormat::Json => {
                     into.set_field(&field, Value::Bytes(raw.get().to_owned().into()));
                 }
                 _ => {
@@ -299,7 +118,7 @@ impl Reader<'_> {
                 self.read_object(&mut message, json, at)?;
                 Ok(Value::Message(message))
             }
-            (Kind::Bytes, json) if self.forms.held_by(field) == Holds::Json => {
+            (Kind::Bytes, json) if self.forms.format_of(field) == BytesFormat::Json => {
                 Ok(Value::Bytes(json.to_string().into_bytes().into()))
             }
             (_, Json::String(text)) => self.read_text(field, text, at),
@@ -322,7 +141,7 @@ impl Reader<'_> {
         let no_number = |_| Wrong::new(at, format!("{:?} is no number that fits", short(text)));
         Ok(match field.kind() {
             Kind::String => Value::String(text.to_owned()),
-            Kind::Bytes => Value::Bytes(read_bytes(self.forms.held_by(field), text, at)?.into()),
+            Kind::Bytes => Value::Bytes(read_bytes(self.forms.format_of(field), text, at)?.into()),
             Kind::Bool => match text.trim().to_ascii_lowercase().as_str() {
                 "true" | "1" | "yes" | "" => Value::Bool(true),
                 "false" | "0" | "no" => Value::Bool(false),
@@ -475,14 +294,14 @@ fn unknown(kind: &MessageDescriptor, at: &str) -> Wrong {
     Wrong::new(at, format!("there is no such field; {there}"))
 }
 
-fn read_bytes(holds: Holds, text: &str, at: &str) -> Result<Vec<u8>, Wrong> {
+fn read_bytes(holds: BytesFormat, text: &str, at: &str) -> Result<Vec<u8>, Wrong> {
     let wrong = |what: &str| Wrong::new(at, format!("it is no {what}"));
     match holds {
-        Holds::Json => serde_json::from_str::<&RawValue>(text)
+        BytesFormat::Json => serde_json::from_str::<&RawValue>(text)
             .map(|value| value.get().as_bytes().to_vec())
             .map_err(|error| Wrong::new(at, format!("it is no JSON: {error}"))),
-        Holds::Text => Ok(text.as_bytes().to_vec()),
-        Holds::Hash => {
+        BytesFormat::Text => Ok(text.as_bytes().to_vec()),
+        BytesFormat::Hash => {
             let digits = text.trim().as_bytes();
             let digit = |byte: u8| {
                 char::from(byte)
@@ -497,7 +316,7 @@ fn read_bytes(holds: Holds, text: &str, at: &str) -> Result<Vec<u8>, Wrong> {
                 .collect::<Option<_>>()
                 .ok_or_else(|| wrong("hexadecimal number"))
         }
-        Holds::Certificate if text.contains("-----BEGIN") => {
+        BytesFormat::Certificate if text.contains("-----BEGIN") => {
             let body: String = text
                 .lines()
                 .skip_while(|line| !line.trim().starts_with("-----BEGIN"))
@@ -507,7 +326,7 @@ fn read_bytes(holds: Holds, text: &str, at: &str) -> Result<Vec<u8>, Wrong> {
                 .collect();
             STANDARD.decode(body).map_err(|_| wrong("PEM"))
         }
-        Holds::Anything | Holds::Certificate => {
+        BytesFormat::Anything | BytesFormat::Certificate => {
             let plain: String = text
                 .chars()
                 .filter(|c| !c.is_whitespace() && *c != '=')

@@ -36,7 +36,7 @@ use tonic::service::Routes;
 use crate::grpc::Gateway;
 use calls::Call;
 use guesses::Guesses;
-use json::{Forms, Wrong};
+use json::{BytesFormats, Wrong};
 use problem::Problem;
 
 pub(crate) use serve::{check, listen};
@@ -47,7 +47,7 @@ struct Api {
     routes: Routes,
     /// The calls by their gRPC path.
     calls: HashMap<String, Arc<Call>>,
-    forms: Forms,
+    forms: BytesFormats,
     guesses: Guesses,
     console: console::Console,
     /// The path under which a proxy shows this listener; may be empty.
@@ -68,7 +68,7 @@ fn router(
 ) -> anyhow::Result<Router> {
     let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS)?;
     let calls = calls::all(&pool)?;
-    let forms = Forms::of(&pool);
+    let forms = BytesFormats::of(&pool);
     let document = answer::Fixed::new(openapi::document(&calls, &forms).to_string());
     let (routes, _) = Gateway::new(control.clone()).node_routes(largest)?;
     let mut router = console::routes()

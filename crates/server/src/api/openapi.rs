@@ -10,7 +10,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::browser;
 use super::calls::{Call, Takes};
-use super::json::{Forms, Holds};
+use super::json::{BytesFormat, BytesFormats};
 
 /// The statuses of refusals. A 500 is a defect, and so it is not among them.
 const REFUSALS: &[(&str, &str)] = &[
@@ -35,7 +35,7 @@ const REFUSALS: &[(&str, &str)] = &[
 ];
 
 /// Describes all calls.
-pub(super) fn document(calls: &[Call], forms: &Forms) -> Json {
+pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
     let mut texts = Texts::default();
     let with_body = calls.iter().filter(|call| matches!(call.body, Takes::Object));
     let asked = reachable(with_body.map(|call| call.input.clone()));
@@ -167,7 +167,7 @@ fn short(message: &MessageDescriptor) -> String {
     name.replacen(".v1.", ".", 1)
 }
 
-fn schema_of(message: &MessageDescriptor, forms: &Forms, texts: &mut Texts, always: bool) -> Json {
+fn schema_of(message: &MessageDescriptor, forms: &BytesFormats, texts: &mut Texts, always: bool) -> Json {
     let mut properties = Map::new();
     let mut required = Vec::new();
     for field in message.fields() {
@@ -199,7 +199,7 @@ fn is_choice(field: &FieldDescriptor) -> bool {
         .is_some_and(|oneof| !oneof.is_synthetic())
 }
 
-fn type_of(field: &FieldDescriptor, forms: &Forms, may_lack: bool) -> Json {
+fn type_of(field: &FieldDescriptor, forms: &BytesFormats, may_lack: bool) -> Json {
     if field.is_map() {
         let kind = field.kind();
         let value = kind.as_message().map(MessageDescriptor::map_entry_value_field);
@@ -216,7 +216,7 @@ fn type_of(field: &FieldDescriptor, forms: &Forms, may_lack: bool) -> Json {
     schema
 }
 
-fn single(field: &FieldDescriptor, forms: &Forms) -> Json {
+fn single(field: &FieldDescriptor, forms: &BytesFormats) -> Json {
     match field.kind() {
         Kind::Bool => json!({ "type": "boolean" }),
         Kind::String => json!({ "type": "string" }),
@@ -229,17 +229,17 @@ fn single(field: &FieldDescriptor, forms: &Forms) -> Json {
             let names: Vec<String> = kind.values().map(|value| value.name().to_owned()).collect();
             json!({ "type": "string", "enum": names })
         }
-        Kind::Bytes => match forms.held_by(field) {
-            Holds::Json => json!({}),
-            Holds::Text | Holds::Certificate => json!({ "type": "string" }),
-            Holds::Hash => json!({ "type": "string", "pattern": "^([0-9a-fA-F]{2})*$" }),
-            Holds::Anything => json!({ "type": "string", "contentEncoding": "base64" }),
+        Kind::Bytes => match forms.format_of(field) {
+            BytesFormat::Json => json!({}),
+            BytesFormat::Text | BytesFormat::Certificate => json!({ "type": "string" }),
+            BytesFormat::Hash => json!({ "type": "string", "pattern": "^([0-9a-fA-F]{2})*$" }),
+            BytesFormat::Anything => json!({ "type": "string", "contentEncoding": "base64" }),
         },
         Kind::Message(message) => json!({ "$ref": format!("#/components/schemas/{}", short(&message)) }),
     }
 }
 
-fn operation(call: &Call, forms: &Forms, texts: &mut Texts) -> Json {
+fn operation(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Json {
     let service = call.descriptor.parent_service().name();
     let group = service.strip_suffix("Service").unwrap_or(service);
     let mut operation = json!({
@@ -282,7 +282,7 @@ fn content(call: &Call) -> Json {
     }
 }
 
-fn parameters(call: &Call, forms: &Forms, texts: &mut Texts) -> Vec<Json> {
+fn parameters(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Vec<Json> {
     let file = call.input.parent_file();
     let in_path: BTreeSet<&str> = call.in_path().collect();
     let mut parameters = Vec::new();
@@ -339,7 +339,13 @@ fn shorten(parameters: &mut [Json], input: &MessageDescriptor) {
 }
 
 /// A field as it is written in a query; a message stands there as its fields, with dots between the names.
-fn in_query(field: &FieldDescriptor, name: &str, forms: &Forms, texts: &mut Texts, to: &mut Vec<Json>) {
+fn in_query(
+    field: &FieldDescriptor,
+    name: &str,
+    forms: &BytesFormats,
+    texts: &mut Texts,
+    to: &mut Vec<Json>,
+) {
     let schema = match field.kind() {
         Kind::Message(_) if field.is_map() => {
             json!({ "type": "array", "items": { "type": "string", "pattern": "^[^=]+=" } })
@@ -353,7 +359,7 @@ fn in_query(field: &FieldDescriptor, name: &str, forms: &Forms, texts: &mut Text
             return;
         }
         // The body.
-        Kind::Bytes if forms.held_by(field) == Holds::Anything => return,
+        Kind::Bytes if forms.format_of(field) == BytesFormat::Anything => return,
         _ => type_of(field, forms, false),
     };
     let text = texts.of(&field.parent_file(), field.path());

@@ -13,7 +13,7 @@ use palyra_state::Id;
 use prost_reflect::{DynamicMessage, ReflectMessage as _, Value};
 
 use super::calls::{Call, Takes};
-use super::json::{Holds, Reader, Wrong};
+use super::json::{BytesFormat, Reader, Wrong};
 use super::problem::Problem;
 use super::{Api, text_of};
 
@@ -98,7 +98,7 @@ impl Api {
                 }
             } else if !field.is_list()
                 && !field.supports_presence()
-                && self.forms.held_by(&field) == Holds::Json
+                && self.forms.format_of(&field) == BytesFormat::Json
             {
                 message.set_field(&field, Value::Bytes(Bytes::from_static(b"{}")));
             }

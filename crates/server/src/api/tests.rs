@@ -140,14 +140,14 @@ fn path_of(call: &Call) -> String {
 #[test]
 fn json_within_json_keeps_its_digits_and_its_order() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
-    let forms = &Forms::of(&pool);
+    let forms = &BytesFormats::of(&pool);
     let kind = pool
         .get_message_by_name("palyra.dispatch.v1.InvokeRequest")
         .unwrap();
     let message = &mut prost_reflect::DynamicMessage::new(kind);
     let body = b"{\"payload\": {\"z\":123456789012345678901234567890,\r\n\"a\":1.10}}";
     super::json::Reader { forms }.read_body(message, body).unwrap();
-    let shown = serde_json::to_string(&super::json::Shown {
+    let shown = serde_json::to_string(&super::json::MessageJson {
         message,
         forms,
         without: "",
@@ -162,7 +162,7 @@ fn json_within_json_keeps_its_digits_and_its_order() {
 #[test]
 fn the_description_is_the_committed_one() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
-    let found = openapi::document(&calls::all(&pool).unwrap(), &Forms::of(&pool));
+    let found = openapi::document(&calls::all(&pool).unwrap(), &BytesFormats::of(&pool));
     let found = serde_json::to_string_pretty(&found).unwrap() + "\n";
     let path = std::path::Path::new(".").join("../../docs/openapi.json");
     if std::env::var("UPDATE_EXPECT").is_ok() {
