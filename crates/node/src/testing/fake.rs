@@ -180,7 +180,10 @@ pub(crate) struct Notes {
     pub(crate) refuse_stream: Option<Status>,
     pub(crate) no_streams: bool,
     pub(crate) polled: Vec<wire::ServerMessage>,
+    pub(crate) renew: Option<Box<Renew>>,
 }
+
+type Renew = dyn FnMut(wire::RenewRequest) -> Option<wire::RenewResponse> + Send;
 
 pub(crate) struct Replica {
     address: String,
@@ -348,9 +351,15 @@ impl NodeService for Fake {
 
     async fn renew(
         &self,
-        _: Request<wire::RenewRequest>,
+        request: Request<wire::RenewRequest>,
     ) -> std::result::Result<Response<wire::RenewResponse>, Status> {
-        Err(Status::unimplemented("not here"))
+        let mut notes = self.notes.lock().unwrap();
+        let renew = notes
+            .renew
+            .as_mut()
+            .ok_or_else(|| Status::unimplemented("not here"))?;
+        let response = renew(request.into_inner()).map(Response::new);
+        response.ok_or_else(|| Status::unavailable("the answer is lost"))
     }
 }
 

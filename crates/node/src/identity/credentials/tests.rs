@@ -1,19 +1,14 @@
 //! Tests certificate renewal against a fake replica with its own CA.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
+use palyra_client::fill_random;
 use palyra_pki::ca::HostNames;
 use palyra_pki::{Authority, Root, SpiffeId, TrustBundle, TrustDomain};
-use palyra_proto::node::v1::node_service_server::{NodeService, NodeServiceServer};
-use tokio::net::TcpListener;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
-use tonic::transport::{Endpoint, Server};
-use tonic::{Request, Response, Status, Streaming};
-
-use palyra_client::fill_random;
+use tonic::transport::Endpoint;
 
 use super::*;
+use crate::testing::fake::Replica;
 
 const DEVICE: &str = "01JD7ZA1B2C3D4E5F6G7H8J9K0";
 const CLUSTER: &str = "01JD7ZA1B2C3D4E5F6G7H8J9K1";
@@ -57,107 +52,30 @@ impl Issuer {
     }
 }
 
-struct Fake {
-    issuer: Arc<Issuer>,
-    device: &'static str,
-    /// Counter and key of each request, in order.
-    asked: Asked,
-    /// The number of responses to drop.
-    lost: AtomicU32,
-}
-
+/// The counter and key of each renewal request, in order.
 type Asked = Arc<Mutex<Vec<(u64, [u8; 32])>>>;
-
-#[tonic::async_trait]
-impl NodeService for Fake {
-    async fn register(
-        &self,
-        _: Request<wire::RegisterRequest>,
-    ) -> std::result::Result<Response<wire::RegisterResponse>, Status> {
-        Err(Status::unimplemented("not here"))
-    }
-
-    type SessionStream = ReceiverStream<std::result::Result<wire::ServerMessage, Status>>;
-
-    async fn session(
-        &self,
-        _: Request<Streaming<wire::NodeMessage>>,
-    ) -> std::result::Result<Response<Self::SessionStream>, Status> {
-        Err(Status::unimplemented("not here"))
-    }
-
-    type StreamEventsStream = ReceiverStream<std::result::Result<wire::NodeEventsResponse, Status>>;
-
-    async fn stream_events(
-        &self,
-        _: Request<wire::NodeEventsRequest>,
-    ) -> std::result::Result<Response<Self::StreamEventsStream>, Status> {
-        Err(Status::unimplemented("not here"))
-    }
-
-    async fn poll(
-        &self,
-        _: Request<wire::PollRequest>,
-    ) -> std::result::Result<Response<wire::PollResponse>, Status> {
-        Err(Status::unimplemented("not here"))
-    }
-
-    async fn report(
-        &self,
-        _: Request<wire::ReportRequest>,
-    ) -> std::result::Result<Response<wire::ReportResponse>, Status> {
-        Err(Status::unimplemented("not here"))
-    }
-
-    async fn renew(
-        &self,
-        request: Request<wire::RenewRequest>,
-    ) -> std::result::Result<Response<wire::RenewResponse>, Status> {
-        let request = request.into_inner();
-        assert_eq!(request.device_id, DEVICE);
-        let key = palyra_pki::keys::check_csr(&request.csr).unwrap().spki_sha256;
-        self.asked.lock().unwrap().push((request.counter, key));
-        let chain = self.issuer.chain(self.device, &request.csr, wall_ms());
-        let chain = chain.into_iter().map(Into::into).collect();
-        let lose = |left: u32| left.checked_sub(1);
-        if self
-            .lost
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, lose)
-            .is_ok()
-        {
-            return Err(Status::unavailable("the answer is lost"));
-        }
-        Ok(Response::new(wire::RenewResponse {
-            chain,
-            write: None,
-            counter: request.counter,
-            times: None,
-        }))
-    }
-}
 
 async fn connection(issuer: &Arc<Issuer>, device: &'static str) -> Connection {
     losing(issuer, device, 0).await.0
 }
 
 /// Starts a replica that drops its first `lost` responses. Returns a connection and the recorded requests.
-async fn losing(issuer: &Arc<Issuer>, device: &'static str, lost: u32) -> (Connection, Asked) {
-    let asked = Asked::default();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let fake = Fake {
-        issuer: Arc::clone(issuer),
-        device,
-        asked: Arc::clone(&asked),
-        lost: AtomicU32::new(lost),
-    };
-    let incoming = TcpListenerStream::new(listener);
-    tokio::spawn(
-        Server::builder()
-            .add_service(NodeServiceServer::new(fake))
-            .serve_with_incoming(incoming),
-    );
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+async fn losing(issuer: &Arc<Issuer>, device: &'static str, lost: usize) -> (Connection, Asked) {
+    let (asked, replica) = (Asked::default(), Replica::start().await);
+    let (issuer, log) = (Arc::clone(issuer), Arc::clone(&asked));
+    replica.notes.lock().unwrap().renew = Some(Box::new(move |request: wire::RenewRequest| {
+        assert_eq!(request.device_id, DEVICE);
+        let key = palyra_pki::keys::check_csr(&request.csr).unwrap().spki_sha256;
+        let mut log = log.lock().unwrap();
+        log.push((request.counter, key));
+        let chain = issuer.chain(device, &request.csr, wall_ms());
+        (log.len() > lost).then(|| wire::RenewResponse {
+            chain: chain.into_iter().map(Into::into).collect(),
+            counter: request.counter,
+            ..Default::default()
+        })
+    }));
+    let endpoint = Endpoint::from_shared(format!("http://{}", replica.known(1).node_addr)).unwrap();
     (Connection::Grpc(endpoint.connect().await.unwrap()), asked)
 }
 
