@@ -1,35 +1,35 @@
-//! `palyra` of any build, as an operator and the machines beside them use it: commands, agents, and what they answer.
+//! [`Hands`] runs commands and agents with the `palyra` binary of any build. The functions inspect its JSON output.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
+use palyra_testkit::Process;
 use serde_json::Value;
 
-use crate::cluster::{Answer, Cluster};
+use crate::cluster::{Answer, Cluster, block, output};
+pub use crate::node::Agent;
 
-/// For anything that is waited for.
+/// Timeout for any condition that a test waits for.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two looks.
+/// Interval between two checks of a condition.
 pub const LOOK: Duration = Duration::from_millis(50);
 
-/// A program, a credential, and where agents have their folders.
+/// A `palyra` binary, an operator context, and a directory for agents.
 #[derive(Clone, Debug)]
 pub struct Hands {
-    /// The `palyra` that is called.
+    /// The `palyra` binary.
     pub program: PathBuf,
-    /// Its `PALYRA_HOME`.
+    /// The `PALYRA_HOME` of the commands.
     pub home: PathBuf,
-    /// The folder of the agents' folders.
+    /// The parent of the agents' data directories.
     pub dir: PathBuf,
     pub(crate) pids: PathBuf,
     pub(crate) environment: Vec<(&'static str, PathBuf)>,
 }
 
 impl Hands {
-    /// That `palyra` in the hands of the first operator of the runner's cluster, with agents in `dir`.
+    /// Runs `program` as the first operator of `cluster`, with the agents' data directories in `dir`.
     #[must_use]
     pub fn of(cluster: &Cluster, program: PathBuf, dir: PathBuf) -> Self {
         Self {
@@ -43,23 +43,18 @@ impl Hands {
 
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
-        command.env("PALYRA_HOME", &self.home).stdin(Stdio::null());
+        command.env("PALYRA_HOME", &self.home);
         command.envs(self.environment.iter().cloned());
         command
     }
 
-    /// Runs a command to its end.
+    /// Runs a command to completion.
     #[must_use]
     pub fn say(&self, arguments: &[&str]) -> Answer {
-        let output = self.command().args(arguments).output().unwrap();
-        Answer {
-            code: output.status.code().unwrap_or(-1),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            err: String::from_utf8_lossy(&output.stderr).into_owned(),
-        }
+        output(self.command().args(arguments))
     }
 
-    /// What a command that succeeds answers as JSON.
+    /// Runs a command with `-o json`, asserts success, and returns the parsed output.
     pub fn ask(&self, arguments: &[&str]) -> Value {
         let answer = self.say(&[arguments, &["-o", "json"]].concat());
         assert_eq!(
@@ -73,7 +68,7 @@ impl Hands {
         serde_json::from_str(&answer.out).unwrap()
     }
 
-    /// Asks until the answer is as wanted.
+    /// Repeats a command until it succeeds and its JSON output satisfies `wanted`.
     pub fn until(&self, arguments: &[&str], wanted: impl Fn(&Value) -> bool) -> Value {
         let began = Instant::now();
         loop {
@@ -93,29 +88,17 @@ impl Hands {
         }
     }
 
-    /// Runs an agent of the folder `name`: `kind` is `node` or `worker`.
+    /// Starts an agent on the data directory `name`. `kind` is `node` or `worker`.
     #[must_use]
-    pub fn agent(&self, kind: &str, name: &str, more: &[&str]) -> Machine {
-        let dir = self.dir.join(name);
+    pub fn agent(&self, kind: &str, name: &str, more: &[&str]) -> Agent {
+        let mut command = tokio::process::Command::from(self.command());
+        command.args([kind, "run", "--data-dir"]).arg(self.dir.join(name));
+        command.args(more).env("TMPDIR", &self.dir);
         let log = self.dir.join(format!("{name}.log"));
-        let file = File::options().append(true).create(true).open(&log).unwrap();
-        let child = self
-            .command()
-            .args([kind, "run", "--data-dir"])
-            .arg(&dir)
-            .args(more)
-            .env("TMPDIR", &self.dir)
-            .stdout(file.try_clone().unwrap())
-            .stderr(file)
-            .spawn()
-            .unwrap();
-        let place = self.dir.file_name().unwrap().to_string_lossy();
-        std::fs::write(
-            self.pids.join(format!("{place}-{name}.pid")),
-            child.id().to_string(),
-        )
-        .unwrap();
-        Machine { child, log }
+        let process = block(async { Process::spawn(&mut command, &log) }).unwrap();
+        let group = self.dir.file_name().unwrap().to_string_lossy();
+        process.write_pid(&self.pids, &format!("{group}-{name}")).unwrap();
+        Agent::of(process)
     }
 
     /// Waits until a node of that name is online.
@@ -126,43 +109,7 @@ impl Hands {
     }
 }
 
-/// An agent that runs.
-pub struct Machine {
-    child: Child,
-    log: PathBuf,
-}
-
-impl Machine {
-    /// Waits until it ends. Answers its exit code and all that it has said.
-    pub fn end(&mut self) -> (i32, String) {
-        let began = Instant::now();
-        loop {
-            let said = std::fs::read_to_string(&self.log).unwrap();
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return (status.code().unwrap_or(-1), said);
-            }
-            assert!(began.elapsed() < PATIENCE, "the agent does not end:\n{said}");
-            std::thread::sleep(LOOK);
-        }
-    }
-
-    /// Tells it to stop, and waits until it has.
-    pub fn stop(mut self) {
-        let pid = i32::try_from(self.child.id()).unwrap();
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), Signal::SIGTERM).unwrap();
-        let (code, said) = self.end();
-        assert_eq!(code, 0, "{said}");
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// The first item of a list in which `field` is `value`; null without one.
+/// Returns the first entry of `list["items"]` whose `field` equals `value`, or null.
 #[must_use]
 pub fn item<'a>(list: &'a Value, field: &str, value: &str) -> &'a Value {
     let items = list["items"].as_array().into_iter().flatten();
@@ -172,7 +119,7 @@ pub fn item<'a>(list: &'a Value, field: &str, value: &str) -> &'a Value {
         .unwrap_or(&Value::Null)
 }
 
-/// What is in `old` and not, or otherwise, in `new`: fields may be added, and nothing else.
+/// Lists the fields of `old` that are missing or different in `new`. Added fields are ignored.
 #[must_use]
 pub fn lost(old: &Value, new: &Value) -> Vec<String> {
     match (old, new) {
@@ -195,7 +142,7 @@ pub fn lost(old: &Value, new: &Value) -> Vec<String> {
     }
 }
 
-/// The path as an argument.
+/// Converts a path to a command-line argument.
 #[must_use]
 pub fn text(path: &Path) -> String {
     path.display().to_string()

@@ -1,39 +1,43 @@
-//! Nodes for tests: paired through the library, run as a real agent or played by the test itself.
+//! Nodes for tests: pairing through the library, the real [`Agent`], and the [`Puppet`] that a test controls directly.
 
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use palyra_client::{ConnectOptions, connect};
-use palyra_node::{Error, Home, PairConfig, PairEvent, PairMethod, PairUi, Paired, pair};
+use palyra_node::{DataDir, Error, PairConfig, PairEvent, PairMethod, PairUi, Paired, pair};
 use palyra_pki::Credential;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::node_service_client::NodeServiceClient;
 use palyra_proto::node::v1::server_message::Body as Said;
-use palyra_proto::pairing::v1::{ApproveRequest, ListRequestsRequest, MintPinRequest, RequestInfo};
+use palyra_proto::pairing::v1::{MintPinRequest, RequestInfo};
+pub use palyra_testkit::session::succeeded;
+use palyra_testkit::session::{capability, message};
+use palyra_testkit::{Process, pairing, process};
+use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 use zeroize::Zeroizing;
 
-use crate::cluster::{Cluster, binary, eventually};
+use crate::cluster::{Cluster, binary, block, eventually};
+use crate::hands::{LOOK, PATIENCE};
 
-/// Remembers what a pairing said.
+/// Records the events of a pairing.
 #[derive(Default)]
-pub struct Heard(Mutex<Vec<PairEvent>>);
+pub struct PairLog(Mutex<Vec<PairEvent>>);
 
-impl PairUi for Heard {
+impl PairUi for PairLog {
     fn event(&self, event: PairEvent) {
         self.0.lock().unwrap().push(event);
     }
 }
 
-impl Heard {
-    /// The six digits that this machine shows; the operator may see the request before the machine has its answer.
+impl PairLog {
+    /// Waits for the six verification digits. The operator may see the request before the node has them.
     pub async fn sas(&self) -> String {
         eventually("the proof to be accepted", async || {
             self.0.lock().unwrap().iter().find_map(|event| match event {
@@ -45,7 +49,7 @@ impl Heard {
     }
 }
 
-/// How to prove a PIN at some replicas.
+/// Builds the pairing method that proves a PIN at the given replicas.
 #[must_use]
 pub fn by_pin(pin: &str, code: u32, endpoints: &[String]) -> PairMethod {
     PairMethod::Pin {
@@ -55,16 +59,11 @@ pub fn by_pin(pin: &str, code: u32, endpoints: &[String]) -> PairMethod {
     }
 }
 
-/// Pairs a folder; gives up after `wait` when the operator doesn't decide.
+/// Pairs a data directory. Fails after `wait` if the operator has not decided.
 ///
 /// # Errors
-/// Those of [`pair`].
-pub async fn pair_folder(
-    dir: &Path,
-    method: PairMethod,
-    wait: Duration,
-    ui: &Heard,
-) -> Result<Paired, Error> {
+/// The errors of [`pair`].
+pub async fn pair_dir(dir: &Path, method: PairMethod, wait: Duration, ui: &PairLog) -> Result<Paired, Error> {
     let (data_dir, name) = (
         dir.to_path_buf(),
         dir.file_name().map(|name| name.to_string_lossy().into_owned()),
@@ -83,7 +82,7 @@ pub async fn pair_folder(
 }
 
 impl Cluster {
-    /// Mints a PIN at replica `at`. Answers the digits and the code's number.
+    /// Mints a PIN at replica `at`. Returns the digits and the code's number.
     pub async fn mint(&self, at: u64) -> (String, u32) {
         let minted = self
             .client_at(at)
@@ -93,70 +92,46 @@ impl Cluster {
         (minted.pin, minted.code.unwrap().number)
     }
 
-    /// The pairing request of a machine of that name, as replica `at` sees it.
+    /// Waits until replica `at` lists a pending pairing request of the device `name`.
     pub async fn request_of(&self, name: &str, at: u64) -> RequestInfo {
         let client = self.client_at(at);
         eventually("the pairing request", async || {
-            let list = ListRequestsRequest {
-                status: "pending_approval".to_owned(),
-                ..Default::default()
-            };
-            let listed = client.list_requests(list).await.ok()?;
-            listed
-                .requests
-                .into_iter()
-                .find(|request| request.device_name == name)
+            pairing::pending_request(&client, name).await.ok()?
         })
         .await
     }
 
-    /// Pairs a new folder called `name`: minted at one replica, proved at the next, approved at the third.
+    /// Pairs a new data directory `name`. The PIN is minted at replica 1, proved at 2 and approved at 3.
     pub async fn pair_node(&self, name: &str) -> PathBuf {
         let dir = self.path().join(name);
         assert!(!dir.exists(), "another test has a node {name}");
         let (pin, code) = self.mint(1).await;
-        let ui = Heard::default();
+        let ui = PairLog::default();
         let method = by_pin(&pin, code, &[self.enrol_addr(2)]);
         let approve = async {
             let request = self.request_of(name, 3).await;
-            self.client_at(3)
-                .approve(ApproveRequest {
-                    id: request.id,
-                    ..Default::default()
-                })
-                .await
-                .unwrap();
+            pairing::approve(&self.client_at(3), request.id).await.unwrap();
         };
-        let (paired, ()) = tokio::join!(pair_folder(&dir, method, Duration::from_secs(30), &ui), approve);
+        let (paired, ()) = tokio::join!(pair_dir(&dir, method, Duration::from_secs(30), &ui), approve);
         paired.unwrap();
         dir
     }
 
-    /// Runs the agent of a paired folder.
+    /// Starts `palyra node run` on a paired data directory.
     #[must_use]
     pub fn start_node(&self, dir: &Path, capabilities: Option<&Path>) -> Agent {
-        let name = dir.file_name().unwrap().to_string_lossy().into_owned();
-        let log = self.path().join(format!("logs/{name}.log"));
-        let file = std::fs::File::options()
-            .append(true)
-            .create(true)
-            .open(&log)
-            .unwrap();
+        self.start_agent("node", dir, capabilities.map(|file| ("--capabilities", file)))
+    }
+
+    /// Starts `palyra KIND run` on a paired data directory, with an optional flag that names a file.
+    pub(crate) fn start_agent(&self, kind: &str, dir: &Path, flag: Option<(&str, &Path)>) -> Agent {
         let mut command = Command::new(binary("palyra"));
-        command
-            .args(["node", "run", "--data-dir"])
-            .arg(dir)
-            .stdin(Stdio::null());
-        if let Some(capabilities) = capabilities {
-            command.arg("--capabilities").arg(capabilities);
+        command.args([kind, "run", "--data-dir"]).arg(dir);
+        if let Some((flag, file)) = flag {
+            command.arg(flag).arg(file);
         }
-        let child = command
-            .stdout(file.try_clone().unwrap())
-            .stderr(file)
-            .spawn()
-            .unwrap();
-        self.note(&name, child.id());
-        Agent { child, log }
+        let name = dir.file_name().unwrap().to_string_lossy();
+        Agent::of(block(async { self.0.spawn(&name, &mut command) }).unwrap())
     }
 
     /// Waits until the control plane sees a node online.
@@ -178,89 +153,99 @@ impl Cluster {
     }
 }
 
-/// A running agent.
+/// A running `palyra node run` or `palyra worker run`. Dropping it kills the process.
 pub struct Agent {
-    child: Child,
-    /// Its output.
+    process: Process,
+    /// The file that receives the agent's output.
     pub log: PathBuf,
 }
 
 impl Agent {
-    /// A process that was started, and its output.
-    #[must_use]
-    pub(crate) fn of(child: Child, log: PathBuf) -> Self {
-        Self { child, log }
+    pub(crate) fn of(process: Process) -> Self {
+        let log = process.log.clone();
+        Self { process, log }
     }
 
-    /// Waits until it ends by itself. Answers its exit code.
+    /// Waits until the agent exits, and returns its exit code.
     pub async fn ended(&mut self) -> i32 {
-        eventually("the agent's end", async || self.child.try_wait().unwrap())
-            .await
-            .code()
-            .unwrap_or(-1)
+        let status = eventually("the agent to exit", async || self.process.exited().unwrap());
+        status.await.code().unwrap_or(-1)
     }
 
-    /// Tells it to stop.
+    /// Blocks until the agent exits. Returns its exit code and its output.
+    pub fn end(&mut self) -> (i32, String) {
+        let began = Instant::now();
+        loop {
+            let (status, log) = (self.process.exited().unwrap(), process::read_log(&self.log));
+            if let Some(status) = status {
+                return (status.code().unwrap_or(-1), log);
+            }
+            assert!(began.elapsed() < PATIENCE, "the agent does not exit:\n{log}");
+            std::thread::sleep(LOOK);
+        }
+    }
+
+    /// Sends SIGTERM and asserts that the agent exits with code 0.
+    pub fn stop(mut self) {
+        self.terminate();
+        let (code, log) = self.end();
+        assert_eq!(code, 0, "{log}");
+    }
+
+    /// Sends SIGTERM without waiting.
     pub fn terminate(&self) {
-        self.signal(Signal::SIGTERM);
+        self.process.signal(Signal::SIGTERM).unwrap();
     }
 
-    /// Stops it where it stands, as a machine that sleeps does.
+    /// Suspends the agent with SIGSTOP, as if its machine were asleep.
     pub fn freeze(&self) {
-        self.signal(Signal::SIGSTOP);
+        self.process.signal(Signal::SIGSTOP).unwrap();
     }
 
-    /// Has it go on.
+    /// Resumes a frozen agent.
     pub fn thaw(&self) {
-        self.signal(Signal::SIGCONT);
+        self.process.signal(Signal::SIGCONT).unwrap();
     }
 
-    fn signal(&self, signal: Signal) {
-        let pid = i32::try_from(self.child.id()).unwrap();
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal).unwrap();
-    }
-
-    /// Kills it with SIGKILL.
+    /// Kills the agent with SIGKILL and waits until it has exited.
     pub fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
+        block(self.process.kill()).unwrap();
     }
 }
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = block(self.process.kill());
     }
 }
 
-/// The id and credential of a paired folder.
+/// Reads the device id and credential from a paired data directory.
 #[must_use]
 pub fn identity(dir: &Path) -> (String, Credential) {
-    let home = Home::open(dir).unwrap();
+    let home = DataDir::open(dir).unwrap();
     (
         home.record().unwrap().unwrap().device_id,
         home.credential().unwrap().unwrap(),
     )
 }
 
-/// Connects with a credential, whatever it is.
+/// Connects with any credential, valid or not.
 ///
 /// # Errors
-/// Why there is no connection.
+/// The connection or the TLS handshake failed.
 pub async fn dial(credential: &Credential, address: &str) -> Result<Channel, palyra_client::ConnectError> {
     let (identity, trust) = credential.for_tls().unwrap();
     let tls = connect::mutual(trust, identity, None).unwrap();
     connect::connect(address, &tls, &ConnectOptions::default()).await
 }
 
-/// A node played by the test: it says what the test wants, when the test wants.
+/// A simulated node that sends only heartbeats on its own. It exposes raw gRPC statuses and messages to the test.
 pub struct Puppet {
-    /// The id that it claims.
+    /// The device id that the node claims.
     pub device_id: String,
-    /// The session that it was given.
+    /// The session's epoch.
     pub epoch: u64,
-    /// The connection.
+    /// A client on the session's connection.
     pub client: NodeServiceClient<Channel>,
     say: mpsc::Sender<wire::NodeMessage>,
     heard: Streaming<wire::ServerMessage>,
@@ -277,7 +262,7 @@ impl Puppet {
     /// Registers `echo` and `once`, and attaches at one replica.
     ///
     /// # Errors
-    /// What the replica refuses.
+    /// The replica is unreachable or rejects the node.
     pub async fn attach(dir: &Path, address: &str, held: Vec<String>) -> Result<Self, Status> {
         let (device_id, credential) = identity(dir);
         let channel = dial(&credential, address)
@@ -314,20 +299,20 @@ impl Puppet {
         }
     }
 
-    /// Says something.
+    /// Sends a message.
     pub async fn say(&self, body: Body) {
         let _ = self.say.send(message(&self.device_id, body)).await;
     }
 
-    /// Says something in another device's name.
+    /// Sends a message that claims to come from `device_id`.
     pub async fn say_as(&self, device_id: &str, body: Body) {
         let _ = self.say.send(message(device_id, body)).await;
     }
 
-    /// The next message that isn't a heartbeat's answer.
+    /// Returns the next message, skipping heartbeat replies.
     ///
     /// # Errors
-    /// How the stream ended.
+    /// The stream failed, or nothing arrived for 20 seconds.
     pub async fn hear(&mut self) -> Result<Option<Said>, Status> {
         loop {
             let next = tokio::time::timeout(Duration::from_secs(20), self.heard.message()).await;
@@ -341,7 +326,7 @@ impl Puppet {
         }
     }
 
-    /// The next assignment.
+    /// Waits for the next job assignment.
     pub async fn assigned(&mut self) -> wire::Assignment {
         loop {
             match self.hear().await.unwrap() {
@@ -352,7 +337,7 @@ impl Puppet {
         }
     }
 
-    /// Reports a result. Answers what the replica says to it.
+    /// Reports a job's result and returns the replica's reply.
     pub async fn report(&mut self, result: wire::Result) -> wire::ResultAnswer {
         let id = result.dispatch_id.clone();
         self.say(Body::Result(result)).await;
@@ -365,7 +350,7 @@ impl Puppet {
         }
     }
 
-    /// A result as this node would report it.
+    /// Builds a successful job result with this session's epoch.
     #[must_use]
     pub fn result(&self, dispatch_id: &str, payload: &str) -> wire::Result {
         succeeded(dispatch_id, self.epoch, payload)
@@ -386,52 +371,23 @@ async fn beat(device_id: String, say: mpsc::Sender<wire::NodeMessage>, interval_
     }
 }
 
-/// The result of a dispatch that went well.
-#[must_use]
-pub fn succeeded(dispatch_id: &str, epoch: u64, payload: &str) -> wire::Result {
-    wire::Result {
-        request_id: palyra_client::new_ulid(),
-        dispatch_id: dispatch_id.to_owned(),
-        epoch,
-        outcome: "succeeded".to_owned(),
-        payload: payload.to_owned().into(),
-        ..Default::default()
-    }
-}
-
-/// What a puppet registers.
+/// Builds a registration with the capabilities `echo` and `once`.
 #[must_use]
 pub fn registration(device_id: &str) -> wire::RegisterRequest {
-    let capability = wire::Capability {
-        name: "echo".to_owned(),
-        effect: "idempotent".to_owned(),
-        timeout_ms: 30_000,
-        max_concurrency: 4,
-        ..Default::default()
-    };
-    let once = wire::Capability {
-        name: "once".to_owned(),
-        effect: "once".to_owned(),
-        ..capability.clone()
-    };
     wire::RegisterRequest {
         request_id: palyra_client::new_ulid(),
         device_id: device_id.to_owned(),
         platform: "test/puppet".to_owned(),
         agent_version: "0".to_owned(),
-        capabilities: vec![capability, once],
+        capabilities: vec![
+            capability("echo", "idempotent", 30_000, 4),
+            capability("once", "once", 30_000, 4),
+        ],
         ..Default::default()
     }
 }
 
-fn message(device_id: &str, body: Body) -> wire::NodeMessage {
-    wire::NodeMessage {
-        device_id: device_id.to_owned(),
-        body: Some(body),
-    }
-}
-
-/// What a refused call says: its code and its words.
+/// Returns the error code and message of a failed call. The code is empty for a broken connection.
 #[must_use]
 pub fn refusal(status: &Status) -> (String, String) {
     match palyra_client::error::classify(status) {
@@ -440,7 +396,7 @@ pub fn refusal(status: &Status) -> (String, String) {
     }
 }
 
-/// A credential that another cluster would have issued to this device.
+/// Builds a credential for this device that is signed by a different root CA.
 #[must_use]
 pub fn forged(device_id: &str, real: &Credential) -> Credential {
     use palyra_pki::ca::HostNames;

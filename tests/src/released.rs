@@ -10,13 +10,13 @@ use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nix::sys::signal::Signal;
+use palyra_testkit::Process;
 use serde_json::Value;
 
-use crate::cluster::{Cluster, binary, follow};
+use crate::cluster::{Cluster, binary, block};
 use crate::hands::Hands;
 
 /// The layout of a clock's page: the source of the library that is preloaded, for linking it would move our own clock.
@@ -191,7 +191,7 @@ pub struct Relics {
     programs: Result<BTreeMap<&'static str, PathBuf>, String>,
     clock: Clock,
     logs: PathBuf,
-    replicas: BTreeMap<u64, Child>,
+    replicas: BTreeMap<u64, Process>,
 }
 
 impl Relics {
@@ -260,32 +260,16 @@ impl Relics {
 
     /// Starts a replica and waits until it serves.
     pub fn start(&mut self, id: u64, build: Build) {
-        let log = self.dir.join(format!("r{id}.log"));
-        let errors = File::options().append(true).create(true).open(&log).unwrap();
-        let mut child = Command::new(self.program(build, "palyrad"))
-            .arg("run")
-            .arg("--config")
-            .arg(self.dir.join(format!("r{id}/palyrad.toml")))
-            .envs(self.clock.environment())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(errors)
-            .spawn()
-            .unwrap();
-        let name = self.dir.file_name().unwrap().to_string_lossy();
-        std::fs::write(
-            self.logs.join(format!("{name}-r{id}.pid")),
-            child.id().to_string(),
-        )
-        .unwrap();
-        let ready = follow(&mut child, &self.dir.join(format!("r{id}.out")), "palyrad ready");
-        self.replicas.insert(id, child);
-        let said = std::fs::read_to_string(&log);
-        assert!(
-            ready.recv_timeout(READY).is_ok(),
-            "r{id} of {} does not serve:\n{said:?}",
-            self.release.commit
-        );
+        let mut palyrad = tokio::process::Command::new(self.program(build, "palyrad"));
+        palyrad.envs(self.clock.environment());
+        let dir = self.dir.join(format!("r{id}"));
+        let (log, stdout) = (dir.with_extension("log"), dir.with_extension("out"));
+        let spawned = block(async { Process::spawn_replica(&mut palyrad, &dir, &log, Some(&stdout)) });
+        let (process, ready) = spawned.unwrap();
+        let group = self.dir.file_name().unwrap().to_string_lossy();
+        process.write_pid(&self.logs, &format!("{group}-r{id}")).unwrap();
+        self.replicas.insert(id, process);
+        block(ready.wait(READY)).expect(self.release.commit);
     }
 
     /// Starts all replicas.
@@ -295,18 +279,13 @@ impl Relics {
 
     /// Tells a replica to stop, and waits until it has.
     pub fn stop(&mut self, id: u64) {
-        let mut child = self.replicas.remove(&id).unwrap();
-        let pid = i32::try_from(child.id()).unwrap();
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), Signal::SIGTERM).unwrap();
-        let status = child.wait().unwrap();
-        assert!(status.success(), "r{id}: {status}");
+        block(self.replicas.remove(&id).unwrap().terminate(READY)).unwrap();
     }
 
     /// Ends all replicas at once, as a power cut does.
     pub fn power_off(&mut self) {
-        for mut child in std::mem::take(&mut self.replicas).into_values() {
-            let _ = child.kill();
-            let _ = child.wait();
+        for mut process in std::mem::take(&mut self.replicas).into_values() {
+            let _ = block(process.kill());
         }
     }
 }

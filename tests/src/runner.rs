@@ -90,7 +90,7 @@ fn run_named(tests: &[Test], arguments: &[String]) -> i32 {
         .build()
         .unwrap();
     let begun = Instant::now();
-    let mut cluster = Cluster::birth(3);
+    let mut cluster = Cluster::bootstrap(3);
     println!(
         "a cluster of three was born in {} ms",
         begun.elapsed().as_millis()

@@ -1,20 +1,18 @@
-//! Workers for tests: the real `palyra worker run` in a folder of its own, and the policy that admits it.
+//! Workers for tests: the real `palyra worker run` with its tool and configuration, and the policy that admits it.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use palyra_proto::approval::v1::{CreateGrantRequest, DecideRequest, GrantInfo};
 use palyra_proto::run::v1::{GetRunRequest, RunInfo};
-use palyra_proto::worker::v1::{
-    FleetPolicy, GetWorkerRequest, SetPolicyRequest, TrustedCapability, WorkerInfo,
-};
+use palyra_proto::worker::v1::{FleetPolicy, GetWorkerRequest, WorkerInfo};
+use palyra_testkit::worker::{Tool, set_policy};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, binary, eventually};
+use crate::cluster::{Cluster, eventually};
 use crate::node::Agent;
 
-/// Sums the second column of all tables in `in`, a line of log for each step, one step each 200 ms.
+/// A tool that sums the second column of all CSV files in `in`. It first logs one line per step, every 200 ms.
 const SUM: &str = r#"#!/bin/sh
 set -e
 params=$(cat)
@@ -31,10 +29,10 @@ echo "{\"sum\":$sum}" > out/sum.json
 echo "{\"sum\":$sum}"
 "#;
 
-/// The folder of a worker's tools and its configuration.
+/// A directory with a worker's tool and configuration.
 #[derive(Debug, Clone)]
 pub struct Shop {
-    /// The configuration's file.
+    /// The path of `worker.toml`.
     pub config: PathBuf,
     dir: PathBuf,
 }
@@ -56,25 +54,25 @@ impl Shop {
         shop
     }
 
-    /// Puts another program in the tool's place.
+    /// Replaces the tool's script.
     pub fn write_tool(&self, text: &str) {
         let tool = self.dir.join("sum.sh");
         std::fs::write(&tool, text).unwrap();
         std::fs::set_permissions(&tool, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// The tool's text.
+    /// Reads the tool's script.
     #[must_use]
     pub fn tool(&self) -> String {
         std::fs::read_to_string(self.dir.join("sum.sh")).unwrap()
     }
 
-    /// The tool as it was at first.
+    /// Restores the tool's original script.
     pub fn restore_tool(&self) {
         self.write_tool(SUM);
     }
 
-    /// What a worker with this configuration attests, as `palyra` measures it.
+    /// Returns the digests that a worker with this configuration attests.
     #[must_use]
     pub fn digests(&self, cluster: &Cluster) -> Value {
         let config = self.config.display().to_string();
@@ -84,56 +82,30 @@ impl Shop {
 }
 
 impl Cluster {
-    /// Runs a worker of a paired folder.
+    /// Starts `palyra worker run` on a paired data directory.
     #[must_use]
     pub fn start_worker(&self, dir: &Path, shop: &Shop) -> Agent {
-        let name = dir.file_name().unwrap().to_string_lossy().into_owned();
-        let log = self.path().join(format!("logs/{name}.log"));
-        let file = std::fs::File::options()
-            .append(true)
-            .create(true)
-            .open(&log)
-            .unwrap();
-        let mut command = Command::new(binary("palyra"));
-        command
-            .args(["worker", "run", "--data-dir"])
-            .arg(dir)
-            .arg("--config")
-            .arg(&shop.config)
-            .stdin(Stdio::null());
-        let child = command
-            .stdout(file.try_clone().unwrap())
-            .stderr(file)
-            .spawn()
-            .unwrap();
-        self.note(&name, child.id());
-        Agent::of(child, log)
+        self.start_agent("worker", dir, Some(("--config", &shop.config)))
     }
 
-    /// Has the policy be one that admits workers of this shop. Answers it.
+    /// Sets and returns a policy that admits workers with this tool and configuration.
     pub async fn admit(&self, shop: &Shop) -> FleetPolicy {
         let digests = shop.digests(self);
         let one = |name: &str| vec![digests[name].as_str().unwrap().to_owned()];
-        let policy = FleetPolicy {
+        let tool = Tool {
+            name: "csv.sum",
+            authority: "ops",
+            session: "",
+        };
+        let mut policy = FleetPolicy {
             images: one("image"),
             builds: one("build"),
             artifacts: one("artifact"),
             supervisors: one("supervisor"),
-            sdk_protocol_min: 1,
-            sdk_protocol_max: 1,
-            wit_abis: vec!["0.2.0".to_owned()],
-            capabilities: vec![TrustedCapability {
-                name: "csv.sum".to_owned(),
-                authorities: vec!["ops".to_owned()],
-                min_evidence: "supervisor".to_owned(),
-            }],
-            max_lease_ttl_ms: 60_000,
-            heartbeat_timeout_ms: 10_000,
-            max_workers: 10,
-            leases_per_worker: 4,
             max_attestation_life_ms: 3_600_000,
-            ..FleetPolicy::default()
+            ..tool.policy(10, 4)
         };
+        "supervisor".clone_into(&mut policy.capabilities[0].min_evidence);
         let present = self.client().worker_policy().await.unwrap().policy;
         let same = FleetPolicy {
             version: 0,
@@ -147,20 +119,12 @@ impl Cluster {
         policy
     }
 
-    /// Replaces the policy, whatever it is now.
+    /// Replaces the worker policy, whatever its current version.
     pub async fn set_policy(&self, policy: FleetPolicy) {
-        let client = self.client();
-        let present = client.worker_policy().await.unwrap().policy.unwrap_or_default();
-        let request = SetPolicyRequest {
-            policy: Some(policy),
-            expected_version: present.version,
-            reason: "a test".to_owned(),
-            ..SetPolicyRequest::default()
-        };
-        client.set_worker_policy(request).await.unwrap();
+        set_policy(&self.client(), policy, "a test").await.unwrap();
     }
 
-    /// A worker as the control plane has it; nothing when it has none of that id.
+    /// Reads a worker's record. Returns `None` if the call fails or the worker is unknown.
     pub async fn worker(&self, id: &str) -> Option<WorkerInfo> {
         let request = GetWorkerRequest {
             id: id.to_owned(),
@@ -169,7 +133,7 @@ impl Cluster {
         self.client().get_worker(request).await.ok()?.worker
     }
 
-    /// Waits until a worker stands there.
+    /// Waits until a worker is in the given lifecycle state.
     pub async fn worker_is(&self, id: &str, lifecycle: &str) -> WorkerInfo {
         eventually(&format!("worker {id} to be {lifecycle}"), async || {
             self.worker(id)
@@ -179,7 +143,7 @@ impl Cluster {
         .await
     }
 
-    /// Waits until a run is as asked for.
+    /// Waits until a run satisfies `is`. `what` describes the condition for the panic message.
     pub async fn run_is(&self, id: &str, what: &str, is: impl Fn(&RunInfo) -> bool) -> RunInfo {
         let client = self.client();
         eventually(&format!("run {id} {what}"), async || {
@@ -192,7 +156,7 @@ impl Cluster {
         .await
     }
 
-    /// Permission to run something once, asked for and given.
+    /// Creates and approves a grant for one run of `tool`.
     pub async fn granted(&self, tool: &str) -> GrantInfo {
         let client = self.client();
         let request = CreateGrantRequest {

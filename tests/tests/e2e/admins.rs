@@ -48,14 +48,14 @@ pub(crate) async fn copies_of_a_credential_all_work(cluster: &mut Cluster) {
     let (first, second) = (Home::new(cluster, "robot-1"), Home::new(cluster, "robot-2"));
     let take = ["context", "add", "robot", "--credential", &path];
     let told = first.palyra(&take).ok();
-    assert!(told.out.contains("renewed when asked"), "{}", told.out);
+    assert!(told.out.contains("renew it manually"), "{}", told.out);
     let text = std::fs::read_to_string(&out).unwrap().replace('\n', "\r\n");
     private(&out, format!("\u{feff}{text}").as_bytes());
     let _ = second.palyra(&take).ok();
     eventually("the last third of its life", async || {
         let said = first.palyra(&["whoami"]).ok();
         assert!(!said.err.contains("was renewed"), "{}", said.err);
-        said.err.contains("not renewed by itself").then_some(())
+        said.err.contains("not renewed automatically").then_some(())
     })
     .await;
     for home in [&second, &first] {
@@ -66,13 +66,13 @@ pub(crate) async fn copies_of_a_credential_all_work(cluster: &mut Cluster) {
     let refused = second.palyra(&["node", "ls"]);
     assert!(refused.err.contains("E0312"), "{}", refused.err);
     let said = first.palyra(&["whoami"]).ok();
-    assert!(!said.err.contains("not renewed by itself"), "{}", said.err);
+    assert!(!said.err.contains("not renewed automatically"), "{}", said.err);
     let _ = cluster.palyra(&["operator", "remove", "robot"]).ok();
 }
 
 /// Of a cluster of its own, since others have more admins.
 pub(crate) fn the_last_admin_does_not_leave_unasked(_: &mut Cluster) {
-    let cluster = Cluster::birth(1);
+    let cluster = Cluster::bootstrap(1);
     let _ = cluster.palyra(&["whoami"]).ok();
     let refused = cluster.palyra(&["context", "rm", "local"]);
     assert_eq!(refused.code, 2, "{}", refused.out);
@@ -102,7 +102,7 @@ fn set_mode(path: &Path, mode: u32) {
 
 /// The last admin's credential is gone: whoever has a replica's folder lets another one in.
 pub(crate) async fn an_admin_is_let_in_from_a_replicas_machine(_: &mut Cluster) {
-    let mut cluster = Cluster::birth(3);
+    let mut cluster = Cluster::bootstrap(3);
     cluster
         .becomes("three voters of today's level", |status| {
             status.voters == 3 && status.feature_level >= 4

@@ -8,7 +8,7 @@ mod tools;
 
 use palyra_tests::browser::Browser;
 use palyra_tests::cluster::{Cluster, binary};
-use palyra_tests::hands::{Hands, Machine, item, text};
+use palyra_tests::hands::{Agent, Hands, item, text};
 
 /// An operator with a browser and a command line, at a cluster of its own.
 struct Desk {
@@ -24,7 +24,7 @@ fn example(file: &str) -> String {
 impl Desk {
     fn new(replicas: u64, javascript: bool) -> Option<Desk> {
         let browser = Browser::start(javascript)?;
-        let cluster = Cluster::birth(replicas);
+        let cluster = Cluster::bootstrap(replicas);
         let hands = Hands::of(&cluster, binary("palyra"), cluster.path().to_owned());
         hands.until(&["cluster", "status"], |status| {
             status["voters"] == replicas && status["feature_level"].as_u64() >= Some(4)
@@ -85,7 +85,7 @@ impl Desk {
     }
 
     /// Mints a PIN, starts a machine with it, and approves that by its check digits.
-    fn pair(&self, kind: &str, name: &str, more: &[&str]) -> Machine {
+    fn pair(&self, kind: &str, name: &str, more: &[&str]) -> Agent {
         self.go("approvals", "Pairing");
         self.act("mint-pin", &[("device_name", name)]);
         let (pin, enrol) = (
@@ -117,7 +117,7 @@ impl Desk {
     }
 
     /// Pairs the example's worker, allows a run of its tool, and has it run.
-    fn work(&self) -> Machine {
+    fn work(&self) -> Agent {
         let (config, policy) = (example("worker.toml"), text(&self.hands.dir.join("policy.toml")));
         std::fs::write(
             &policy,

@@ -11,7 +11,7 @@ use palyra_proto::pairing::v1::{
     MintTicketRequest, ProveTicketRequest, RejectRequest, RevokeCodeRequest,
 };
 use palyra_tests::cluster::Cluster;
-use palyra_tests::node::{Heard, by_pin, identity, pair_folder, refusal};
+use palyra_tests::node::{PairLog, by_pin, identity, pair_dir, refusal};
 use prost::Message as _;
 use prost::bytes::{Buf, BufMut};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -24,7 +24,7 @@ const SHORT: Duration = Duration::from_millis(300);
 
 pub(crate) async fn a_pin_pairs_across_three_replicas(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(1).await;
-    let ui = Heard::default();
+    let ui = PairLog::default();
     let dir = cluster.path().join("by-pin");
     // The first address is nobody's: the node goes to the next one.
     let endpoints = ["127.0.0.1:1".to_owned(), cluster.enrol_addr(2)];
@@ -54,20 +54,17 @@ pub(crate) async fn a_pin_pairs_across_three_replicas(cluster: &mut Cluster) {
             .await
             .unwrap();
     };
-    let (paired, ()) = tokio::join!(
-        pair_folder(&dir, by_pin(&pin, code, &endpoints), LONG, &ui),
-        approve
-    );
+    let (paired, ()) = tokio::join!(pair_dir(&dir, by_pin(&pin, code, &endpoints), LONG, &ui), approve);
     let paired = paired.unwrap();
     let (device_id, credential) = identity(&dir);
     assert_eq!(device_id, paired.device_id);
     assert_eq!(credential.identity().unwrap().id.id(), device_id);
     assert_eq!(credential.endpoints.len(), 3, "the node knows all replicas");
-    let used = pair_folder(
+    let used = pair_dir(
         &cluster.path().join("late"),
         by_pin(&pin, code, &endpoints),
         LONG,
-        &Heard::default(),
+        &PairLog::default(),
     )
     .await;
     assert_eq!(used.unwrap_err().code, "E0402");
@@ -80,7 +77,7 @@ pub(crate) async fn a_ticket_pairs(cluster: &mut Cluster) {
         .await
         .unwrap();
     let method = || PairMethod::Ticket(Zeroizing::new(minted.ticket.clone()));
-    let ui = Heard::default();
+    let ui = PairLog::default();
     let dir = cluster.path().join("by-ticket");
     let approve = async {
         let request = cluster.request_of("by-ticket", 1).await;
@@ -97,9 +94,9 @@ pub(crate) async fn a_ticket_pairs(cluster: &mut Cluster) {
             .await
             .unwrap();
     };
-    let (paired, ()) = tokio::join!(pair_folder(&dir, method(), LONG, &ui), approve);
+    let (paired, ()) = tokio::join!(pair_dir(&dir, method(), LONG, &ui), approve);
     paired.unwrap();
-    let again = pair_folder(&cluster.path().join("late"), method(), LONG, &Heard::default())
+    let again = pair_dir(&cluster.path().join("late"), method(), LONG, &PairLog::default())
         .await
         .unwrap_err();
     assert_eq!(again.code, "E0402", "{again}");
@@ -107,7 +104,7 @@ pub(crate) async fn a_ticket_pairs(cluster: &mut Cluster) {
     let last = if bent.pop() == Some('A') { 'B' } else { 'A' };
     bent.push(last);
     let damaged = PairMethod::Ticket(Zeroizing::new(bent));
-    let error = pair_folder(&cluster.path().join("late"), damaged, LONG, &Heard::default())
+    let error = pair_dir(&cluster.path().join("late"), damaged, LONG, &PairLog::default())
         .await
         .unwrap_err();
     assert_eq!((error.code.as_str(), error.exit_code()), ("N0205", 2));
@@ -116,8 +113,8 @@ pub(crate) async fn a_ticket_pairs(cluster: &mut Cluster) {
 pub(crate) async fn a_pairing_goes_on_after_an_interruption(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(3).await;
     let dir = cluster.path().join("slow");
-    let ui = Heard::default();
-    let first = pair_folder(&dir, by_pin(&pin, code, &[cluster.enrol_addr(1)]), SHORT, &ui)
+    let ui = PairLog::default();
+    let first = pair_dir(&dir, by_pin(&pin, code, &[cluster.enrol_addr(1)]), SHORT, &ui)
         .await
         .unwrap_err();
     assert_eq!((first.code.as_str(), first.exit_code()), ("N0210", 7), "{first}");
@@ -130,10 +127,10 @@ pub(crate) async fn a_pairing_goes_on_after_an_interruption(cluster: &mut Cluste
         })
         .await
         .unwrap();
-    let again = Heard::default();
-    pair_folder(&dir, PairMethod::Resume, LONG, &again).await.unwrap();
+    let again = PairLog::default();
+    pair_dir(&dir, PairMethod::Resume, LONG, &again).await.unwrap();
     assert_eq!(again.sas().await, ui.sas().await);
-    let twice = pair_folder(&dir, PairMethod::Resume, LONG, &Heard::default())
+    let twice = pair_dir(&dir, PairMethod::Resume, LONG, &PairLog::default())
         .await
         .unwrap_err();
     assert_eq!(twice.code, "N0105", "{twice}");
@@ -141,7 +138,7 @@ pub(crate) async fn a_pairing_goes_on_after_an_interruption(cluster: &mut Cluste
 
 pub(crate) async fn a_rejected_machine_hears_why(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(1).await;
-    let ui = Heard::default();
+    let ui = PairLog::default();
     let dir = cluster.path().join("unwanted");
     let reject = async {
         let request = cluster.request_of("unwanted", 1).await;
@@ -153,7 +150,7 @@ pub(crate) async fn a_rejected_machine_hears_why(cluster: &mut Cluster) {
         cluster.client_at(2).reject(reject).await.unwrap();
     };
     let method = by_pin(&pin, code, &[cluster.enrol_addr(3)]);
-    let (refused, ()) = tokio::join!(pair_folder(&dir, method, LONG, &ui), reject);
+    let (refused, ()) = tokio::join!(pair_dir(&dir, method, LONG, &ui), reject);
     let error = refused.unwrap_err();
     assert!(
         error.exit_code() == 6 && error.message.contains("not ours"),
@@ -173,7 +170,7 @@ pub(crate) async fn wrong_pins_burn_the_code(cluster: &mut Cluster) {
     for attempt in 0..5u64 {
         // At one replica after the other: the count is the cluster's.
         let method = by_pin(wrong, code, &[cluster.enrol_addr(1 + attempt % 3)]);
-        let error = pair_folder(&dir, method, LONG, &Heard::default())
+        let error = pair_dir(&dir, method, LONG, &PairLog::default())
             .await
             .unwrap_err();
         assert_eq!(
@@ -189,7 +186,7 @@ pub(crate) async fn wrong_pins_burn_the_code(cluster: &mut Cluster) {
         assert!(error.message.contains(&left), "attempt {attempt}: {error}");
     }
     let right = by_pin(&pin, code, &[cluster.enrol_addr(1)]);
-    let error = pair_folder(&dir, right, LONG, &Heard::default())
+    let error = pair_dir(&dir, right, LONG, &PairLog::default())
         .await
         .unwrap_err();
     assert_eq!(error.code, "E0403", "the right PIN comes too late: {error}");
@@ -208,11 +205,11 @@ pub(crate) async fn wrong_pins_burn_the_code(cluster: &mut Cluster) {
 pub(crate) async fn one_code_pairs_one_of_two_machines(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(1).await;
     let (left, right) = (cluster.path().join("left"), cluster.path().join("right"));
-    let (ui_left, ui_right) = (Heard::default(), Heard::default());
+    let (ui_left, ui_right) = (PairLog::default(), PairLog::default());
     let at = |id| by_pin(&pin, code, &[cluster.enrol_addr(id)]);
     let (one, other) = tokio::join!(
-        pair_folder(&left, at(2), SHORT, &ui_left),
-        pair_folder(&right, at(3), SHORT, &ui_right)
+        pair_dir(&left, at(2), SHORT, &ui_left),
+        pair_dir(&right, at(3), SHORT, &ui_right)
     );
     // The winner waits for the operator (N0210), the other is told that the code is used.
     let mut codes = [one.unwrap_err().code, other.unwrap_err().code];
@@ -237,7 +234,7 @@ pub(crate) async fn expired_and_revoked_codes_are_refused(cluster: &mut Cluster)
     let dir = cluster.path().join("late");
     let method = by_pin(&pin, code, &[cluster.enrol_addr(1)]);
     assert_eq!(
-        pair_folder(&dir, method, LONG, &Heard::default())
+        pair_dir(&dir, method, LONG, &PairLog::default())
             .await
             .unwrap_err()
             .code,
@@ -245,7 +242,7 @@ pub(crate) async fn expired_and_revoked_codes_are_refused(cluster: &mut Cluster)
     );
     let unknown = by_pin(&pin, 9_999, &[cluster.enrol_addr(1)]);
     assert_eq!(
-        pair_folder(&dir, unknown, LONG, &Heard::default())
+        pair_dir(&dir, unknown, LONG, &PairLog::default())
             .await
             .unwrap_err()
             .code,
@@ -253,7 +250,7 @@ pub(crate) async fn expired_and_revoked_codes_are_refused(cluster: &mut Cluster)
     );
     let form = by_pin("1234", 0, &[cluster.enrol_addr(1)]);
     assert_eq!(
-        pair_folder(&dir, form, LONG, &Heard::default())
+        pair_dir(&dir, form, LONG, &PairLog::default())
             .await
             .unwrap_err()
             .exit_code(),

@@ -22,7 +22,7 @@ const SEED: &[u8] = b"vault canary";
 const HOST: &str = "api.vault.example";
 
 pub(crate) async fn a_secret_stays_sealed_through_rekeys() {
-    let (cluster, canary) = (&mut Cluster::birth(3), Digest::of(SEED).to_string());
+    let (cluster, canary) = (&mut Cluster::bootstrap(3), Digest::of(SEED).to_string());
     cluster
         .becomes("today's level", |status| status.feature_level >= 4)
         .await;

@@ -1,6 +1,6 @@
 //! An operator's day, with any `palyra` at any cluster: machines are let in and work, and one is shut out.
 
-use palyra_tests::hands::{Hands, Machine, item, text};
+use palyra_tests::hands::{Agent, Hands, item, text};
 
 /// All of it. `enrol` is where machines are let in; their names end with `tag`, for a cluster has each name once.
 pub(crate) fn goes_by(hands: &Hands, enrol: &str, tag: &str) {
@@ -31,7 +31,7 @@ pub(crate) fn goes_by(hands: &Hands, enrol: &str, tag: &str) {
 }
 
 /// Lets a machine in by eight digits, and waits until it is online.
-fn pair(hands: &Hands, enrol: &str, kind: &str, name: &str, more: &[&str]) -> Machine {
+fn pair(hands: &Hands, enrol: &str, kind: &str, name: &str, more: &[&str]) -> Agent {
     let code = hands.ask(&["pairing", "code", "--name", name]);
     let pin = code["pin"].as_str().unwrap();
     let words = ["--name", name, "--enrol", enrol, "--pin", pin];
