@@ -1,8 +1,8 @@
 //! Signs a worker's attestation evidence: statements, egress bindings and software-generated hardware quotes.
 //!
 //! This module only signs bytes. The caller encodes a statement (prost's `encode_to_vec` is canonical), and
-//! `palyra_state::workers` verifies it during apply; `docs/protocol/attestation.md` has the format. Invariant: every
-//! signed message is prefixed with a label, so a signature of one kind is never valid as another.
+//! `palyra_state::workers` verifies it during apply; `docs/design/protocol/attestation.md` has the format. Invariant:
+//! every signed message is prefixed with a label, so a signature of one kind is never valid as another.
 //!
 //! [`TestProvider`] simulates hardware: anyone with its key file can attest to anything. A policy that lists its key
 //! accepts its quotes as hardware evidence, so use it only for tests and for trying out a policy.
@@ -199,7 +199,7 @@ mod tests {
     /// Uses the test vector in the protocol document, which the state's tests compare with prost's encoding.
     #[test]
     fn attestation_messages_match_protocol_test_vector() {
-        let text = include_str!("../../../docs/protocol/attestation.md");
+        let text = include_str!("../../../docs/design/protocol/attestation.md");
         let vector = text.split("```\n").nth(1).unwrap().replace('\n', "");
         for label in [STATEMENT_LABEL, EGRESS_LABEL, QUOTE_LABEL] {
             let label = String::from_utf8_lossy(label).replace('\0', "\\0");

@@ -1,5 +1,6 @@
-//! Recomputes `docs/protocol/pairing-vectors.json`. `docs/protocol/pairing_vectors.py` recomputes it independently from
-//! `docs/protocol/pairing.md` and the RFCs, so the specification and this code cannot drift apart.
+//! Recomputes `docs/design/protocol/pairing-vectors.json`. `docs/protocol/pairing_vectors.py` recomputes it
+//! independently from `docs/design/protocol/pairing.md` and the RFCs, so the specification and this code cannot drift
+//! apart.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, missing_docs)]
 
 use palyra_pki::join::JoinRequest;
@@ -10,7 +11,7 @@ use palyra_pki::{JoinToken, Kek, Method, Purpose, Ticket, Transcript, TrustBundl
 use serde_json::Value;
 
 fn vectors() -> Value {
-    let path = "../../docs/protocol/pairing-vectors.json";
+    let path = "../../docs/design/protocol/pairing-vectors.json";
     serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap()
 }
 
