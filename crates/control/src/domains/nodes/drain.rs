@@ -71,8 +71,8 @@ impl Control {
         }
     }
 
-    /// Queues a session's end for commit; [`Control::send_goodbye`] follows. A session that is still attaching is skipped,
-    /// and leaves when its attach completes.
+    /// Queues the end of a session for commit; [`Control::send_goodbye`] follows. A session that is still attaching is
+    /// skipped, and leaves when its attach completes.
     fn send_away(&self, entry: &Arc<Entry>) {
         if entry.epoch() != 0 && entry.outbox.end().is_none() && entry.begin_leave() {
             self.ends().tell(Arc::clone(entry), End::Draining);
