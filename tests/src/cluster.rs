@@ -1,4 +1,4 @@
-//! The [`Cluster`] of the end-to-end tests: a blocking wrapper around [`palyra_testkit::Cluster`] that panics on errors.
+//! [`Cluster`]: a blocking wrapper around [`palyra_testkit::Cluster`] for end-to-end tests. It panics on errors.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};

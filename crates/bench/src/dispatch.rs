@@ -7,18 +7,17 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use palyra_client::{Client as Operator, Connection, new_ulid};
+use palyra_testkit::{Identity, Transport};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::Keep;
-use crate::cluster::settings;
 use crate::load::Job;
 use crate::report::Report;
-use crate::sim::Identity;
-use crate::sim::node::{Fleet, Transport};
-use crate::sim::session::{Session, register};
+use crate::sim::node::Fleet;
+use crate::sim::session::Session;
 use crate::spread::{self, Spread};
 use crate::versus::drive::Client;
 use crate::versus::field::{Field, connected};
@@ -52,9 +51,9 @@ struct Seat {
 /// Runs it.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("dispatch");
-    let field = Field::open(u32::try_from(3 * REPLICAS)?, None, settings(PATIENCE)?).await?;
+    let field = Field::open(u32::try_from(3 * REPLICAS)?, None, PATIENCE.parse()?).await?;
     let (agents, others) = field.identities.split_at(REPLICAS);
-    let addresses = field.cluster.node_addresses();
+    let addresses = field.cluster.addresses(Transport::Grpc);
     let fleet = Fleet::start(agents.to_vec(), addresses, Transport::Grpc, WAIT).await?;
     let mut seats = Vec::new();
     for (replica, pair) in field.cluster.ids().into_iter().zip(others.chunks(2)) {
@@ -85,11 +84,9 @@ impl Seat {
         };
         let address = field.cluster.node_address(replica);
         let connection = Connection::Grpc(connected(&address, &first.tls).await?);
-        let ended = |end| anyhow!("a node does not attach: {end:?}");
-        register(&connection, &first.device_id).await.map_err(ended)?;
-        let session = Session::attach(&connection, &first.device_id)
+        let session = Session::open(&connection, first)
             .await
-            .map_err(ended)?;
+            .context("a node cannot attach")?;
         let writer = |way, identity: &Identity| Writer {
             way,
             device_id: identity.device_id.clone(),
@@ -102,7 +99,7 @@ impl Seat {
             operator: field.cluster.client_of(&[replica])?,
             device_id,
             caller: writer(Way::Call(connection), first),
-            teller: writer(Way::session(channel, &second.device_id).await?, second),
+            teller: writer(Way::session(channel, second).await?, second),
             session,
         })
     }
@@ -145,8 +142,7 @@ impl Figures {
         seats[to].teller.once().await?;
         self.result.record(began.elapsed());
         let began = Instant::now();
-        let answered = seats[to].session.beat(u64::from(turn) + 1).await;
-        answered.map_err(|end| anyhow!("the session ended: {end:?}"))?;
+        seats[to].session.beat().await.context("the session ended")?;
         self.round_trip.record(began.elapsed());
         Ok(())
     }

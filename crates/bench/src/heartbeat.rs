@@ -6,14 +6,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use palyra_client::Connection;
+use palyra_testkit::Cluster;
 use tokio::time::{Instant, sleep};
 
 use crate::Keep;
-use crate::cluster::{Cluster, settings};
 use crate::report::Report;
-use crate::sim::session::{Session, register};
+use crate::sim::session::Session;
 use crate::versus::drive::Client;
 use crate::versus::etcd::Etcd;
 use crate::versus::field::{Field, Peer};
@@ -46,7 +46,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("heartbeat");
     let most = args.shape.clients.iter().copied().max().unwrap_or(1);
-    let field = Field::open(most, args.against, settings(PATIENCE)?).await?;
+    let field = Field::open(most, args.against, PATIENCE.parse()?).await?;
     let mut compared = Vec::new();
     let (mut entries, mut elections) = (0, 0);
     for clients in args.shape.clients.clone() {
@@ -97,35 +97,23 @@ async fn at_rest(cluster: &Cluster) -> Result<Position> {
 
 async fn position(cluster: &Cluster) -> Result<Position> {
     let status = cluster.settled(Duration::from_secs(30)).await?;
-    let newest = status.replicas.iter().map(|replica| replica.applied_index).max();
     Ok(Position {
         term: status.term,
-        index: newest.ok_or_else(|| anyhow!("the status names no replica"))?,
+        index: palyra_testkit::applied(&status),
     })
 }
 
-/// An attached node.
-struct Node {
-    session: Session,
-    sequence: u64,
-}
-
-impl Client for Node {
+impl Client for Session {
     async fn once(&mut self) -> Result<()> {
-        self.sequence += 1;
-        let answered = self.session.beat(self.sequence).await;
-        answered.map_err(|end| anyhow!("the session ended: {end:?}"))
+        self.beat().await.context("the session ended")
     }
 }
 
-async fn sessions(field: &Field, count: u32) -> Result<Vec<Node>> {
+async fn sessions(field: &Field, count: u32) -> Result<Vec<Session>> {
     let mut nodes = Vec::new();
-    for (channel, device_id) in field.as_nodes(count).await? {
-        let connection = Connection::Grpc(channel);
-        let ended = |end| anyhow!("a node does not attach: {end:?}");
-        register(&connection, &device_id).await.map_err(ended)?;
-        let session = Session::attach(&connection, &device_id).await.map_err(ended)?;
-        nodes.push(Node { session, sequence: 0 });
+    for (channel, identity) in field.as_nodes(count).await? {
+        let opened = Session::open(&Connection::Grpc(channel), identity).await;
+        nodes.push(opened.context("a node cannot attach")?);
     }
     Ok(nodes)
 }

@@ -9,11 +9,11 @@ use anyhow::{Context as _, Result, ensure};
 use palyra_client::Client;
 use palyra_proto::common::v1::{Page, Query};
 use palyra_proto::node::v1::{ListNodesRequest, RenameDeviceRequest};
+use palyra_testkit::Settings;
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::Keep;
-use crate::cluster::Settings;
 use crate::growth::grown::Grown;
 use crate::report::Report;
 use crate::spread::Spread;

@@ -1,12 +1,11 @@
 //! `palyra-bench`: load on real replicas, and the promises of the design measured.
 //!
-//! What lives here: arguments and exit codes. One module per workload; `cluster` starts real `palyrad` processes,
+//! What lives here: arguments and exit codes. One module per workload; `palyra-testkit` starts `palyrad` processes,
 //! `sim` plays nodes, `report` says what was found. Invariants: what is measured is measured from outside, as
 //! operators, nodes and the kernel see it; exit code 0 when every promise was kept, 14 when one was not, 1 when the
 //! run itself failed.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod cluster;
 mod dispatch;
 mod egress;
 mod failover;
@@ -162,7 +161,7 @@ async fn until_interrupted(cli: Cli) -> Result<ExitCode> {
 async fn run(cli: Cli) -> Result<Report> {
     let keep = Keep(cli.keep);
     match cli.command {
-        Command::Workers(args) => Box::pin(fleet::run(args, keep)).await,
+        Command::Fleet(args) => Box::pin(fleet::run(args, keep)).await,
         Command::Failover(args) => Box::pin(failover::run(args, keep)).await,
         Command::Revoke(args) => Box::pin(revoke::run(args, keep)).await,
         Command::Feed(args) => Box::pin(feed::run(args, keep)).await,
@@ -189,7 +188,7 @@ struct Keep(bool);
 
 impl Keep {
     /// Ends a cluster as the user wants it.
-    async fn end(self, mut cluster: cluster::Cluster) -> Result<()> {
+    async fn end(self, mut cluster: palyra_testkit::Cluster) -> Result<()> {
         if self.0 {
             let folder: PathBuf = cluster.keep();
             say(&format!("the cluster's folder stays: {}", folder.display()));

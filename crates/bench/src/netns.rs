@@ -8,20 +8,17 @@ use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 use std::sync::mpsc;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use nix::sched::{CloneFlags, setns};
-use tokio::io::AsyncWriteExt;
+use palyra_testkit::Network;
 use tokio::process::Command;
 use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::cluster::Place;
 
 /// Says to the second run of this program that it is inside.
 const INSIDE: &str = "PALYRA_BENCH_INSIDE";
 /// Addresses: the bridge has .254, replica N has .N.
 const SUBNET: &str = "10.77.0";
-const BASE_PORT: u16 = 7440;
 
 /// Runs this program once more, inside of new namespaces. Comes back only when it is inside.
 pub(crate) fn enter() -> Result<()> {
@@ -53,9 +50,7 @@ pub(crate) fn enter() -> Result<()> {
 }
 
 /// The namespaces, and what runs in them.
-pub(crate) struct Net {
-    ids: Vec<u64>,
-}
+pub(crate) struct Net;
 
 fn name(id: u64) -> String {
     format!("r{id}")
@@ -78,23 +73,17 @@ impl Net {
                  ip -n {ns} addr add {SUBNET}.{id}/24 dev eth0\nip -n {ns} link set eth0 up\n"
             );
         }
-        run("sh", &["-c", &script])
+        palyra_testkit::process::run(Command::new("sh").args(["-c", &script]))
             .await
             .context("the namespaces can't be made")?;
-        Ok(Net {
-            ids: (1..=count).collect(),
-        })
+        Ok(Net)
     }
 
-    /// Where the replicas run.
-    pub(crate) fn places(&self) -> Vec<Place> {
-        let place = |id: &u64| Place {
-            host: format!("{SUBNET}.{id}"),
-            base_port: BASE_PORT,
-            prefix: ["ip", "netns", "exec", &name(*id)].map(str::to_owned).to_vec(),
-        };
-        self.ids.iter().map(place).collect()
-    }
+    /// The replicas' addresses and namespaces.
+    pub(crate) const NETWORK: Network = Network::Namespaces(|id| {
+        let prefix = ["ip", "netns", "exec", &name(id)].map(str::to_owned);
+        (format!("{SUBNET}.{id}"), prefix.into())
+    });
 
     /// Cuts a replica off: nothing goes in or out any more, but what it says to itself.
     pub(crate) async fn cut(&self, id: u64) -> Result<()> {
@@ -108,25 +97,12 @@ impl Net {
             chain("input", "iif"),
             chain("output", "oif")
         );
-        feed("ip", &["netns", "exec", &name(id), "nft", "-f", "-"], &rules).await
+        nft(id, &rules).await
     }
 
     /// Joins it again.
     pub(crate) async fn heal(&self, id: u64) -> Result<()> {
-        run(
-            "ip",
-            &[
-                "netns",
-                "exec",
-                &name(id),
-                "nft",
-                "delete",
-                "table",
-                "inet",
-                "cut",
-            ],
-        )
-        .await
+        nft(id, "delete table inet cut").await
     }
 
     /// A thread inside a replica's namespace.
@@ -182,27 +158,12 @@ impl Inside {
     }
 }
 
-async fn run(program: &str, arguments: &[&str]) -> Result<()> {
-    feed(program, arguments, "").await
-}
-
-async fn feed(program: &str, arguments: &[&str], input: &str) -> Result<()> {
-    let mut command = Command::new(program);
+async fn nft(id: u64, rules: &str) -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, rules)?;
+    let mut command = Command::new("ip");
     command
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped());
-    let mut child = command
-        .spawn()
-        .with_context(|| format!("{program} does not start"))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(input.as_bytes()).await?;
-    }
-    let output = child.wait_with_output().await?;
-    if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("{program} {}: {}", arguments.join(" "), said.trim());
-    }
-    Ok(())
+        .args(["netns", "exec", &name(id), "nft", "-f"])
+        .arg(file.path());
+    palyra_testkit::process::run(&mut command).await.map(drop)
 }

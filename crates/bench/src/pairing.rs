@@ -7,11 +7,12 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use palyra_testkit::pairing::Pairer;
+use palyra_testkit::{Cluster, Settings};
 
 use crate::Keep;
-use crate::cluster::{Cluster, Place, Settings};
 use crate::report::Report;
-use crate::sim::pair::{UNDER_WAY, Worker};
+use crate::sim::pair::{UNDER_WAY, pairers};
 use crate::versus::drive::{Client, round};
 use crate::versus::machine;
 use crate::versus::{Compared, Side, Target, tell_all, tell_round};
@@ -38,11 +39,10 @@ fn at_once() -> clap::builder::RangedI64ValueParser<u32> {
 /// Runs it.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let mut report = Report::new("pair");
-    let cluster = Cluster::start(None, Place::loopback()?, Settings::new()).await?;
+    let cluster = Cluster::temporary(Settings::new()).await?;
     let mut compared = Vec::new();
     for clients in args.clients {
-        let workers = Worker::several(&cluster, usize::try_from(clients)?)?;
-        let mut machines: Vec<Machine> = workers.into_iter().map(Machine).collect();
+        let mut machines = pairers(&cluster, usize::try_from(clients)?)?;
         let mut ours = Side::default();
         for _ in 0..args.rounds {
             let times = (Duration::from_secs(1), Duration::from_secs(args.seconds));
@@ -63,11 +63,8 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     Ok(report)
 }
 
-/// Another machine each time.
-struct Machine(Worker);
-
-impl Client for Machine {
+impl Client for Pairer {
     async fn once(&mut self) -> Result<()> {
-        self.0.pair_one("bench").await.map(drop)
+        self.pair("bench").await.map(drop)
     }
 }

@@ -6,9 +6,9 @@
 
 use anyhow::Result;
 use palyra_proto::common::v1::Consistency;
+use palyra_testkit::Settings;
 
 use crate::Keep;
-use crate::cluster::Settings;
 use crate::report::Report;
 use crate::versus::drive::Client;
 use crate::versus::field::{At, Field, Peer};

@@ -14,7 +14,6 @@ use palyra_proto::cluster::v1::ReplicaStatus;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::settings;
 use crate::growth::clients::NodeWriter;
 use crate::growth::grown::Grown;
 use crate::report::Report;
@@ -67,7 +66,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
 
 async fn one(args: &Args, nodes: u64, keep: Keep, report: &mut Report) -> Result<()> {
     let raft = format!("[raft]\nsnapshot_entries = {EVERY}\nlog_entries = {KEPT}\n");
-    let mut grown = Grown::start(args.dir.as_deref(), nodes, &settings(&raft)?).await?;
+    let mut grown = Grown::start(args.dir.as_deref(), nodes, &raft.parse()?).await?;
     let run = format!("s{}-", std::process::id());
     let mut load = Load {
         writers: NodeWriter::all(&grown.cluster, &grown.identities, &run).await?,

@@ -15,16 +15,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use palyra_client::Client;
 use palyra_proto::journal::v1::VerifyRequest;
+use palyra_testkit::{Cluster, applied};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::watch::Watch;
-use crate::cluster::{Cluster, Place, settings};
 use crate::growth::clients::NodeWriter;
 use crate::report::Report;
-use crate::sim::Identity;
-use crate::sim::pair::pair;
+use crate::sim::pair::identities;
 use crate::spread::{self, Spread};
 use crate::versus::drive::{self, round};
 use crate::{Keep, say};
@@ -63,16 +62,9 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         "[raft]\nsnapshot_entries = {every}\nlog_entries = {}\n",
         every / 2
     );
-    let mut cluster = Cluster::start(None, Place::loopback()?, settings(&raft)?).await?;
+    let mut cluster = Cluster::temporary(raft.parse()?).await?;
     let clients = usize::try_from(args.clients)?;
-    let credentials = pair(&cluster, &cluster.dir().join("nodes.jsonl"), clients).await?;
-    let trust = credentials
-        .first()
-        .ok_or_else(|| anyhow!("no nodes"))?
-        .for_tls()?
-        .1;
-    let identities = credentials.iter().map(|one| Identity::load(one, &trust));
-    let identities = identities.collect::<Result<Vec<_>>>()?;
+    let identities = identities(&cluster, clients).await?;
     let writers = NodeWriter::all(&cluster, &identities, "w").await?;
     let mut report = Report::new("soak");
     report.fact("seconds", args.time);
@@ -97,11 +89,6 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     agree(&mut report, &cluster, &client).await?;
     keep.end(cluster).await?;
     Ok(report)
-}
-
-fn applied(status: &palyra_proto::cluster::v1::StatusResponse) -> u64 {
-    let replicas = status.replicas.iter();
-    replicas.map(|replica| replica.applied_index).max().unwrap_or(0)
 }
 
 /// What became of the writes.
@@ -187,9 +174,10 @@ async fn faults(cluster: &mut Cluster, client: &Client, time: Duration) -> Resul
         done.stops += slowed.await??;
         died?;
         done.kills += 1;
-        let ended = cluster.ended()?.into_iter();
-        done.ended
-            .extend(ended.map(|(id, status)| format!("replica {id}: {status}")));
+        for (id, process) in &mut cluster.running {
+            done.ended
+                .extend(process.exited()?.map(|status| format!("replica {id}: {status}")));
+        }
     }
     Ok(done)
 }

@@ -7,9 +7,9 @@
 //! anyhow; a client of etcd calls, for there is no other way.
 
 use anyhow::Result;
+use palyra_testkit::Settings;
 
 use crate::Keep;
-use crate::cluster::Settings;
 use crate::report::Report;
 use crate::versus::field::{Field, Peer};
 use crate::versus::{Compared, Shape, Target, tell_all};

@@ -11,22 +11,7 @@ use serde_json::Value;
 #[test]
 #[ignore = "takes half a minute: ./tests/run --full"]
 fn a_small_fleet_is_measured_and_keeps_its_promises() {
-    let output = Command::new(env!("CARGO_BIN_EXE_palyra-bench"))
-        .args([
-            "-o",
-            "json",
-            "fleet",
-            "--nodes",
-            "50",
-            "--steady",
-            "2",
-            "--no-faults",
-        ])
-        .output()
-        .unwrap();
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{}\n{told}", output.status);
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let report = bench("fleet --nodes 50 --steady 2 --no-faults", &[0]);
     assert_eq!(
         (&report["kept"], &report["nodes"]),
         (&Value::Bool(true), &50.into())
@@ -48,13 +33,10 @@ fn a_small_fleet_is_measured_and_keeps_its_promises() {
 
 #[test]
 fn a_few_writes_are_measured() {
-    let output = Command::new(env!("CARGO_BIN_EXE_palyra-bench"))
-        .args("-o json write --clients 4 --connections 2 --seconds 1 --warm-up 0 --rounds 2".split(' '))
-        .output()
-        .unwrap();
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{}\n{told}", output.status);
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let report = bench(
+        "write --clients 4 --connections 2 --seconds 1 --warm-up 0 --rounds 2",
+        &[0],
+    );
     assert_eq!(
         (&report["workload"], &report["clients"]),
         (&"write".into(), &4.into())
@@ -69,6 +51,11 @@ fn a_few_writes_are_measured() {
 
 /// What a workload found. Its promises are about time, which a busy machine may break.
 fn measured(arguments: &str) -> Value {
+    bench(arguments, &[0, 14])
+}
+
+/// Runs a workload, asserts that its exit code is one of `codes`, and returns its JSON report.
+fn bench(arguments: &str, codes: &[i32]) -> Value {
     let output = Command::new(env!("CARGO_BIN_EXE_palyra-bench"))
         .args(format!("-o json {arguments}").split(' '))
         .output()
@@ -76,7 +63,7 @@ fn measured(arguments: &str) -> Value {
     let told = String::from_utf8_lossy(&output.stderr);
     let code = output.status.code();
     assert!(
-        [Some(0), Some(14)].contains(&code),
+        code.is_some_and(|code| codes.contains(&code)),
         "{arguments}: {code:?}\n{told}"
     );
     serde_json::from_slice(&output.stdout).unwrap()

@@ -1,7 +1,6 @@
 //! What a machine can do, by trying it.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::process::Command;
 
 use serde::{Deserialize, Serialize};
@@ -10,8 +9,11 @@ use crate::inside::{self, Ground};
 use crate::net::filter::FILTERS;
 
 /// Something that nemeses and settings need.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Ability {
     /// Network namespaces with a bridge, and rules of nftables in them.
     Network,
@@ -33,23 +35,6 @@ pub enum Ability {
     Hosts,
     /// Replicas enough for a ring of majorities: five.
     Ring,
-}
-
-impl fmt::Display for Ability {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Ability::Network => "network",
-            Ability::Tap => "tap",
-            Ability::Fuse => "fuse",
-            Ability::Cgroups => "cgroups",
-            Ability::TimeNamespace => "time-namespace",
-            Ability::Skew => "skew",
-            Ability::OldBinary => "old-binary",
-            Ability::ShortLog => "short-log",
-            Ability::Hosts => "hosts",
-            Ability::Ring => "ring",
-        })
-    }
 }
 
 /// Which of them there are, and why not the others.

@@ -6,9 +6,8 @@
 //! to is noticed, written down and started again, as a service manager does, and judged unless somebody said that it
 //! might end.
 
-mod birth;
+mod bootstrap;
 mod launch;
-mod metrics;
 mod removed;
 mod watch;
 
@@ -17,25 +16,22 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
-use nix::unistd::Pid;
-use palyra_client::{Client, ConnectOptions, Contexts, Endpoints};
+use palyra_client::Client;
 use palyra_pki::Credential;
-use tokio::process::Child;
+use palyra_testkit::{Identity, Network, Process, Replica, process, replica};
 
 use crate::clock::Clocks;
 use crate::disk::Disks;
-use crate::door::{Door, Identity};
+use crate::door::{self, Door};
 use crate::net::{Net, Seat};
 
-pub(crate) use birth::merge;
-pub use launch::{Launch, Programs, prefixed};
-pub use metrics::Metrics;
+pub use launch::{Launch, prefixed};
+pub use palyra_testkit::process::signal;
+pub use palyra_testkit::{Metrics, Programs};
 pub use watch::{Leader, Leaders, follow_leaders, mind};
 
-/// First of a replica's six ports.
-const BASE_PORT: u16 = 7440;
 /// For an orderly end: the daemon's own limit is 8 s.
 const ORDERLY: Duration = Duration::from_secs(20);
 
@@ -67,8 +63,7 @@ impl State {
 /// One replica.
 struct Member {
     state: State,
-    child: Option<Child>,
-    pid: Option<u32>,
+    child: Option<Process>,
     /// How often it was started.
     starts: u32,
     launch: Launch,
@@ -108,8 +103,7 @@ pub struct Cluster {
     net: Net,
     clocks: Clocks,
     disks: Disks,
-    /// Loopback only: the first port of r1.
-    loopback: Option<u16>,
+    network: Network,
     members: Mutex<BTreeMap<u64, Member>>,
     /// One start or stop of a replica at a time.
     turns: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<()>>>>,
@@ -135,15 +129,15 @@ pub struct Parts {
 }
 
 impl Cluster {
-    /// No replica yet; see [`Cluster::birth`].
+    /// No replica yet; see [`Cluster::bootstrap`].
     ///
     /// # Errors
     /// When no ports are free on loopback.
     pub fn new(parts: Parts) -> Result<Cluster> {
-        let loopback = if parts.net.is_there() {
-            None
+        let network = if parts.net.is_there() {
+            Network::Namespaces(|id| (Seat::Replica(id).address(), Seat::Replica(id).prefix()))
         } else {
-            Some(birth::free_ports()?)
+            Network::loopback()?
         };
         Ok(Cluster {
             data: parts.data,
@@ -153,7 +147,7 @@ impl Cluster {
             net: parts.net,
             clocks: parts.clocks,
             disks: parts.disks,
-            loopback,
+            network,
             members: Mutex::default(),
             turns: Mutex::default(),
             ended: Mutex::default(),
@@ -204,7 +198,7 @@ impl Cluster {
     /// Its process id, while it runs or is paused.
     #[must_use]
     pub fn pid(&self, id: u64) -> Option<u32> {
-        self.members().get(&id)?.pid
+        Some(self.members().get(&id)?.child.as_ref()?.pid)
     }
 
     /// How often it was started.
@@ -234,8 +228,7 @@ impl Cluster {
     /// What it logged, whole.
     #[must_use]
     pub fn log(&self, id: u64) -> String {
-        let bytes = std::fs::read(self.log_file(id)).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).into_owned()
+        process::read_log(&self.log_file(id))
     }
 
     /// The file that it logs to.
@@ -293,15 +286,19 @@ impl Cluster {
     pub async fn kill(&self, id: u64) -> Result<u32> {
         let turn = self.turn(id);
         let _mine = turn.lock().await;
-        let (mut child, pid) = self.take(id)?;
-        // It may be stopped; SIGKILL ends it all the same.
-        child
+        self.force_exit(id, self.take(id)?).await
+    }
+
+    /// Sends SIGKILL, which also ends a paused process, and waits for the exit. Returns the process id.
+    async fn force_exit(&self, id: u64, mut process: Process) -> Result<u32> {
+        process
+            .child
             .start_kill()
             .with_context(|| format!("r{id} can't be killed"))?;
         // A process that waits for its disk ends only when it has its answer.
         self.disks.let_go(id);
-        child.wait().await?;
-        Ok(pid)
+        process.child.wait().await?;
+        Ok(process.pid)
     }
 
     /// Tells a replica to stop and waits until it has.
@@ -311,39 +308,25 @@ impl Cluster {
     pub async fn terminate(&self, id: u64) -> Result<()> {
         let turn = self.turn(id);
         let _mine = turn.lock().await;
-        let (mut child, pid) = self.take(id)?;
-        signal(pid, Signal::SIGTERM)?;
-        let ended = tokio::time::timeout(ORDERLY, child.wait()).await;
-        let Ok(status) = ended else {
-            child.start_kill()?;
-            self.disks.let_go(id);
-            child.wait().await?;
-            return Err(anyhow!(
-                "r{id} did not stop within {} s of SIGTERM",
-                ORDERLY.as_secs()
-            ));
-        };
-        let status = status?;
-        ensure!(
-            status.success(),
-            "r{id} stopped with {status}; see {}",
-            self.log_file(id).display()
-        );
-        Ok(())
+        let mut process = self.take(id)?;
+        let stopped = process.terminate(ORDERLY).await;
+        if process.exited()?.is_none() {
+            self.force_exit(id, process).await?;
+        }
+        stopped
     }
 
-    fn take(&self, id: u64) -> Result<(Child, u32)> {
+    fn take(&self, id: u64) -> Result<Process> {
         self.with(id, |member| {
             // One that has just ended by itself is left to whoever minds them: nobody killed it.
-            if let Some(Ok(Some(_))) = member.child.as_mut().map(Child::try_wait) {
+            if let Some(Ok(Some(_))) = member.child.as_mut().map(Process::exited) {
                 return None;
             }
-            let pid = member.pid.take();
             // Removed is for good; what has ended is nobody else's to start from here on.
             if member.state.is_member() {
                 member.state = State::Down;
             }
-            member.child.take().zip(pid)
+            member.child.take()
         })?
         .with_context(|| format!("r{id} does not run"))
     }
@@ -354,11 +337,11 @@ impl Cluster {
     /// When it does not run.
     pub fn pause(&self, id: u64) -> Result<u32> {
         self.with(id, |member| {
-            let pid = member.pid.filter(|_| member.state == State::Up);
-            let pid = pid.with_context(|| format!("r{id} does not run"))?;
-            signal(pid, Signal::SIGSTOP)?;
+            let process = member.child.as_ref().filter(|_| member.state == State::Up);
+            let process = process.with_context(|| format!("r{id} does not run"))?;
+            process.signal(Signal::SIGSTOP)?;
             member.state = State::Paused;
-            Ok(pid)
+            Ok(process.pid)
         })?
     }
 
@@ -368,8 +351,8 @@ impl Cluster {
     /// When the signal can't be sent.
     pub fn resume(&self, id: u64) -> Result<()> {
         self.with(id, |member| {
-            if let Some(pid) = member.pid.filter(|_| member.state == State::Paused) {
-                signal(pid, Signal::SIGCONT)?;
+            if let Some(process) = member.child.as_ref().filter(|_| member.state == State::Paused) {
+                process.signal(Signal::SIGCONT)?;
                 member.state = State::Up;
             }
             Ok(())
@@ -391,9 +374,12 @@ impl Cluster {
     /// # Errors
     /// Before the cluster is born.
     pub fn operator(&self) -> Result<Credential> {
-        let home = self.operator_home();
-        let contexts = Contexts::load(&home)?;
-        Ok(contexts.select(None)?.1.credential(&home)?)
+        replica::operator(&self.operator_home())
+    }
+
+    /// Loads the first operator's credential for use with [`Cluster::door`].
+    pub(crate) fn operator_identity(&self) -> Result<Identity> {
+        door::identity(&self.operator()?)
     }
 
     /// The folder of the first operator's contexts: `PALYRA_HOME`.
@@ -408,9 +394,8 @@ impl Cluster {
     /// # Errors
     /// Before the cluster is born.
     pub fn client(&self, ids: &[u64], within: Duration) -> Result<Client> {
-        let endpoints = Endpoints::new(ids.iter().map(|id| self.node_address(*id)).collect::<Vec<_>>())?;
-        let client = Client::new(&self.operator()?, Some(endpoints), ConnectOptions::default())?;
-        Ok(client.with_timeout(within))
+        let addresses = ids.iter().map(|id| self.node_address(*id));
+        Ok(replica::client(&self.operator()?, addresses)?.with_timeout(within))
     }
 
     /// A client of all members.
@@ -427,38 +412,22 @@ impl Cluster {
         Door::new(&self.node_address(id), identity)
     }
 
-    fn host(&self, id: u64) -> String {
-        match self.loopback {
-            Some(_) => "127.0.0.1".to_owned(),
-            None => Seat::Replica(id).address(),
-        }
-    }
-
-    fn port(&self, id: u64, offset: u16) -> u16 {
-        let at = u16::try_from(id.saturating_sub(1)).unwrap_or(0);
-        self.loopback.map_or(BASE_PORT, |base| base + 10 * at) + offset
-    }
-
-    fn address(&self, id: u64, offset: u16) -> String {
-        format!("{}:{}", self.host(id), self.port(id, offset))
+    /// Returns a replica's addresses and data directory.
+    #[must_use]
+    pub fn replica(&self, id: u64) -> Replica {
+        self.network.replica(id, self.folder(id))
     }
 
     /// Where nodes and operators reach it.
     #[must_use]
     pub fn node_address(&self, id: u64) -> String {
-        self.address(id, 1)
+        self.replica(id).address(1)
     }
 
     /// Where machines enrol at it.
     #[must_use]
     pub fn enrol_address(&self, id: u64) -> String {
-        self.address(id, 2)
-    }
-
-    /// Where nodes reach it over QUIC.
-    #[must_use]
-    pub fn quic_address(&self, id: u64) -> String {
-        self.address(id, 3)
+        self.replica(id).address(2)
     }
 
     /// Its page of metrics, as it is now.
@@ -466,7 +435,7 @@ impl Cluster {
     /// # Errors
     /// When it does not answer in time.
     pub async fn metrics(&self, id: u64) -> Result<Metrics> {
-        metrics::fetch(&self.address(id, 5))
+        Metrics::fetch(&self.replica(id).address(5))
             .await
             .with_context(|| format!("r{id} tells no metrics"))
     }
@@ -482,22 +451,4 @@ impl Cluster {
     pub fn net(&self) -> &Net {
         &self.net
     }
-
-    /// What its commands are run by to be in its place.
-    #[must_use]
-    pub fn prefix(&self, id: u64) -> Vec<String> {
-        match self.loopback {
-            Some(_) => Vec::new(),
-            None => Seat::Replica(id).prefix(),
-        }
-    }
-}
-
-/// Sends a signal to a process of this run.
-///
-/// # Errors
-/// When there is no such process.
-pub fn signal(pid: u32, signal: Signal) -> Result<()> {
-    nix::sys::signal::kill(Pid::from_raw(i32::try_from(pid)?), signal)
-        .with_context(|| format!("{signal} to process {pid}"))
 }

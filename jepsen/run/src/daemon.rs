@@ -1,10 +1,11 @@
 //! What the daemon of a run can do and is told, by its settings.
 
 use anyhow::{Context, Result};
+use palyra_testkit::replica::merge;
+use palyra_testkit::{Output, Programs};
 
 use crate::abilities::{Abilities, Ability};
 use crate::cli::Usage;
-use crate::cluster::{Programs, merge};
 use crate::run::Settings;
 
 /// A log that holds little: snapshots are made and sent in every run. A replica is sent one when it lacks so many
@@ -51,17 +52,8 @@ pub async fn attempt(abilities: &mut Abilities, programs: &Programs, settings: &
     let file = folder.path().join("palyrad.toml");
     tokio::fs::write(&file, SHORT_LOG).await?;
     let mut command = tokio::process::Command::new(&programs.palyrad);
-    command
-        .arg("check-config")
-        .arg("--config")
-        .arg(&file)
-        .kill_on_drop(true);
-    let said = command
-        .output()
-        .await
-        .with_context(|| format!("{} does not start", programs.palyrad.display()))?;
-    let said = [said.stdout, said.stderr].concat();
-    let short_log = !String::from_utf8_lossy(&said).contains("log_entries");
+    let output = Output::of(command.args(["check-config", "--config"]).arg(&file)).await?;
+    let short_log = !(output.out + &output.err).contains("log_entries");
     if short_log {
         abilities.yes(Ability::ShortLog);
     } else {

@@ -6,7 +6,6 @@
 //! here lives in the run's own mount namespace, and ends with it.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
@@ -19,7 +18,8 @@ use crate::abilities::{Abilities, Ability};
 use crate::inside::Ground;
 
 /// What the data folders are on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Medium {
     /// The file system that fails on command.
     Faultfs,
@@ -27,16 +27,6 @@ pub enum Medium {
     Tmpfs,
     /// The disk that the run is kept on.
     Dir,
-}
-
-impl fmt::Display for Medium {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Medium::Faultfs => "faultfs",
-            Medium::Tmpfs => "tmpfs",
-            Medium::Dir => "dir",
-        })
-    }
 }
 
 impl Medium {

@@ -14,24 +14,31 @@ use palyra_client::error::{Class, Failure, classify};
 use palyra_client::{ConnectErrorKind, Error};
 use palyra_jepsen_check::Kind;
 use palyra_pki::Credential;
-use rustls::ClientConfig;
+use palyra_pki::tls::SharedTrust;
+use palyra_testkit::Identity;
+use palyra_testkit::session::Profile;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use anyhow::Context as _;
+/// Timeout for each connect, register, attach and send of a simulated node.
+pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_millis(3_500);
 
 /// Why a call has no answer.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum Miss {
     /// No connection: nothing was sent.
+    #[error("not sent: {0}")]
     NotSent(String),
     /// The server refused this side's certificate.
+    #[error("certificate refused: {0}")]
     Refused(String),
     /// It was sent, and nothing came back.
+    #[error("lost: {0}")]
     Lost(String),
     /// The replica answered with an error.
+    #[error("{0}")]
     Answered(Error),
 }
 
@@ -81,41 +88,15 @@ impl Miss {
     }
 }
 
-impl std::fmt::Display for Miss {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Miss::NotSent(why) => write!(f, "not sent: {why}"),
-            Miss::Refused(why) => write!(f, "certificate refused: {why}"),
-            Miss::Lost(why) => write!(f, "lost: {why}"),
-            Miss::Answered(error) => write!(f, "{error}"),
-        }
-    }
-}
-
-impl std::error::Error for Miss {}
-
-/// A credential, ready for connections. Cheap to clone.
-#[derive(Clone, Debug)]
-pub struct Identity {
-    tls: Arc<ClientConfig>,
-}
-
-impl Identity {
-    /// From a node's or an operator's credential.
-    ///
-    /// # Errors
-    /// When it can't be used.
-    pub fn of(credential: &Credential) -> anyhow::Result<Identity> {
-        let (own, trust) = credential.for_tls().context("a credential can't be used")?;
-        let tls = connect::mutual(trust, own, None).context("a credential can't be used")?;
-        Ok(Identity { tls })
-    }
-
-    /// The TLS settings that present it.
-    #[must_use]
-    pub fn tls(&self) -> &Arc<ClientConfig> {
-        &self.tls
-    }
+/// Loads a node's or an operator's credential, with the harness's timeouts.
+pub(crate) fn identity(credential: &Credential) -> anyhow::Result<Identity> {
+    let profile = Profile {
+        platform: "jepsen",
+        connect_timeout: None,
+        timeout: SESSION_TIMEOUT,
+        queue: 256,
+    };
+    Identity::load(credential, &SharedTrust::new(credential.trust()?), profile)
 }
 
 /// The way in. One connection at a time; clones share it.
@@ -170,13 +151,7 @@ impl Door {
         if let Some(channel) = place.as_ref() {
             return Ok(channel.clone());
         }
-        let options = ConnectOptions::default();
-        let connecting = connect::connect(&self.address, &self.identity.tls, &options);
-        let connected = timeout_at(until, connecting).await.map_err(|_| late())?;
-        let channel = connected.map_err(|error| match error.kind {
-            ConnectErrorKind::Refused => Miss::Refused(error.cause),
-            ConnectErrorKind::Unreachable | ConnectErrorKind::WrongServer => Miss::NotSent(error.cause),
-        })?;
+        let channel = dial(&self.address, &self.identity.tls, until).await?;
         *place = Some(channel.clone());
         Ok(channel)
     }
@@ -185,6 +160,20 @@ impl Door {
     pub async fn close(&self) {
         *self.channel.lock().await = None;
     }
+}
+
+/// Connects to `address`, giving up at `until`.
+pub(crate) async fn dial(
+    address: &str,
+    tls: &Arc<rustls::ClientConfig>,
+    until: Instant,
+) -> Result<Channel, Miss> {
+    let connected = timeout_at(until, connect::connect(address, tls, &ConnectOptions::default())).await;
+    let connected = connected.map_err(|_| Miss::NotSent("no connection in time".to_owned()))?;
+    connected.map_err(|error| match error.kind {
+        ConnectErrorKind::Refused => Miss::Refused(error.cause),
+        ConnectErrorKind::Unreachable | ConnectErrorKind::WrongServer => Miss::NotSent(error.cause),
+    })
 }
 
 #[cfg(test)]

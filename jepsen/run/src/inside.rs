@@ -23,8 +23,9 @@ use tokio_util::sync::CancellationToken;
 const INSIDE: &str = "JEPSEN_INSIDE";
 
 /// How much of a machine a run has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display, strum::EnumString)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Ground {
     /// Namespaces, as root.
     Root,
@@ -35,26 +36,10 @@ pub enum Ground {
 }
 
 impl Ground {
-    /// The word for it.
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            Ground::Root => "root",
-            Ground::User => "user",
-            Ground::Loopback => "loopback",
-        }
-    }
-
     /// Whether there are namespaces.
     #[must_use]
     pub fn is_apart(self) -> bool {
         self != Ground::Loopback
-    }
-
-    fn parse(word: &str) -> Option<Ground> {
-        [Ground::Root, Ground::User, Ground::Loopback]
-            .into_iter()
-            .find(|ground| ground.word() == word)
     }
 
     /// What `unshare` is told for it.
@@ -151,7 +136,7 @@ fn path() -> OsString {
 /// Where this process is already, when it is the inner one.
 #[must_use]
 pub fn here() -> Option<Ground> {
-    Ground::parse(std::env::var(INSIDE).ok()?.as_str())
+    std::env::var(INSIDE).ok()?.parse().ok()
 }
 
 /// Runs this program once more on `ground` and waits for it. Answers its exit code.
@@ -167,7 +152,7 @@ pub fn enter(ground: Ground) -> Result<u8> {
         command.args(["--propagation", "private", "--"]);
     }
     command.arg(own).args(std::env::args_os().skip(1));
-    command.env(INSIDE, ground.word()).env("PATH", path());
+    command.env(INSIDE, ground.to_string()).env("PATH", path());
     command.stdin(Stdio::piped());
     // The death signal comes when the thread that spawned ends: this is the main one, and it waits below.
     let mut child = command

@@ -7,16 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow};
 use nix::sys::signal::Signal;
-use palyra_client::Client;
 use palyra_node::{PairConfig, PairEvent, PairMethod, PairUi, pair};
-use palyra_proto::pairing::v1::{ApproveRequest, MintTicketRequest};
-use tokio::process::Child;
+use palyra_testkit::{Process, pairing};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
@@ -125,12 +122,12 @@ impl Machines {
     pub fn keep(&self, run: &Arc<Run>, machine: &Machine, arguments: &[&str]) -> Result<()> {
         let arguments: Vec<String> = arguments.iter().map(|word| (*word).to_owned()).collect();
         let mut child = start(&run.cluster, machine, &arguments)?;
-        self.note(machine.number, child.id());
+        self.note(machine.number, Some(child.pid));
         let (all, run, machine) = (self.clone(), Arc::clone(run), machine.clone());
         tokio::spawn(async move {
             loop {
                 tokio::select! {
-                    _ = child.wait() => {},
+                    _ = child.child.wait() => {},
                     () = run.stop.cancelled() => {},
                 }
                 all.note(machine.number, None);
@@ -142,20 +139,15 @@ impl Machines {
                     Ok(next) => child = next,
                     Err(_) => return,
                 }
-                all.note(machine.number, child.id());
+                all.note(machine.number, Some(child.pid));
             }
         });
         Ok(())
     }
 }
 
-fn start(cluster: &Cluster, machine: &Machine, arguments: &[String]) -> Result<Child> {
+fn start(cluster: &Cluster, machine: &Machine, arguments: &[String]) -> Result<Process> {
     let path = cluster.logs().join(format!("h{}.log", machine.number));
-    let log = std::fs::File::options()
-        .append(true)
-        .create(true)
-        .open(&path)
-        .with_context(|| format!("cannot write {}", path.display()))?;
     let prefix = if cluster.net().is_there() {
         Seat::Host(machine.number).prefix()
     } else {
@@ -163,14 +155,7 @@ fn start(cluster: &Cluster, machine: &Machine, arguments: &[String]) -> Result<C
     };
     let mut command = prefixed(&cluster.programs().palyra, &prefix);
     command.args(arguments).arg("--data-dir").arg(&machine.folder);
-    command
-        .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .kill_on_drop(true);
-    command
-        .spawn()
-        .with_context(|| format!("the agent of h{} does not start", machine.number))
+    Process::spawn(&mut command, &path)
 }
 
 /// Says which request an operator has to approve.
@@ -195,49 +180,29 @@ pub async fn enlist(run: &Run) -> Result<Machine> {
     let name = format!("h{number}");
     cluster.net().attach(Seat::Host(number)).await?;
     let operator = cluster.client_of_all(PAIRING)?;
-    let request = MintTicketRequest {
-        device_name: name.clone(),
-        ..Default::default()
-    };
-    let minted = operator.mint_ticket(request).await.context("minting a ticket")?;
+    let ticket = pairing::mint_ticket(&operator, &name).await?;
     let folder = cluster.data().join(format!("h{number}"));
-    let (tell, told) = mpsc::unbounded_channel();
+    let (tell, mut told) = mpsc::unbounded_channel();
     let config = PairConfig {
         data_dir: folder.clone(),
         name: Some(name.clone()),
-        method: PairMethod::Ticket(Zeroizing::new(minted.ticket)),
+        method: PairMethod::Ticket(Zeroizing::new(ticket)),
         wait: PAIRING,
         replace: false,
     };
     // The library's future stays on one thread.
     let here = tokio::runtime::Handle::current();
     let pairing = tokio::task::spawn_blocking(move || here.block_on(pair(config, &Approver(tell))));
-    approve(&operator, told).await?;
+    if let Some(id) = told.recv().await {
+        pairing::approve(&operator, id).await?;
+    }
     let paired = pairing.await.context("the pairing panicked")?;
-    let paired = match paired {
-        Ok(paired) => paired,
-        Err(error) => bail!("pairing {name}: {error}"),
-    };
+    let paired = paired.map_err(|error| anyhow!("pairing {name}: {error}"))?;
     Ok(Machine {
         number,
         folder,
         device: paired.device_id,
     })
-}
-
-async fn approve(operator: &Client, mut told: mpsc::UnboundedReceiver<String>) -> Result<()> {
-    let Some(id) = told.recv().await else {
-        return Ok(());
-    };
-    let request = ApproveRequest {
-        id,
-        ..Default::default()
-    };
-    operator
-        .approve(request)
-        .await
-        .context("the approval of a machine")?;
-    Ok(())
 }
 
 /// A path as text.

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::chance::Chance;
 
 /// Whom a fault is to strike.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Target {
     /// Any one replica.
     One,
@@ -27,6 +28,7 @@ pub enum Target {
     /// One that does not lead then.
     Follower,
     /// The one at this place among the members, by their ids: r2 itself for as long as nobody was replaced.
+    #[strum(to_string = "r{0}")]
     Replica(u64),
 }
 
@@ -93,20 +95,6 @@ impl FromStr for Target {
 fn replica(text: &str) -> Option<u64> {
     let number = text.strip_prefix('r')?.parse().ok()?;
     (number > 0).then_some(number)
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Target::One => f.write_str("one"),
-            Target::Minority => f.write_str("minority"),
-            Target::Majority => f.write_str("majority"),
-            Target::All => f.write_str("all"),
-            Target::Leader => f.write_str("leader"),
-            Target::Follower => f.write_str("follower"),
-            Target::Replica(id) => write!(f, "r{id}"),
-        }
-    }
 }
 
 impl Aim {

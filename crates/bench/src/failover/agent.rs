@@ -3,17 +3,15 @@
 //! Invariants: the programs note their dispatch before anything else, so that a run that was cut off counts as one.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use palyra_client::Client;
 use palyra_proto::node::v1::{GetNodeRequest, NodeInfo};
-use palyra_proto::pairing::v1::{ApproveRequest, ListRequestsRequest, MintTicketRequest};
+use palyra_testkit::{Cluster, Process, pairing, retry, write_file};
+use tokio::process::Command;
 use tokio::time::{Instant, sleep};
-
-use crate::cluster::{Agent, Cluster, write_private};
 
 /// For an agent to be paired and online.
 const ONLINE: Duration = Duration::from_secs(60);
@@ -26,14 +24,12 @@ pub(super) const CAPABILITIES: [&str; 2] = ["bench.once", "bench.idempotent"];
 
 /// An agent with its folder.
 pub(super) struct Machine {
-    /// How it is called here and in the cluster.
-    pub(super) name: String,
     /// Its device id.
     pub(super) device_id: String,
     /// Told by its owner's configuration.
     pub(super) transport: &'static str,
     log: PathBuf,
-    agent: Agent,
+    agent: Process,
 }
 
 impl Machine {
@@ -48,35 +44,22 @@ impl Machine {
         let (log, program) = (folder.join("runs"), folder.join("program"));
         std::fs::create_dir_all(&folder)?;
         std::fs::write(&log, "")?;
-        std::fs::write(&program, PROGRAM)?;
-        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755))?;
+        write_file(&program, PROGRAM, 0o755)?;
         let capabilities = folder.join("capabilities.toml");
         std::fs::write(&capabilities, capabilities_of(&program))?;
-        let data = folder.join("data");
-        let minted = client.mint_ticket(MintTicketRequest::default()).await?;
         let ticket = folder.join("ticket");
-        write_private(&ticket, minted.ticket.as_bytes()).await?;
-        let shown = |path: &Path| path.display().to_string();
-        let (data, capabilities, ticket) = (shown(&data), shown(&capabilities), shown(&ticket));
-        let run = [
-            "node",
-            "run",
-            "--data-dir",
-            &data,
-            "--name",
-            &name,
-            "--ticket-file",
-            &ticket,
-        ];
-        let offer = ["--capabilities", &capabilities, "--transport", transport];
-        let arguments = [&run[..], &offer[..]].concat();
-        let mut agent = Agent::start(cluster, &name, &arguments, &[("BENCH_LOG", &log)])?;
+        write_file(&ticket, &pairing::mint_ticket(client, "").await?, 0o600)?;
+        let mut command = Command::new(&cluster.programs.palyra);
+        command.args(["node", "run", "--name", &name, "--transport", transport]);
+        command.arg("--data-dir").arg(folder.join("data"));
+        command.arg("--ticket-file").arg(ticket);
+        command.arg("--capabilities").arg(capabilities);
+        let mut agent = cluster.spawn(&name, command.env("BENCH_LOG", &log))?;
         approve(client, &name, &mut agent).await?;
         let node = online(client, &name).await?;
         Ok(Machine {
             device_id: node.device_id,
             transport,
-            name,
             log,
             agent,
         })
@@ -84,7 +67,7 @@ impl Machine {
 
     /// Insists that the agent still runs.
     pub(super) fn check(&mut self) -> Result<()> {
-        self.agent.check(&self.name)
+        check(&mut self.agent)
     }
 
     /// How often each dispatch was begun by a program.
@@ -92,6 +75,13 @@ impl Machine {
         let text =
             std::fs::read_to_string(&self.log).with_context(|| format!("no {}", self.log.display()))?;
         Ok(count(&text))
+    }
+}
+
+fn check(agent: &mut Process) -> Result<()> {
+    match agent.exited()? {
+        Some(status) => bail!("an agent has exited with {status}; see {}", agent.log.display()),
+        None => Ok(()),
     }
 }
 
@@ -115,22 +105,12 @@ fn capabilities_of(program: &Path) -> String {
     entries.collect()
 }
 
-async fn approve(client: &Client, name: &str, agent: &mut Agent) -> Result<()> {
+async fn approve(client: &Client, name: &str, agent: &mut Process) -> Result<()> {
     let until = Instant::now() + ONLINE;
     loop {
-        agent.check(name)?;
-        let list = ListRequestsRequest {
-            status: "pending_approval".to_owned(),
-            ..Default::default()
-        };
-        let listed = client.list_requests(list).await?.requests;
-        if let Some(request) = listed.into_iter().find(|request| request.device_name == name) {
-            let approve = ApproveRequest {
-                id: request.id,
-                ..Default::default()
-            };
-            client.approve(approve).await?;
-            return Ok(());
+        check(agent)?;
+        if let Some(request) = pairing::pending_request(client, name).await? {
+            return pairing::approve(client, request.id).await;
         }
         ensure!(
             Instant::now() < until,
@@ -141,19 +121,14 @@ async fn approve(client: &Client, name: &str, agent: &mut Agent) -> Result<()> {
 }
 
 async fn online(client: &Client, name: &str) -> Result<NodeInfo> {
-    let until = Instant::now() + ONLINE;
-    loop {
-        if let Ok(node) = node(client, name).await
-            && node.status == "online"
-        {
-            return Ok(node);
-        }
-        ensure!(
-            Instant::now() < until,
-            "{name} does not come online; see logs/{name}.log"
-        );
-        sleep(Duration::from_millis(100)).await;
-    }
+    let online = retry(ONLINE, Duration::from_millis(100), || async {
+        let node = node(client, name).await?;
+        ensure!(node.status == "online", "it is {}", node.status);
+        Ok(node)
+    });
+    online
+        .await
+        .with_context(|| format!("{name} does not come online (see logs/{name}.log)"))
 }
 
 /// A node by name or id.

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use palyra_client::{Client, wall_ms};
+use palyra_testkit::{Cluster, Settings};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, Place, Settings};
 use crate::load::{self, Done, Job};
 use crate::presence::{Seen, about_nodes, end_of_journal, since};
 use crate::report::Report;
@@ -56,7 +56,7 @@ const TRANSPORTS: [&str; 2] = ["quic", "grpc"];
 
 /// Runs it.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
-    let mut cluster = Cluster::start(None, Place::loopback()?, Settings::new()).await?;
+    let mut cluster = Cluster::temporary(Settings::new()).await?;
     let client = cluster.client()?;
     let cursor = end_of_journal(&client).await?;
     let mut machines = Vec::new();

@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use palyra_client::{Client, Event, wall_ms};
 use palyra_proto::journal::v1::{Cursor, StreamEventsRequest};
+use palyra_testkit::Cluster;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::{WAIT, WHOLE, place};
-use crate::cluster::Cluster;
 use crate::report::Report;
 use crate::spread::{self, Spread};
 

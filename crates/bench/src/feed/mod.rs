@@ -6,24 +6,21 @@
 mod compare;
 mod followers;
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use palyra_client::{Client, Event, fill_random, wall_ms};
-use palyra_pki::tls::SharedTrust;
+use palyra_client::{Client, Event, wall_ms};
 use palyra_proto::journal::v1::{Cursor, Row, StreamEventsRequest};
+use palyra_testkit::{Cluster, Settings, Transport};
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Cluster, Place, Settings};
 use crate::load::{self, Job};
 use crate::presence::{end_of_journal, since};
 use crate::report::Report;
-use crate::sim::Identity;
-use crate::sim::node::{Fleet, Transport};
-use crate::sim::pair::pair;
+use crate::sim::node::Fleet;
+use crate::sim::pair::identities;
 use crate::spread::{self, Spread};
 use crate::{Keep, say};
 use compare::{Mark, compare};
@@ -58,8 +55,8 @@ pub(crate) struct Args {
 
 /// Runs it.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
-    let mut cluster = Cluster::start(None, Place::loopback()?, Settings::new()).await?;
-    let fleet = fleet(&cluster, &cluster.dir().join("nodes.jsonl")).await?;
+    let mut cluster = Cluster::temporary(Settings::new()).await?;
+    let fleet = fleet(&cluster).await?;
     let client = cluster.client()?;
     let start = end_of_journal(&client).await?;
     let followers = Followers::start(&cluster, args.followers, start)?;
@@ -145,14 +142,15 @@ fn job(devices: &[String], number: usize) -> Job {
     }
 }
 
-async fn fleet(cluster: &Cluster, file: &Path) -> Result<Fleet> {
-    let credentials = pair(cluster, file, NODES).await?;
-    let trust = SharedTrust::new(credentials.first().context("no node was paired")?.trust()?);
-    let loaded = credentials
-        .iter()
-        .map(|credential| Identity::load(credential, &trust));
-    let identities = loaded.collect::<Result<Vec<_>>>()?;
-    Fleet::start(identities, cluster.node_addresses(), Transport::Grpc, WHOLE).await
+async fn fleet(cluster: &Cluster) -> Result<Fleet> {
+    let identities = identities(cluster, NODES).await?;
+    Fleet::start(
+        identities,
+        cluster.addresses(Transport::Grpc),
+        Transport::Grpc,
+        WHOLE,
+    )
+    .await
 }
 
 fn place(cursor: &Cursor) -> (u64, u32) {
@@ -201,7 +199,8 @@ impl Reader {
                 self.read(&mut events, ROWS_PER_HOP).await?;
             } else {
                 let mut events = self.open(&cluster.client_of(&[from])?);
-                self.read(&mut events, 1 + random() % ROWS_PER_HOP).await?;
+                self.read(&mut events, 1 + crate::sim::below(ROWS_PER_HOP))
+                    .await?;
             }
         }
         for (id, _) in std::mem::take(&mut self.killed) {
@@ -272,10 +271,4 @@ impl Reader {
         self.told.retain(|mark| mark.place <= place(&end));
         Ok(())
     }
-}
-
-fn random() -> u64 {
-    let mut bytes = [0u8; 8];
-    fill_random(&mut bytes);
-    u64::from_le_bytes(bytes)
 }

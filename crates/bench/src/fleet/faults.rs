@@ -22,41 +22,27 @@ const ALARMS: Duration = Duration::from_secs(20);
 const BACK: Duration = Duration::from_secs(300);
 
 /// What is done to the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::VariantArray)]
 enum Fault {
     /// SIGKILL of a replica that does not lead.
+    #[strum(to_string = "kill of a follower")]
     KillFollower,
     /// Another replica leads.
+    #[strum(to_string = "leader transfer")]
     Transfer,
     /// SIGKILL of the leader.
+    #[strum(to_string = "kill of the leader")]
     KillLeader,
     /// SIGTERM of a replica: it drains.
+    #[strum(to_string = "stop (SIGTERM) of a replica")]
     Stop,
-}
-
-impl Fault {
-    const ALL: [Fault; 4] = [
-        Fault::KillFollower,
-        Fault::Transfer,
-        Fault::KillLeader,
-        Fault::Stop,
-    ];
-
-    fn name(self) -> &'static str {
-        match self {
-            Fault::KillFollower => "kill of a follower",
-            Fault::Transfer => "leader transfer",
-            Fault::KillLeader => "kill of the leader",
-            Fault::Stop => "stop (SIGTERM) of a replica",
-        }
-    }
 }
 
 impl Run {
     /// All of them.
     pub(super) async fn faults(&mut self) -> Result<()> {
         let mut falsely = 0;
-        for fault in Fault::ALL {
+        for fault in <Fault as strum::VariantArray>::VARIANTS.iter().copied() {
             falsely += self.fault(fault).await?;
         }
         let found = format!("{falsely} nodes");
@@ -78,14 +64,14 @@ impl Run {
         };
         let candidates = self.cluster.ids().into_iter().filter(may);
         let busiest = candidates.max_by_key(|id| self.fleet.board().at(*id).len());
-        busiest.ok_or_else(|| anyhow!("no replica for the {}", fault.name()))
+        busiest.ok_or_else(|| anyhow!("no replica for the {fault}"))
     }
 
     /// One fault; answers how many nodes were wrongly believed absent.
     async fn fault(&mut self, fault: Fault) -> Result<usize> {
         let victim = self.victim(fault).await?;
         let all = self.fleet.device_ids.len();
-        say(&format!("{}: replica {victim}", fault.name()));
+        say(&format!("{fault}: replica {victim}"));
         let (cursor, before) = (end_of_journal(&self.client).await?, self.client.status().await?);
         let attaches = self.fleet.board().attaches();
         let struck = match fault {
@@ -123,7 +109,7 @@ impl Run {
                 "moved_without_need",
             ][..],
         ];
-        let mut row = vec![json!(fault.name()), json!(victim), json!(struck.len())];
+        let mut row = vec![json!(fault.to_string()), json!(victim), json!(struck.len())];
         row.extend(took.cells());
         row.push(json!(applied(&after).saturating_sub(applied(&before))));
         row.push(json!(verdict.rightly.len()));
@@ -132,10 +118,8 @@ impl Run {
         row.push(json!(more.saturating_sub(struck.len() as u64)));
         self.report.row("faults", &columns.concat(), row);
         for (device, why) in verdict.falsely.iter().take(5) {
-            self.report.note(format!(
-                "{}: {device} was falsely shown as absent: {why}",
-                fault.name()
-            ));
+            self.report
+                .note(format!("{fault}: {device} was falsely shown as absent: {why}"));
         }
         if !self.cluster.pids().iter().any(|(id, _)| *id == victim) {
             self.cluster.start_replica(victim).await?;

@@ -12,17 +12,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use palyra_client::Client;
-use palyra_pki::tls::SharedTrust;
-use palyra_proto::cluster::v1::StatusResponse;
+use palyra_testkit::{Cluster, Identity, Network, Settings, Transport, applied};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Place, Settings, settings};
 use crate::load::{self, Job};
 use crate::report::Report;
-use crate::sim::Identity;
-use crate::sim::node::{Fleet, Transport};
-use crate::sim::pair::pair;
+use crate::sim::node::Fleet;
+use crate::sim::pair::{load, pair};
 use crate::spread::{self, Spread};
 use crate::usage::{self, Usage};
 use crate::{Keep, say};
@@ -73,7 +70,7 @@ impl Args {
             let timeout = seconds * 7 / 2 + 1;
             text += &format!("[timers]\nheartbeat = \"{seconds}s\"\nheartbeat_timeout = \"{timeout}s\"\n");
         }
-        settings(&text)
+        Ok(text.parse()?)
     }
 }
 
@@ -100,7 +97,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     let before = client.status().await?;
     say(&format!("attaching {nodes} nodes"));
     let began = Instant::now();
-    let addresses = args.transport.addresses(&cluster);
+    let addresses = cluster.addresses(args.transport);
     let fleet = Fleet::start(identities, addresses, args.transport, ATTACH).await?;
     report.fact("attach_seconds", began.elapsed().as_secs_f64());
     let after = client.status().await?;
@@ -141,34 +138,15 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
 
 /// A cluster whose processes know the nodes and hold nothing else, and the nodes' identities.
 async fn prepare(args: &Args, nodes: usize, report: &mut Report) -> Result<(Cluster, Vec<Identity>)> {
-    let mut cluster = Cluster::start(args.dir.as_deref(), Place::loopback()?, args.settings()?).await?;
+    let mut cluster = Cluster::start(args.dir.as_deref(), Network::loopback()?, 3, args.settings()?).await?;
     say(&format!("a cluster of three runs in {}", cluster.dir().display()));
     let began = Instant::now();
-    let file = cluster.dir().join("nodes.jsonl");
-    let credentials = pair(&cluster, &file, nodes).await?;
+    let credentials = pair(&cluster, nodes).await?;
     report.fact("pair_seconds", began.elapsed().as_secs_f64());
-    let mut trust = None;
-    let mut identities = Vec::with_capacity(nodes);
-    for credential in &credentials {
-        let trust = match &trust {
-            Some(trust) => trust,
-            None => trust.insert(SharedTrust::new(credential.trust()?)),
-        };
-        identities.push(Identity::load(credential, trust)?);
-    }
+    let identities = load(&credentials)?;
     cluster.restart_all().await?;
     sleep(SETTLE).await;
     Ok((cluster, identities))
-}
-
-/// The newest index that any replica has applied.
-fn applied(status: &StatusResponse) -> u64 {
-    status
-        .replicas
-        .iter()
-        .map(|replica| replica.applied_index)
-        .max()
-        .unwrap_or(0)
 }
 
 /// What each replica uses now.

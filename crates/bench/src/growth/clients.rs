@@ -10,11 +10,10 @@ use anyhow::{Result, bail};
 use palyra_client::error::Failure;
 use palyra_client::{Client as Operator, ConnectOptions, Connection, connect};
 use palyra_proto::dispatch::v1::InvokeRequest;
+use palyra_testkit::{Cluster, Identity, Transport};
 use rustls::ClientConfig;
 use tokio::time::sleep;
 
-use crate::cluster::Cluster;
-use crate::sim::Identity;
 use crate::versus::drive;
 use crate::versus::record::{registration, told};
 
@@ -44,7 +43,7 @@ impl NodeWriter {
         identities: &[Identity],
         round: &str,
     ) -> Result<Vec<NodeWriter>> {
-        let addresses = Arc::new(cluster.node_addresses());
+        let addresses = Arc::new(cluster.addresses(Transport::Grpc));
         let mut all = Vec::new();
         for (at, identity) in identities.iter().enumerate() {
             let mut one = NodeWriter {

@@ -4,18 +4,17 @@
 //! others by the same commands, without the wire; two more replicas join and are sent the state. Invariant: a folder
 //! whose cluster is complete is taken as it is, so that a second run begins at once.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
+use palyra_testkit::{Cluster, Identity, Network, Settings};
 use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::cluster::{Cluster, Place, Settings};
-use crate::sim::Identity;
-use crate::sim::pair::pair;
+use crate::sim::pair::{identities, pair};
 use crate::{Keep, say};
 
 /// Nodes that are paired over the wire: those that write.
@@ -50,22 +49,17 @@ impl Grown {
             .filter(|told| told.exists());
         let (cluster, told) = match known {
             Some(told) => {
-                let cluster = Cluster::start(dir.as_deref(), Place::loopback()?, settings.clone()).await?;
+                let cluster =
+                    Cluster::start(dir.as_deref(), Network::loopback()?, 3, settings.clone()).await?;
                 (cluster, serde_json::from_slice(&std::fs::read(told)?)?)
             }
             None => make(dir.as_deref(), nodes, settings).await?,
         };
-        let credentials = pair(&cluster, &cluster.dir().join("nodes.jsonl"), WRITERS).await?;
-        let trust = credentials
-            .first()
-            .ok_or_else(|| anyhow!("no nodes"))?
-            .for_tls()?
-            .1;
-        let identities = credentials.iter().map(|one| Identity::load(one, &trust));
+        let identities = identities(&cluster, WRITERS).await?;
         let sample = told["sample"].as_array().into_iter().flatten();
         Ok(Grown {
             nodes,
-            identities: identities.collect::<Result<_>>()?,
+            identities,
             sample: Arc::new(sample.filter_map(|id| Some(id.as_str()?.to_owned())).collect()),
             cluster,
             told,
@@ -90,9 +84,8 @@ async fn make(dir: Option<&Path>, nodes: u64, settings: &Settings) -> Result<(Cl
         "{} holds a cluster that did not get whole; remove the folder and run this again",
         dir.unwrap_or(Path::new(".")).display()
     );
-    let alone = Place::loopback()?.into_iter().take(1).collect();
-    let mut cluster = Cluster::start(dir, alone, settings.clone()).await?;
-    pair(&cluster, &cluster.dir().join("nodes.jsonl"), WRITERS).await?;
+    let mut cluster = Cluster::start(dir, Network::loopback()?, 1, settings.clone()).await?;
+    pair(&cluster, WRITERS).await?;
     cluster.terminate(1).await?;
     say(&format!(
         "registering {nodes} nodes in {}",
@@ -108,28 +101,15 @@ async fn make(dir: Option<&Path>, nodes: u64, settings: &Settings) -> Result<(Cl
         took = began.elapsed();
         say(&format!("replica {id} has joined in {:.1} s", took.as_secs_f64()));
     }
-    let all = cluster.node_addresses().join(",");
-    cluster
-        .palyra(&["context", "add", "local", "--endpoints", &all])
-        .await?;
+    cluster.update_context().await?;
     told["join_seconds"] = took.as_secs_f64().into();
     std::fs::write(cluster.dir().join(TOLD), told.to_string())?;
     Ok((cluster, told))
 }
 
 async fn populate(cluster: &Cluster, nodes: u64) -> Result<Value> {
-    let program: PathBuf = cluster.program("palyra-populate");
-    let mut command = Command::new(&program);
-    command.arg(cluster.dir().join("r1")).arg(nodes.to_string());
-    let output = command.kill_on_drop(true).output().await.with_context(|| {
-        let next = "cargo build --workspace --bins, or set PALYRA_BIN";
-        format!("{} does not start; {next}", program.display())
-    })?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.success(),
-        "palyra-populate ended with {}: {said}",
-        output.status
-    );
-    serde_json::from_slice(&output.stdout).context("palyra-populate printed no JSON")
+    let mut command = Command::new(cluster.programs.palyra.with_file_name("palyra-populate"));
+    command.arg(cluster.replica(1).dir).arg(nodes.to_string());
+    let output = palyra_testkit::process::run(&mut command).await?;
+    serde_json::from_str(&output).context("palyra-populate printed no JSON")
 }

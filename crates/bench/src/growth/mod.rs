@@ -13,12 +13,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use palyra_testkit::Settings;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use self::clients::{Dispatcher, NodeWriter};
 use self::grown::Grown;
-use crate::cluster::Settings;
 use crate::report::Report;
 use crate::spread::Spread;
 use crate::usage::Usage;
@@ -211,7 +211,7 @@ impl Size {
         let follower = cluster.ids().into_iter().find(|id| *id != leader);
         let follower = follower.ok_or_else(|| anyhow!("no follower"))?;
         cluster.kill(follower).await?;
-        let folder = cluster.data(follower);
+        let folder = cluster.replica(follower).dir.join("db");
         files::forget(&folder)?;
         let (bytes, reading) = files::read(&folder)?;
         files::forget(&folder)?;

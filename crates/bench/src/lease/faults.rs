@@ -7,8 +7,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -23,25 +22,18 @@ const FROZEN: Duration = Duration::from_secs(7);
 const BREATH: Duration = Duration::from_secs(2);
 const WHOLE: Duration = Duration::from_secs(90);
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, strum::Display)]
 enum Fault {
+    #[strum(to_string = "kill of the leader")]
     KillLeader,
+    #[strum(to_string = "kill of a follower")]
     KillFollower,
+    #[strum(to_string = "freeze of the leader")]
     FreezeLeader,
+    #[strum(to_string = "freeze of a follower")]
     FreezeFollower,
+    #[strum(to_string = "leader transfer")]
     Transfer,
-}
-
-impl Fault {
-    fn name(self) -> &'static str {
-        match self {
-            Fault::KillLeader => "kill of the leader",
-            Fault::KillFollower => "kill of a follower",
-            Fault::FreezeLeader => "freeze of the leader",
-            Fault::FreezeFollower => "freeze of a follower",
-            Fault::Transfer => "leader transfer",
-        }
-    }
 }
 
 impl Run {
@@ -67,7 +59,7 @@ impl Run {
             next += 1;
         }
         for (fault, count) in faults.iter().zip(counts) {
-            let row = vec![json!(fault.name()), json!(count)];
+            let row = vec![json!(fault.to_string()), json!(count)];
             self.report.row("faults", &["fault", "count"], row);
         }
         Ok(())
@@ -81,12 +73,12 @@ impl Run {
             .into_iter()
             .filter(|id| *id != leader)
             .collect();
-        let other = others[usize::try_from(super::worker::below(others.len() as u64))?];
+        let other = others[usize::try_from(crate::sim::below(others.len() as u64))?];
         let victim = match fault {
             Fault::KillLeader | Fault::FreezeLeader => leader,
             Fault::KillFollower | Fault::FreezeFollower | Fault::Transfer => other,
         };
-        say(&format!("{}: replica {victim}", fault.name()));
+        say(&format!("{fault}: replica {victim}"));
         match fault {
             Fault::KillLeader | Fault::KillFollower => {
                 self.cluster.kill(victim).await?;
@@ -94,14 +86,10 @@ impl Run {
                 self.cluster.start_replica(victim).await?;
             }
             Fault::FreezeLeader | Fault::FreezeFollower => {
-                let pids = self.cluster.pids();
-                let pid = pids.iter().find(|(id, _)| *id == victim).map(|(_, pid)| *pid);
-                if let Some(pid) = pid {
-                    let pid = Pid::from_raw(i32::try_from(pid)?);
-                    kill(pid, Signal::SIGSTOP)?;
-                    sleep(FROZEN).await;
-                    kill(pid, Signal::SIGCONT)?;
-                }
+                let process = &self.cluster.running[&victim];
+                process.signal(Signal::SIGSTOP)?;
+                sleep(FROZEN).await;
+                process.signal(Signal::SIGCONT)?;
             }
             // Another leader may have been elected just then.
             Fault::Transfer => drop(self.client.transfer_leader(victim).await),

@@ -10,17 +10,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use palyra_client::{Client, Error, new_ulid};
-use palyra_proto::approval::v1::{CreateGrantRequest, DecideRequest};
 use palyra_proto::run::v1::StartRequest;
+use palyra_testkit::worker::Tool;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::proof::TOOL;
-use super::worker::below;
+use crate::sim::below;
 
-/// What a decision of the bench's operator covers.
-const SESSION: &str = "palyra-bench";
+/// The tool that the benchmark's runs ask for.
+pub(crate) const TOOL: Tool = Tool {
+    name: "bench.hold",
+    authority: "bench",
+    session: "palyra-bench",
+};
 /// Starts that are under way at one time.
 const UNDER_WAY: usize = 12;
 /// Between two tries.
@@ -45,60 +48,18 @@ pub(crate) struct Kind {
     pub(crate) timeout_ms: u64,
 }
 
-/// Permits the first run of the session for all that follow.
-pub(crate) async fn permit(client: &Client) -> Result<()> {
-    let request = grant(&new_ulid());
-    let grant = client
-        .create_grant(request)
-        .await
-        .context("the first grant")?
-        .grant;
-    let grant = grant.unwrap_or_default();
-    if grant.state != "pending" {
-        return Ok(());
-    }
-    let decide = DecideRequest {
-        request_id: new_ulid(),
-        id: grant.approval_id,
-        decision: "allow".to_owned(),
-        scope: "session".to_owned(),
-        ttl_ms: 3_600_000,
-        reason: "palyra-bench lease".to_owned(),
-        ..DecideRequest::default()
-    };
-    client
-        .decide_approval(decide)
-        .await
-        .context("the approval of the session")?;
-    Ok(())
-}
-
-fn grant(run_id: &str) -> CreateGrantRequest {
-    CreateGrantRequest {
-        request_id: new_ulid(),
-        grant_id: new_ulid(),
-        run_id: run_id.to_owned(),
-        tool: TOOL.to_owned(),
-        session: SESSION.to_owned(),
-        ttl_ms: 0,
-        summary: String::new(),
-        risk: "low".to_owned(),
-        run: None,
-    }
-}
-
 /// Asks until the answer is known.
 async fn insist<T, F: Future<Output = Result<T, Error>>>(mut ask: impl FnMut() -> F) -> Result<T> {
     let until = Instant::now() + Duration::from_secs(120);
     loop {
         match ask().await {
             Ok(answer) => return Ok(answer),
-            Err(error) if Instant::now() < until && (error.retryable || error.exit_code() == 13) => {
-                sleep(AGAIN).await;
-            }
-            // No replica: it is being killed.
-            Err(error) if Instant::now() < until && matches!(error.exit_code(), 4 | 9 | 10) => {
-                sleep(AGAIN).await;
+            // Exit code 13 is an unknown outcome; 4, 9 and 10 occur while a replica is being killed.
+            Err(error)
+                if Instant::now() < until
+                    && (error.retryable || matches!(error.exit_code(), 4 | 9 | 10 | 13)) =>
+            {
+                sleep(AGAIN).await
             }
             Err(error) => bail!("{error}"),
         }
@@ -108,7 +69,7 @@ async fn insist<T, F: Future<Output = Result<T, Error>>>(mut ask: impl FnMut() -
 /// Starts one run.
 pub(crate) async fn start(client: &Client, kind: Kind) -> Result<String> {
     let run_id = new_ulid();
-    let ask = grant(&run_id);
+    let ask = TOOL.grant(&run_id);
     insist(|| client.create_grant(ask.clone()))
         .await
         .context("a grant")?;
@@ -116,7 +77,7 @@ pub(crate) async fn start(client: &Client, kind: Kind) -> Result<String> {
     let request = StartRequest {
         request_id: new_ulid(),
         run_id: run_id.clone(),
-        tool: TOOL.to_owned(),
+        tool: TOOL.name.to_owned(),
         params: format!("{{\"hold_ms\":{hold_ms}}}").into(),
         effect: "idempotent".to_owned(),
         max_attempts: 16,

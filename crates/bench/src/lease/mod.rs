@@ -11,7 +11,6 @@
 mod faults;
 mod judge;
 mod load;
-mod proof;
 mod resource;
 mod tally;
 mod worker;
@@ -23,23 +22,21 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use palyra_client::Client;
-use palyra_pki::tls::SharedTrust;
 use palyra_proto::common::v1::Page;
 use palyra_proto::run::v1::ListLeasesRequest;
+use palyra_testkit::worker::{Signer, open_runs, set_policy};
+use palyra_testkit::{Cluster, Transport};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Place, settings};
 use crate::presence::{end_of_journal, since};
 use crate::report::Report;
-use crate::sim::Identity;
 use crate::sim::pair::pair;
 use crate::spread;
 use crate::{Keep, say};
 use judge::Verdict;
-use load::{Kind, Load};
-use proof::Signer;
+use load::{Kind, Load, TOOL};
 use resource::Resource;
 use worker::{Shared, Worker};
 
@@ -104,9 +101,8 @@ struct Run {
 
 /// Runs it.
 pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
-    let limits =
-        settings("[limits]\nconnections = 20000\nconnections_per_source = 20000\nhandshakes = 1024\n")?;
-    let cluster = Cluster::start(None, Place::loopback()?, limits).await?;
+    let limits = "[limits]\nconnections = 20000\nconnections_per_source = 20000\nhandshakes = 1024\n";
+    let cluster = Cluster::temporary(limits.parse()?).await?;
     let client = cluster.client()?;
     let mut report = Report::new("lease");
     for (name, value) in [
@@ -117,10 +113,12 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         report.fact(name, value);
     }
     let ttl_ms = args.ttl * 1_000;
-    proof::allow(&client, args.workers, args.slots, ttl_ms.max(30_000)).await?;
+    let mut policy = TOOL.policy(args.workers, args.slots);
+    (policy.max_lease_ttl_ms, policy.heartbeat_timeout_ms) = (ttl_ms.max(30_000), 30_000);
+    set_policy(&client, policy, "palyra-bench lease").await?;
     let cursor = end_of_journal(&client).await?;
     let shared = Arc::new(Shared {
-        addresses: cluster.node_addresses(),
+        addresses: cluster.addresses(Transport::Grpc),
         resource: Resource::default(),
         tally: tally::Tally::default(),
         pauses: AtomicBool::new(false),
@@ -136,7 +134,7 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         ttl_ms,
     };
     run.admitted(args.workers).await?;
-    load::permit(&run.client).await?;
+    TOOL.approve_session(&run.client, 3_600_000).await?;
     if args.quiet > 0 {
         run.quiet(&args).await?;
     }
@@ -157,16 +155,11 @@ async fn workers(cluster: &Cluster, args: &Args, shared: &Arc<Shared>) -> Result
         "pairing {count} workers with the cluster in {}",
         cluster.dir().display()
     ));
-    let credentials = pair(cluster, &cluster.dir().join("nodes.jsonl"), count).await?;
+    let credentials = pair(cluster, count).await?;
     let mut set = JoinSet::new();
-    let mut trust = None;
-    for (seat, credential) in credentials.iter().enumerate() {
-        let trust = match &trust {
-            Some(trust) => trust,
-            None => trust.insert(SharedTrust::new(credential.trust()?)),
-        };
-        let identity = Identity::load(credential, trust)?;
-        let worker = Worker::new(identity, Signer::of(credential, args.slots)?, seat);
+    let identities = crate::sim::pair::load(&credentials)?;
+    for (seat, identity) in identities.into_iter().enumerate() {
+        let worker = Worker::new(identity, Signer::new(&credentials[seat], TOOL, args.slots)?, seat);
         set.spawn(worker.live(Arc::clone(shared)));
     }
     Ok(set)
@@ -175,28 +168,22 @@ async fn workers(cluster: &Cluster, args: &Args, shared: &Arc<Shared>) -> Result
 impl Run {
     /// Waits until all workers may be given work.
     async fn admitted(&self, wanted: u32) -> Result<()> {
-        let until = Instant::now() + PATIENCE;
-        loop {
+        let wanted = u64::from(wanted);
+        palyra_testkit::retry(PATIENCE, Duration::from_millis(200), || async {
             let ready = self.shared.ready.load(Ordering::Relaxed);
-            let counted = match self.client.fleet_totals().await {
-                Ok(fleet) => fleet.workers.get("available").copied().unwrap_or(0),
-                Err(_) => 0,
-            };
-            if ready >= u64::from(wanted) && counted >= u64::from(wanted) {
-                return Ok(());
-            }
-            if Instant::now() > until {
+            let totals = self.client.fleet_totals().await?;
+            let counted = totals.workers.get("available").copied().unwrap_or(0);
+            if ready.min(counted) < wanted {
                 let troubles = self.shared.tally.troubles();
                 bail!("{ready} of {wanted} workers were admitted, {counted} are available: {troubles:?}");
             }
-            sleep(Duration::from_millis(200)).await;
-        }
+            Ok(())
+        })
+        .await
     }
 
     async fn applied(&self) -> Result<u64> {
-        let status = self.client.status().await?;
-        let applied = status.replicas.iter().map(|replica| replica.applied_index);
-        Ok(applied.max().unwrap_or(0))
+        Ok(palyra_testkit::applied(&self.client.status().await?))
     }
 
     /// All slots leased, and nothing but renewals: what they cost the log.
@@ -308,13 +295,7 @@ impl Run {
         let until = Instant::now() + PATIENCE;
         loop {
             let fleet = self.client.fleet_totals().await?;
-            let ended = ["succeeded", "failed", "refused", "cancelled", "timed_out", "lost"];
-            let open: u64 = fleet
-                .runs
-                .iter()
-                .filter(|(state, _)| !ended.contains(&state.as_str()))
-                .map(|(_, count)| count)
-                .sum();
+            let open = open_runs(&fleet.runs);
             if open == 0 && fleet.leases == 0 {
                 return Ok(());
             }

@@ -7,26 +7,25 @@
 //! fences, and says so afterwards: what a process does whose supervisor was asleep.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use palyra_client::{Connection, Incoming, fill_random, new_ulid};
-use palyra_proto::node::v1 as wire;
-use palyra_proto::node::v1::node_message::Body;
+use palyra_client::new_ulid;
 use palyra_proto::node::v1::server_message::Body as Heard;
 use palyra_proto::worker::v1 as work;
 use palyra_proto::worker::v1::worker_message::Body as Say;
 use palyra_proto::worker::v1::worker_order::Body as Order;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use palyra_testkit::session::{End, Session};
+use palyra_testkit::worker::{Signer, Stage};
+use palyra_testkit::{Identity, Transport};
+use tokio::time::{Instant, sleep};
 
-use super::proof::Signer;
 use super::resource::{Held, Holder, Resource};
 use super::tally::Tally;
-use crate::sim::Identity;
-use crate::sim::node::{Transport, dial};
-use crate::sim::session::{End, register};
+use crate::sim::below;
+use crate::sim::session::register;
 
 /// Subtracted from every lease: what a clock and a kill may cost.
 const MARGIN: Duration = Duration::from_millis(250);
@@ -34,7 +33,6 @@ const MARGIN: Duration = Duration::from_millis(250);
 const TICK: Duration = Duration::from_millis(50);
 /// A message whose answer was that nothing was decided, or none, is sent again.
 const AGAIN: Duration = Duration::from_millis(800);
-const CALL: Duration = Duration::from_secs(20);
 const OUTGOING: usize = 256;
 
 /// What workers share.
@@ -51,19 +49,6 @@ pub(crate) struct Shared {
     pub(crate) ready: AtomicU64,
     /// Of the leases, for pauses longer than them.
     pub(crate) ttl: Duration,
-}
-
-/// Where a lease stands with its worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// Its acceptance is not answered yet.
-    Offered,
-    /// It runs.
-    Running,
-    /// Its result is not answered yet.
-    Finishing,
-    /// Its cleanup is not answered yet.
-    Cleaning,
 }
 
 /// A lease that a worker has.
@@ -94,20 +79,14 @@ pub(crate) struct Worker {
     sequence: u64,
     requests: BTreeMap<String, (String, Stage)>,
     pause_at: Instant,
-}
-
-/// A session under way.
-struct Session {
-    device_id: String,
-    say: mpsc::Sender<wire::NodeMessage>,
-    heard: Incoming<wire::ServerMessage>,
-    interval: Duration,
+    /// Whether the cluster has admitted the worker in its current session.
     admitted: bool,
 }
 
 impl Worker {
     /// A worker that holds nothing.
-    pub(crate) fn new(identity: Identity, signer: Signer, seat: usize) -> Worker {
+    pub(crate) fn new(mut identity: Identity, signer: Signer, seat: usize) -> Worker {
+        identity.profile.queue = OUTGOING;
         Worker {
             identity,
             signer,
@@ -117,6 +96,7 @@ impl Worker {
             sequence: 0,
             requests: BTreeMap::new(),
             pause_at: Instant::now(),
+            admitted: false,
         }
     }
 
@@ -129,16 +109,17 @@ impl Worker {
             let address = shared.addresses[at].clone();
             match self.attach(&address, &mut registered).await {
                 Ok(mut session) => {
-                    let end = self.serve(&mut session, &shared).await;
-                    if session.admitted {
+                    let Err(end) = self.serve(&mut session, &shared).await;
+                    if std::mem::take(&mut self.admitted) {
                         shared.ready.fetch_sub(1, Ordering::Relaxed);
                     }
-                    if let End::Revoked(_) = end {
+                    if end.is_denied() {
                         shared.tally.trouble("revoked");
                         return;
                     }
                 }
-                Err(end) => shared.tally.trouble(&kind(&end)),
+                Err(end) if end.retry.is_some() => shared.tally.trouble("sent elsewhere"),
+                Err(end) => shared.tally.trouble(&format!("{:.60}", end.reason)),
             }
             self.look(&shared);
             at = (at + 1) % shared.addresses.len();
@@ -147,115 +128,56 @@ impl Worker {
     }
 
     async fn attach(&mut self, address: &str, registered: &mut bool) -> Result<Session, End> {
-        let connection = dial(&self.identity, address, Transport::Grpc).await?;
+        let connection = self.identity.connect(address, Transport::Grpc).await?;
         if !*registered {
-            register(&connection, &self.identity.device_id).await?;
+            register(&connection, &self.identity).await?;
             *registered = true;
         }
-        Session::open(&connection, &self.identity.device_id).await
+        self.identity.attach(&connection).await
     }
 
     /// One session: what it has is told first, then it is challenged, then it works.
-    async fn serve(&mut self, session: &mut Session, shared: &Shared) -> End {
+    async fn serve(&mut self, session: &mut Session, shared: &Shared) -> Result<Infallible, End> {
         self.requests.clear();
         for lease in self.leases.values_mut() {
             lease.said_at = None;
         }
         let report = work::Report {
             request_id: new_ulid(),
-            held: self.leases.iter().map(|(id, lease)| held(id, lease)).collect(),
+            held: self
+                .leases
+                .iter()
+                .map(|(id, lease)| lease.stage.held(id, lease.holder.fence))
+                .collect(),
         };
-        if let Err(end) = session.say(Say::Report(report)).await {
-            return end;
-        }
-        let mut beat_at = Instant::now() + session.interval.mul_f64(0.3);
-        let (mut sequence, mut heard_at) = (0, Instant::now());
+        session.send_worker(Say::Report(report)).await?;
         loop {
-            let heard = tokio::select! {
-                heard = session.heard.message() => Some(heard),
-                () = sleep(TICK) => None,
-            };
-            let turn = match heard {
-                Some(Ok(Some(message))) => {
-                    heard_at = Instant::now();
-                    self.take(session, shared, message.body).await
-                }
-                Some(Ok(None)) => return End::Lost("the server ended the stream".to_owned()),
-                Some(Err(failure)) => return End::of(failure),
-                None if heard_at.elapsed() > session.interval * 3 => {
-                    return End::Lost("the server went silent".to_owned());
-                }
-                None => Ok(()),
-            };
-            if let Err(end) = turn {
-                return end;
+            if let Some(Heard::Worker(work::WorkerOrder { body: Some(order) })) = session.next(TICK).await? {
+                self.signer.respond(session, &order, self.admitted).await?;
+                self.take(shared, order);
             }
-            if Instant::now() >= beat_at {
-                sequence += 1;
-                beat_at = Instant::now() + session.interval;
-                let beat = Body::Heartbeat(wire::Heartbeat { sequence });
-                if let Err(end) = session.send(beat).await {
-                    return end;
-                }
-            }
+            session.keep_alive().await?;
             self.look(shared);
-            if let Err(end) = self.speak(session, shared).await {
-                return end;
-            }
+            self.speak(session, shared).await?;
             self.maybe_pause(shared).await;
         }
     }
 
-    async fn take(&mut self, session: &mut Session, shared: &Shared, body: Option<Heard>) -> Result<(), End> {
-        let order = match body {
-            Some(Heard::Worker(order)) => order.body,
-            Some(Heard::Goodbye(goodbye)) => return Err(End::of_goodbye(&goodbye)),
-            _ => return Ok(()),
-        };
+    fn take(&mut self, shared: &Shared, order: Order) {
         match order {
-            Some(Order::Reconciled(reconciled)) => {
-                for end in reconciled.end {
-                    self.end(shared, &end);
-                }
-                if !session.admitted {
-                    let ask = work::ChallengeRequest {
-                        request_id: new_ulid(),
-                    };
-                    return session.say(Say::Challenge(ask)).await;
-                }
-                Ok(())
+            Order::Reconciled(reconciled) => reconciled.end.iter().for_each(|end| self.end(shared, end)),
+            Order::Attested(answer) if !answer.admitted => shared
+                .tally
+                .trouble(&format!("attestation refused: {}", answer.code)),
+            Order::Attested(_) if !self.admitted => {
+                self.admitted = true;
+                shared.ready.fetch_add(1, Ordering::Relaxed);
             }
-            Some(Order::Challenge(challenge)) => {
-                session.say(Say::Attest(self.signer.attest(&challenge))).await
-            }
-            Some(Order::Attested(answer)) => {
-                if answer.admitted && !session.admitted {
-                    session.admitted = true;
-                    shared.ready.fetch_add(1, Ordering::Relaxed);
-                } else if !answer.admitted {
-                    shared
-                        .tally
-                        .trouble(&format!("attestation refused: {}", answer.code));
-                }
-                Ok(())
-            }
-            Some(Order::Offer(offer)) => {
-                self.offered(shared, offer);
-                Ok(())
-            }
-            Some(Order::Renewed(answer)) => {
-                self.renewed(shared, &answer);
-                Ok(())
-            }
-            Some(Order::Answer(answer)) => {
-                self.answered(shared, &answer);
-                Ok(())
-            }
-            Some(Order::End(end)) => {
-                self.end(shared, &end);
-                Ok(())
-            }
-            _ => Ok(()),
+            Order::Offer(offer) => self.offered(shared, offer),
+            Order::Renewed(answer) => self.renewed(shared, &answer),
+            Order::Answer(answer) => self.answered(shared, &answer),
+            Order::End(end) => self.end(shared, &end),
+            _ => {}
         }
     }
 
@@ -405,11 +327,11 @@ impl Worker {
                 lease.said_at = Some(now);
                 self.requests
                     .insert(lease.request_id.clone(), (id.clone(), lease.stage));
-                says.push(lease.message(id));
+                says.push(lease.stage.message(&lease.request_id, id, lease.holder.fence));
             }
         }
         for say in says {
-            session.say(say).await?;
+            session.send_worker(say).await?;
         }
         if !renew.is_empty() {
             self.sequence += 1;
@@ -422,7 +344,7 @@ impl Worker {
                 sequence: self.sequence,
                 leases: renew,
             };
-            session.say(Say::Renew(renew)).await?;
+            session.send_worker(Say::Renew(renew)).await?;
         }
         Ok(())
     }
@@ -482,115 +404,9 @@ impl Lease {
             to,
         });
     }
-
-    fn message(&self, lease_id: &str) -> Say {
-        let (request_id, lease_id) = (self.request_id.clone(), lease_id.to_owned());
-        let fence = self.holder.fence;
-        match self.stage {
-            Stage::Offered | Stage::Running => Say::Accept(work::LeaseAccept {
-                request_id,
-                lease_id,
-                fence,
-            }),
-            Stage::Finishing => Say::Finish(work::LeaseFinish {
-                request_id,
-                lease_id,
-                fence,
-                outcome: "succeeded".to_owned(),
-                result: b"{}".to_vec().into(),
-                ..work::LeaseFinish::default()
-            }),
-            Stage::Cleaning => Say::Cleaned(work::LeaseCleaned {
-                request_id,
-                lease_id,
-                fence,
-                ok: true,
-                ..work::LeaseCleaned::default()
-            }),
-        }
-    }
-}
-
-fn held(id: &str, lease: &Lease) -> work::HeldLease {
-    let state = match lease.stage {
-        Stage::Offered | Stage::Running => "running",
-        Stage::Finishing => "finished",
-        Stage::Cleaning => "cleaned",
-    };
-    work::HeldLease {
-        lease_id: id.to_owned(),
-        fence: lease.holder.fence,
-        state: state.to_owned(),
-        message: String::new(),
-    }
-}
-
-impl Session {
-    async fn open(connection: &Connection, device_id: &str) -> Result<Session, End> {
-        let (say, said) = mpsc::channel(OUTGOING);
-        let attach = Body::Attach(wire::Attach {
-            request_id: new_ulid(),
-            ..wire::Attach::default()
-        });
-        say.try_send(message(device_id, attach))
-            .map_err(|_| End::Lost("the stream is full".to_owned()))?;
-        let opened = async {
-            let mut heard = connection.session(said).await.map_err(End::of)?;
-            let first = heard.message().await.map_err(End::of)?;
-            Ok((heard, first.and_then(|message| message.body)))
-        };
-        let silent = |_| End::Lost("no answer to Attach".to_owned());
-        match timeout(CALL, opened).await.map_err(silent)?? {
-            (heard, Some(Heard::Attached(attached))) => Ok(Session {
-                device_id: device_id.to_owned(),
-                say,
-                heard,
-                interval: Duration::from_millis(attached.heartbeat_interval_ms.clamp(50, 600_000)),
-                admitted: false,
-            }),
-            (_, Some(Heard::Goodbye(goodbye))) => Err(End::of_goodbye(&goodbye)),
-            _ => Err(End::Lost("the first message was not Attached".to_owned())),
-        }
-    }
-
-    async fn say(&self, body: Say) -> Result<(), End> {
-        self.send(Body::Worker(work::WorkerMessage { body: Some(body) }))
-            .await
-    }
-
-    async fn send(&self, body: Body) -> Result<(), End> {
-        match timeout(self.interval * 3, self.say.send(message(&self.device_id, body))).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(End::Lost("the stream ended".to_owned())),
-            Err(_) => Err(End::Lost("the server stopped reading".to_owned())),
-        }
-    }
-}
-
-fn message(device_id: &str, body: Body) -> wire::NodeMessage {
-    wire::NodeMessage {
-        device_id: device_id.to_owned(),
-        body: Some(body),
-    }
-}
-
-fn kind(end: &End) -> String {
-    match end {
-        End::Lost(cause) | End::Revoked(cause) => cause.chars().take(60).collect(),
-        End::Unregistered => "unregistered".to_owned(),
-        End::Moved(_) => "sent elsewhere".to_owned(),
-        End::Superseded => "superseded".to_owned(),
-    }
 }
 
 /// When a worker pauses next: each one, about every three leases' lives.
 fn next_pause(ttl: Duration) -> Duration {
     ttl * 2 + ttl.mul_f64(0.001 * f64::from(u16::try_from(below(3_000)).unwrap_or(0)))
-}
-
-/// A number below `bound`.
-pub(crate) fn below(bound: u64) -> u64 {
-    let mut bytes = [0u8; 8];
-    fill_random(&mut bytes);
-    u64::from_le_bytes(bytes).checked_rem(bound).unwrap_or(0)
 }

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use palyra_client::Connection;
 use palyra_client::error::Failure;
+use palyra_testkit::session::End;
+use palyra_testkit::{Identity, Transport};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use crate::netns::Inside;
-use crate::sim::Identity;
-use crate::sim::node::{self, Transport};
-use crate::sim::session::{End, Session, register};
+use crate::sim::session::{Session, register};
 use crate::sim::watched::{Closed, dial, end_of};
 
 /// How often a QUIC connection is asked whether it is there, once its session has ended.
@@ -72,9 +72,8 @@ impl Device {
     pub(super) async fn hold_session(&mut self, address: &str, inside: Option<&Inside>) -> Result<()> {
         let (identity, address) = (self.identity.clone(), address.to_owned());
         let begin = async move {
-            let (connection, closed) = dial(&address, &identity.tls).await.map_err(End::Lost)?;
-            register(&connection, &identity.device_id).await?;
-            let session = Session::attach(&connection, &identity.device_id).await?;
+            let (connection, closed) = dial(&address, &identity.tls).await.map_err(End::lost)?;
+            let session = Session::open(&connection, &identity).await?;
             let (tell, ended) = watch::channel(None);
             // The connection outlives the session: its own end is looked for as well.
             let living = tokio::spawn(async move {
@@ -86,7 +85,7 @@ impl Device {
             Ok::<_, End>((closed, ended, living.abort_handle()))
         };
         let begun = place(inside, begin).await?;
-        let (closed, ended, task) = begun.map_err(|end| anyhow!("no session: {end:?}"))?;
+        let (closed, ended, task) = begun.context("no session")?;
         let sockets = if inside.is_some() {
             &mut self.cut_off
         } else {
@@ -100,15 +99,15 @@ impl Device {
 
     /// Begins a session over QUIC and lives in it. Its connection counts as ended when nothing can be asked on it.
     pub(super) async fn hold_quic_session(&mut self, address: &str) -> Result<()> {
-        let failed = |end: End| anyhow!("no session over QUIC at {address}: {end:?}");
-        let dialled = node::dial(&self.identity, address, Transport::Quic).await;
-        let connection = dialled.map_err(failed)?;
-        register(&connection, &self.identity.device_id)
+        let failed = || format!("no session over QUIC at {address}");
+        let connection = self
+            .identity
+            .connect(address, Transport::Quic)
             .await
-            .map_err(failed)?;
-        let session = Session::attach(&connection, &self.identity.device_id)
+            .with_context(failed)?;
+        let session = Session::open(&connection, &self.identity)
             .await
-            .map_err(failed)?;
+            .with_context(failed)?;
         let ((tell, ended), (tell_closed, closed)) = (watch::channel(None), watch::channel(None));
         let living = tokio::spawn(async move {
             session.live(0.5).await;
@@ -166,9 +165,9 @@ pub(super) enum Tried {
 /// Tries to register and to attach with a certificate over QUIC.
 pub(super) async fn try_over_quic(identity: &Identity, address: &str) -> Tried {
     let tried = timeout(TRY, async {
-        match node::dial(identity, address, Transport::Quic).await {
+        match identity.connect(address, Transport::Quic).await {
             Ok(connection) => calls(&connection, identity).await,
-            Err(End::Lost(cause)) => of_dial(&cause),
+            Err(end) if !end.is_denied() => of_dial(&end.reason),
             Err(end) => Tried::Refused(format!("{end:?}")),
         }
     });
@@ -178,8 +177,8 @@ pub(super) async fn try_over_quic(identity: &Identity, address: &str) -> Tried {
 }
 
 async fn calls(connection: &Connection, identity: &Identity) -> Tried {
-    let registered = register(connection, &identity.device_id).await;
-    let attached = Session::attach(connection, &identity.device_id).await.map(|_| ());
+    let registered = register(connection, identity).await;
+    let attached = Session::attach(connection, identity).await.map(|_| ());
     of_calls(registered, attached)
 }
 
@@ -244,7 +243,7 @@ mod tests {
 
     #[test]
     fn one_call_that_is_served_is_an_acceptance() {
-        let refused = || Err(End::Revoked("E0304".to_owned()));
+        let refused = || Err(End::new(palyra_testkit::session::EndKind::Revoked, "E0304"));
         assert_eq!(of_calls(refused(), Ok(())), Tried::Accepted);
         assert_eq!(of_calls(Ok(()), refused()), Tried::Accepted);
         assert!(matches!(of_calls(refused(), refused()), Tried::Refused(_)));

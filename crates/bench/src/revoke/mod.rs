@@ -6,21 +6,18 @@
 
 mod device;
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use palyra_client::Client;
-use palyra_pki::tls::SharedTrust;
 use palyra_proto::node::v1::RevokeDeviceRequest;
+use palyra_testkit::{Cluster, Identity, Network, Settings};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::{Cluster, Place, Settings};
 use crate::netns::{Inside, Net};
 use crate::report::Report;
-use crate::sim::Identity;
-use crate::sim::pair::pair;
+use crate::sim::pair::identities;
 use crate::spread::{self, Spread};
 use crate::{Keep, say};
 use device::{Device, Tried, try_certificate, try_over_quic};
@@ -103,17 +100,17 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
         0 => None,
         _ => Some(Net::build(3).await?),
     };
-    let places = net
+    let network = net
         .as_ref()
-        .map_or_else(Place::loopback, |net| Ok(net.places()))?;
-    let cluster = Cluster::start(None, places, Settings::new()).await?;
+        .map_or_else(Network::loopback, |_| Ok(Net::NETWORK))?;
+    let cluster = Cluster::start(None, network, 3, Settings::new()).await?;
     let wanted = usize::try_from(args.count + args.partitioned)?;
     ensure!(
         wanted > 0,
         "nothing to revoke: --count or --partitioned must be above 0"
     );
     say(&format!("pairing {wanted} devices"));
-    let identities = identities(&cluster, &cluster.dir().join("nodes.jsonl"), wanted).await?;
+    let identities = identities(&cluster, wanted).await?;
     let mut run = Run {
         client: cluster.client()?,
         cluster,
@@ -152,18 +149,6 @@ pub(crate) async fn run(args: Args, keep: Keep) -> Result<Report> {
     }
     keep.end(run.cluster).await?;
     Ok(report)
-}
-
-async fn identities(cluster: &Cluster, file: &Path, count: usize) -> Result<Vec<Identity>> {
-    let credentials = pair(cluster, file, count).await?;
-    let Some(first) = credentials.first() else {
-        return Ok(Vec::new());
-    };
-    let trust = SharedTrust::new(first.trust()?);
-    credentials
-        .iter()
-        .map(|credential| Identity::load(credential, &trust))
-        .collect()
 }
 
 impl Run {

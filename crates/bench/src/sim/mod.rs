@@ -11,35 +11,9 @@ pub(crate) mod registrar;
 pub(crate) mod session;
 pub(crate) mod watched;
 
-use std::sync::Arc;
-
-use anyhow::{Context, Result};
-use palyra_client::{connect, quic};
-use palyra_pki::Credential;
-use palyra_pki::tls::SharedTrust;
-use rustls::ClientConfig;
-
-/// A node's identity, ready for connections. Nodes of one cluster share what they trust.
-#[derive(Debug, Clone)]
-pub(crate) struct Identity {
-    /// Its device id.
-    pub(crate) device_id: String,
-    /// TLS over TCP that presents its certificate.
-    pub(crate) tls: Arc<ClientConfig>,
-    /// The same for QUIC.
-    pub(crate) quic: Arc<ClientConfig>,
-}
-
-impl Identity {
-    /// Loads a credential.
-    pub(crate) fn load(credential: &Credential, trust: &Arc<SharedTrust>) -> Result<Identity> {
-        let unusable = "a node's credential can't be used";
-        let (own, _) = credential.for_tls().context(unusable)?;
-        let peer = credential.identity().context(unusable)?;
-        Ok(Identity {
-            device_id: peer.id.id().to_owned(),
-            quic: quic::mutual(Arc::clone(trust), Arc::clone(&own), None).context(unusable)?,
-            tls: connect::mutual(Arc::clone(trust), own, None).context(unusable)?,
-        })
-    }
+/// Returns a random number below `bound`, or 0 if `bound` is 0.
+pub(crate) fn below(bound: u64) -> u64 {
+    let mut bytes = [0u8; 8];
+    palyra_client::fill_random(&mut bytes);
+    u64::from_le_bytes(bytes).checked_rem(bound).unwrap_or(0)
 }

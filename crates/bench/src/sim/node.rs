@@ -8,45 +8,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use palyra_client::{
-    ConnectError, ConnectErrorKind, ConnectOptions, Connection, QuicOptions, connect, fill_random, quic,
-};
+use palyra_testkit::session::{End, EndKind, RetryAfter};
+use palyra_testkit::{Identity, Transport};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::Identity;
+use super::below;
 use super::board::Board;
-use super::session::{End, Pace, Session, register};
-use crate::cluster::Cluster;
+use super::session::{Session, register};
 
 const FIRST_MS: u64 = 100;
 const LAST_MS: u64 = 5_000;
 /// A session that lived this long was a good one.
 const STEADY: Duration = Duration::from_secs(5);
-/// A generator that shares its cores with what it measures is late; it must not give up for that.
-const CONNECT: Duration = Duration::from_secs(20);
 /// First attaches that are under way at one time.
 const RAMP: usize = 48;
-
-/// How nodes reach replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Transport {
-    /// gRPC over TCP.
-    Grpc,
-    /// QUIC over UDP.
-    Quic,
-}
-
-impl Transport {
-    /// The replicas' addresses for it.
-    pub(crate) fn addresses(self, cluster: &Cluster) -> Vec<String> {
-        match self {
-            Transport::Grpc => cluster.node_addresses(),
-            Transport::Quic => cluster.quic_addresses(),
-        }
-    }
-}
 
 /// What the nodes of a fleet share.
 pub(crate) struct Shared {
@@ -116,7 +93,7 @@ async fn live(seat: usize, identity: Identity, shared: Arc<Shared>) {
         let end = match one_session(&identity, address, &shared, &mut registered).await {
             Ok(session) => {
                 turn = None;
-                shared.board.attached(seat, session.replica);
+                shared.board.attached(seat, session.inner.replica);
                 let since = Instant::now();
                 let end = session.live(share(seat)).await;
                 shared.board.ended(seat);
@@ -128,16 +105,16 @@ async fn live(seat: usize, identity: Identity, shared: Arc<Shared>) {
                 end
             }
         };
-        match end {
+        match (end.kind, end.retry) {
             // The next try registers.
-            End::Unregistered => registered = false,
-            End::Lost(kind) => shared.board.trouble(&kind),
-            End::Moved(pace) => route.told = Some(pace),
-            End::Revoked(_) => break,
-            End::Superseded => {
+            (EndKind::Unregistered, _) => registered = false,
+            (EndKind::Revoked | EndKind::CertificateRejected, _) => break,
+            (EndKind::Superseded, _) => {
                 shared.board.trouble("superseded");
                 break;
             }
+            (_, Some(retry)) => route.told = Some(retry),
+            (_, None) => shared.board.trouble(&end.reason),
         }
     }
     drop(turn);
@@ -150,46 +127,15 @@ async fn one_session(
     shared: &Shared,
     registered: &mut bool,
 ) -> Result<Session, End> {
-    let connection = dial(identity, address, shared.transport).await?;
-    match Session::attach(&connection, &identity.device_id).await {
-        Err(End::Unregistered) if !*registered => {
-            register(&connection, &identity.device_id).await?;
+    let connection = identity.connect(address, shared.transport).await?;
+    match Session::attach(&connection, identity).await {
+        Err(end) if end.kind == EndKind::Unregistered && !*registered => {
+            register(&connection, identity).await?;
             *registered = true;
-            Session::attach(&connection, &identity.device_id).await
+            Session::attach(&connection, identity).await
         }
         other => other,
     }
-}
-
-/// One connection, in everything but the patience as the agent makes it.
-pub(crate) async fn dial(
-    identity: &Identity,
-    address: &str,
-    transport: Transport,
-) -> Result<Connection, End> {
-    let connected = match transport {
-        Transport::Grpc => {
-            let options = ConnectOptions {
-                connect_timeout: CONNECT,
-                ..ConnectOptions::default()
-            };
-            connect(address, &identity.tls, &options)
-                .await
-                .map(Connection::Grpc)
-        }
-        Transport::Quic => {
-            let options = QuicOptions {
-                connect_timeout: CONNECT,
-                ..QuicOptions::default()
-            };
-            let connected = quic::connect(address, &identity.quic, &options).await;
-            connected.map(Connection::Quic)
-        }
-    };
-    connected.map_err(|error: ConnectError| match error.kind {
-        ConnectErrorKind::Refused => End::Revoked(error.cause),
-        _ => End::Lost(error.cause),
-    })
 }
 
 /// Which replica is next, and after which pause.
@@ -198,7 +144,7 @@ struct Route {
     order: Vec<usize>,
     failures: u32,
     flaps: u32,
-    told: Option<Pace>,
+    told: Option<RetryAfter>,
 }
 
 impl Route {
@@ -258,13 +204,6 @@ impl Route {
     }
 }
 
-/// A number below `bound`.
-fn below(bound: u64) -> u64 {
-    let mut bytes = [0u8; 8];
-    fill_random(&mut bytes);
-    u64::from_le_bytes(bytes).checked_rem(bound).unwrap_or(0)
-}
-
 /// Seats spread evenly over 0 to 1, neighbours far apart.
 #[expect(
     clippy::cast_precision_loss,
@@ -317,7 +256,7 @@ mod tests {
     #[test]
     fn what_the_server_says_of_when_to_come_counts_once() {
         let mut route = Route::new(0, 3);
-        route.told = Some(Pace {
+        route.told = Some(RetryAfter {
             after_ms: 40_000,
             spread_ms: 10,
         });

@@ -72,10 +72,7 @@ impl Registrar {
             Some(waiting) => drop(waiting.insert(request.request_id.clone(), answer)),
             None => bail!("the session is over"),
         }
-        let message = wire::NodeMessage {
-            device_id: self.device_id.clone(),
-            body: Some(Body::Register(request)),
-        };
+        let message = palyra_testkit::session::message(&self.device_id, Body::Register(request));
         self.say
             .send(message)
             .await

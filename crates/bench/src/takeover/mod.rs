@@ -10,12 +10,12 @@ mod sides;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use palyra_testkit::Settings;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::cluster::Settings;
 use crate::report::Report;
 use crate::spread::Spread;
 use crate::versus::field::{Field, Peer};

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use palyra_client::Connection;
+use palyra_testkit::{Cluster, Identity};
 use tokio::time::{Instant, sleep};
 
 use super::{System, Writer};
-use crate::cluster::Cluster;
-use crate::sim::Identity;
 use crate::versus::drive::Client;
 use crate::versus::etcd::Etcd;
 use crate::versus::field::connected;

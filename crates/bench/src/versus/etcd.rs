@@ -5,18 +5,18 @@
 //! it listens and what it trusts.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use etcd_client::{Certificate, Client, ConnectOptions, Identity, TlsOptions};
-use tokio::process::{Child, Command};
-use tokio::time::{Instant, sleep};
+use palyra_testkit::process::Watchdog;
+use palyra_testkit::replica::free_ports;
+use palyra_testkit::{Process, retry, write_file};
+use tokio::process::Command;
+use tokio::time::Instant;
 
 use super::papers::Papers;
-use crate::cluster::{WatchDog, watch_over, write_private};
 
 /// For three new members to elect a leader.
 const READY: Duration = Duration::from_secs(60);
@@ -26,9 +26,9 @@ const MEMBERS: u16 = 3;
 pub(crate) struct Etcd {
     dir: tempfile::TempDir,
     ports: u16,
-    members: BTreeMap<u16, Child>,
+    members: BTreeMap<u16, Process>,
     version: String,
-    _watchdog: WatchDog,
+    _watchdog: Watchdog,
 }
 
 impl Etcd {
@@ -36,12 +36,12 @@ impl Etcd {
     pub(crate) async fn start(parent: &Path) -> Result<Etcd> {
         let version = version().await?;
         let dir = tempfile::Builder::new().prefix("etcd-").tempdir_in(parent)?;
-        make_certificates(dir.path()).await?;
+        make_certificates(dir.path())?;
         let mut etcd = Etcd {
-            ports: free_ports()?,
+            ports: free_ports(28_000..32_000, 8)?,
             members: BTreeMap::new(),
             version,
-            _watchdog: watch_over(dir.path())?,
+            _watchdog: Watchdog::start(dir.path(), false)?,
             dir,
         };
         for member in 1..=MEMBERS {
@@ -74,8 +74,6 @@ impl Etcd {
             .map(|one| format!("m{one}={}", self.peer_url(one)))
             .collect();
         let (client, peer) = (self.client_url(member), self.peer_url(member));
-        let log = self.file(&format!("m{member}.log"));
-        let log = std::fs::File::options().append(true).create(true).open(log)?;
         let mut command = Command::new("etcd");
         command.arg("--name").arg(format!("m{member}"));
         command.arg("--data-dir").arg(self.file(&format!("m{member}")));
@@ -108,30 +106,21 @@ impl Etcd {
             }
         }
         command.args(["--logger", "zap", "--log-level", "warn"]);
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .kill_on_drop(true);
-        let child = command.spawn().context("etcd does not start")?;
-        if let Some(pid) = child.id() {
-            std::fs::write(self.file(&format!("m{member}.pid")), pid.to_string())?;
-        }
-        self.members.insert(member, child);
+        let process = Process::spawn(&mut command, &self.file(&format!("m{member}.log")))?;
+        process.write_pid(self.dir.path(), &format!("m{member}"))?;
+        self.members.insert(member, process);
         Ok(())
     }
 
     /// Process ids of the members that run.
     pub(crate) fn pids(&self) -> Vec<u32> {
-        self.members.values().filter_map(Child::id).collect()
+        self.members.values().map(|member| member.pid).collect()
     }
 
     /// Kills a member with SIGKILL. Answers when that was.
     pub(crate) async fn kill(&mut self, member: u16) -> Result<Instant> {
-        let mut child = self.members.remove(&member).context("the member does not run")?;
-        let at = Instant::now();
-        child.kill().await?;
-        Ok(at)
+        let process = self.members.remove(&member);
+        process.context("the member does not run")?.kill().await
     }
 
     /// The member that leads.
@@ -165,23 +154,10 @@ impl Etcd {
 
     /// Waits until every member takes writes.
     pub(crate) async fn ready(&self) -> Result<()> {
-        let until = Instant::now() + READY;
         for member in 1..=MEMBERS {
-            loop {
-                let failure = match self.try_put(member).await {
-                    Ok(()) => break,
-                    Err(error) => error,
-                };
-                if Instant::now() >= until {
-                    let log = self.file(&format!("m{member}.log"));
-                    bail!(
-                        "etcd takes no write within {} s: {failure:#}; see {}",
-                        READY.as_secs(),
-                        log.display()
-                    );
-                }
-                sleep(Duration::from_millis(100)).await;
-            }
+            let log = self.file(&format!("m{member}.log"));
+            let put = retry(READY, Duration::from_millis(100), || self.try_put(member)).await;
+            put.with_context(|| format!("etcd accepts no writes (see {})", log.display()))?;
         }
         Ok(())
     }
@@ -223,19 +199,9 @@ async fn version() -> Result<String> {
     Ok(version.unwrap_or("of an unknown version").to_owned())
 }
 
-async fn make_certificates(dir: &Path) -> Result<()> {
+fn make_certificates(dir: &Path) -> Result<()> {
     let papers = Papers::make()?;
     std::fs::write(dir.join("ca.pem"), papers.authority)?;
     std::fs::write(dir.join("own.pem"), papers.own)?;
-    write_private(&dir.join("own.key"), papers.key.as_bytes()).await
-}
-
-/// A base such that the members' ports are free now.
-fn free_ports() -> Result<u16> {
-    let seed = u16::try_from(std::process::id() % 500).unwrap_or(0);
-    let free = |base: &u16| (2..8u16).all(|port| TcpListener::bind(("127.0.0.1", base + port)).is_ok());
-    (0..500u16)
-        .map(|step| 28_000 + (seed + step * 7) % 500 * 8)
-        .find(free)
-        .context("no ports for etcd are free between 28000 and 32000")
+    write_file(&dir.join("own.key"), &papers.key, 0o600)
 }

@@ -7,9 +7,10 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use etcd_client::KvClient;
 use palyra_client::{ConnectOptions, Connection, connect};
+use palyra_testkit::{Cluster, Identity, Settings};
 use rustls::ClientConfig;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -19,10 +20,8 @@ use super::etcd::Etcd;
 use super::machine::{Machine, Ours};
 use super::record::{Putter, Way, Writer};
 use super::{Compared, Shape, Side, tell_round};
-use crate::cluster::{Cluster, Place, Settings};
 use crate::report::Report;
-use crate::sim::Identity;
-use crate::sim::pair::pair;
+use crate::sim::pair::identities;
 use crate::spread::Spread;
 use crate::{Keep, say};
 
@@ -77,14 +76,9 @@ pub(crate) struct Field {
 impl Field {
     /// Starts three replicas, pairs so many nodes, and starts the peer.
     pub(crate) async fn open(nodes: u32, against: Option<Peer>, settings: Settings) -> Result<Field> {
-        let cluster = Cluster::start(None, Place::loopback()?, settings).await?;
+        let cluster = Cluster::temporary(settings).await?;
         say(&format!("pairing {nodes} nodes"));
-        let file = cluster.dir().join("nodes.jsonl");
-        let credentials = pair(&cluster, &file, usize::try_from(nodes)?).await?;
-        let first = credentials.first().ok_or_else(|| anyhow!("no nodes"))?;
-        let trust = first.for_tls()?.1;
-        let identities = credentials.iter().map(|one| Identity::load(one, &trust));
-        let identities = identities.collect::<Result<Vec<_>>>()?;
+        let identities = identities(&cluster, usize::try_from(nodes)?).await?;
         let etcd = match against {
             Some(Peer::Etcd) => Some(Etcd::start(cluster.dir()).await?),
             None => None,
@@ -106,7 +100,7 @@ impl Field {
     }
 
     /// Connections of nodes, each as its own, to all replicas in turn.
-    pub(crate) async fn as_nodes(&self, count: u32) -> Result<Vec<(Channel, String)>> {
+    pub(crate) async fn as_nodes(&self, count: u32) -> Result<Vec<(Channel, &Identity)>> {
         let mut open = Vec::new();
         let addresses = self.addresses().await?;
         let dealt = self.identities.iter().zip(addresses.iter().cycle());
@@ -118,14 +112,15 @@ impl Field {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .record(took);
-            open.push((channel, identity.device_id.clone()));
+            open.push((channel, identity));
         }
         Ok(open)
     }
 
     /// Connections of the first operator to all replicas in turn.
     pub(crate) async fn as_operator(&self, count: u32) -> Result<Vec<Channel>> {
-        let tls = self.cluster.operator_tls()?;
+        let (own, trust) = self.cluster.operator()?.for_tls()?;
+        let tls = connect::mutual(trust, own, None)?;
         let mut open = Vec::new();
         let addresses = self.addresses().await?;
         for address in addresses.iter().cycle().take(usize::try_from(count)?) {
@@ -143,13 +138,13 @@ impl Field {
         calls: bool,
     ) -> Result<Vec<Writer>> {
         let mut open = Vec::new();
-        for (channel, device_id) in self.as_nodes(connections).await? {
+        for (channel, identity) in self.as_nodes(connections).await? {
             let way = if calls {
                 Way::Call(Connection::Grpc(channel))
             } else {
-                Way::session(channel, &device_id).await?
+                Way::session(channel, identity).await?
             };
-            open.push((way, device_id));
+            open.push((way, identity.device_id.clone()));
         }
         let writer = |(number, (way, device_id)): (u32, &(Way, String))| Writer {
             way: way.clone(),

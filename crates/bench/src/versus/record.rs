@@ -11,6 +11,8 @@ use palyra_proto::common::v1::{Consistency, ReadOptions};
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::fleet_service_client::FleetServiceClient;
 use palyra_proto::node::v1::get_nodes_response::Answer;
+use palyra_testkit::Identity;
+use palyra_testkit::session::describe;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -18,7 +20,7 @@ use tonic::transport::Channel;
 
 use super::drive::Client;
 use crate::sim::registrar::Registrar;
-use crate::sim::session::{Session, register};
+use crate::sim::session::Session;
 
 /// Labels that carry the bytes of a registration.
 const LABELS: usize = 4;
@@ -41,10 +43,7 @@ pub(crate) fn registration(device_id: &str, writer: &str, turn: u64, bytes: usiz
 
 /// A failure in words.
 pub(crate) fn told(failure: Failure) -> anyhow::Error {
-    match failure {
-        Failure::Answered(error) => anyhow!("{error}"),
-        Failure::Lost { cause, .. } => anyhow!("the connection is lost: {cause}"),
-    }
+    anyhow!(describe(&failure))
 }
 
 /// How a node says what it is.
@@ -58,11 +57,9 @@ pub(crate) enum Way {
 
 impl Way {
     /// Registers the node and begins a session, which lives for as long as the run.
-    pub(crate) async fn session(channel: Channel, device_id: &str) -> Result<Way> {
+    pub(crate) async fn session(channel: Channel, identity: &Identity) -> Result<Way> {
         let connection = Connection::Grpc(channel);
-        let failed = |end| anyhow!("a node's session: {end:?}");
-        register(&connection, device_id).await.map_err(failed)?;
-        let session = Session::attach(&connection, device_id).await.map_err(failed)?;
+        let session = Session::open(&connection, identity).await?;
         let registrar = session.registrar();
         tokio::spawn(async move {
             // Whoever registers in it hears of its end.

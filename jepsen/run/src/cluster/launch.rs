@@ -1,14 +1,13 @@
-//! How a replica's process is started, and how its binary is found.
+//! How a replica's process is started.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::{Child, Command};
+use anyhow::{Result, ensure};
+use palyra_testkit::process::{self, Process, Ready};
+use tokio::process::Command;
 
 use super::{Cluster, State};
 
@@ -26,50 +25,6 @@ pub struct Launch {
     pub wrap: Vec<String>,
 }
 
-/// The binaries of a run.
-#[derive(Clone, Debug)]
-pub struct Programs {
-    /// The daemon.
-    pub palyrad: PathBuf,
-    /// The command line, which is also the node agent.
-    pub palyra: PathBuf,
-}
-
-impl Programs {
-    /// In a folder, or next to this program, or where `PALYRA_BIN` says.
-    ///
-    /// # Errors
-    /// When they are not there, with where they were looked for.
-    pub fn find(given: Option<&Path>) -> Result<Programs> {
-        let variable = std::env::var_os("PALYRA_BIN").filter(|folder| !folder.is_empty());
-        let folders: Vec<PathBuf> = match given.map(Path::to_path_buf).or(variable.map(PathBuf::from)) {
-            Some(folder) => vec![folder],
-            None => {
-                let own = std::env::current_exe().context("where is this program?")?;
-                // A test's program is one folder further down.
-                own.ancestors().skip(1).take(2).map(Path::to_path_buf).collect()
-            }
-        };
-        for folder in &folders {
-            let programs = Programs {
-                palyrad: folder.join("palyrad"),
-                palyra: folder.join("palyra"),
-            };
-            if programs.palyrad.is_file() && programs.palyra.is_file() {
-                return Ok(programs);
-            }
-        }
-        let first = folders
-            .first()
-            .map(|folder| folder.display().to_string())
-            .unwrap_or_default();
-        bail!(
-            "palyrad and palyra are not in {first}: cargo build --workspace --bins, \
-             or name their folder: --binary DIR"
-        )
-    }
-}
-
 impl Cluster {
     /// Starts a replica that does not run, and waits until it says that it serves.
     ///
@@ -80,77 +35,27 @@ impl Cluster {
         let _mine = turn.lock().await;
         ensure!(self.state(id).is_member(), "r{id} is no member any more");
         ensure!(self.pid(id).is_none(), "r{id} runs already");
-        let launch = self.with(id, |member| member.launch.clone())?;
-        let mut child = self.spawn(id, &launch)?;
-        let pid = child.id();
-        let output = child
-            .stdout
-            .take()
-            .with_context(|| format!("r{id} has no output"))?;
-        let mut lines = BufReader::new(output).lines();
+        let (process, ready) = self.spawn(id)?;
         self.with(id, |member| {
-            member.child = Some(child);
-            member.pid = pid;
+            member.child = Some(process);
             member.state = State::Up;
             member.starts += 1;
         })?;
-        let ready = async {
-            while let Some(line) = lines.next_line().await? {
-                if line.starts_with("palyrad ready") {
-                    return Ok(true);
-                }
-            }
-            anyhow::Ok(false)
-        };
-        let served = tokio::time::timeout(READY, ready).await;
-        // It says no more, but a pipe without a reader would end it if it did.
-        tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
-        match served {
-            Ok(Ok(true)) => Ok(()),
-            Ok(_) => bail!("r{id} ended before it served; it said: {}", self.last_words(id)),
-            Err(_) => bail!(
-                "r{id} does not serve after {} s; it said: {}",
-                READY.as_secs(),
-                self.last_words(id)
-            ),
-        }
+        ready.wait(READY).await
     }
 
-    pub(super) fn spawn(&self, id: u64, launch: &Launch) -> Result<Child> {
-        let log = std::fs::File::options()
-            .append(true)
-            .create(true)
-            .open(self.log_file(id))
-            .with_context(|| format!("cannot write {}", self.log_file(id).display()))?;
+    pub(super) fn spawn(&self, id: u64) -> Result<(Process, Ready)> {
+        let (launch, replica) = (self.with(id, |member| member.launch.clone())?, self.replica(id));
         let program = launch.palyrad.as_ref().unwrap_or(&self.programs.palyrad);
-        let mut words = self.prefix(id);
-        words.extend(launch.wrap.iter().cloned());
-        let mut command = prefixed(program, &words);
-        command
-            .args(["run", "--config"])
-            .arg(self.folder(id).join("palyrad.toml"));
+        let mut command = prefixed(program, &[replica.prefix, launch.wrap].concat());
         command.envs(&launch.environment);
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .kill_on_drop(true);
-        command
-            .spawn()
-            .with_context(|| format!("r{id} does not start ({})", program.display()))
+        Process::spawn_replica(&mut command, &replica.dir, &self.log_file(id), None)
     }
 
     /// The end of its log, for messages.
     #[must_use]
     pub fn last_words(&self, id: u64) -> String {
-        let log = self.log(id);
-        let lines: Vec<&str> = log.lines().rev().take(2).collect();
-        let words = lines.into_iter().rev().collect::<Vec<_>>().join(" | ");
-        if words.is_empty() {
-            "nothing".to_owned()
-        } else {
-            words.chars().take(600).collect()
-        }
+        process::log_tail(&self.log_file(id))
     }
 }
 

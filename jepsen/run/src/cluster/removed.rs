@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use nix::sys::signal::Signal;
 use tokio::time::timeout;
 
-use super::{Cluster, State, signal};
+use super::{Cluster, State};
 
 impl Cluster {
     /// Those that were members once.
@@ -34,18 +33,10 @@ impl Cluster {
     /// # Errors
     /// When it can't be started or ended.
     pub async fn try_removed(&self, id: u64, within: Duration) -> Result<Option<String>> {
-        let launch = self.with(id, |member| member.launch.clone())?;
-        let mut child = self.spawn(id, &launch)?;
-        let pid = child.id();
-        match timeout(within, child.wait()).await {
+        let (mut process, _) = self.spawn(id)?;
+        match timeout(within, process.child.wait()).await {
             Ok(status) => Ok(Some(format!("{}; it said: {}", status?, self.last_words(id)))),
-            Err(_) => {
-                if let Some(pid) = pid {
-                    signal(pid, Signal::SIGKILL)?;
-                }
-                child.wait().await?;
-                Ok(None)
-            }
+            Err(_) => process.kill().await.map(|_| None),
         }
     }
 }

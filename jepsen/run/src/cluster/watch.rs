@@ -156,9 +156,8 @@ impl Cluster {
     fn has_ended(&self, id: u64, record: &Record) -> Option<Ended> {
         let (status, allowed) = self
             .with(id, |member| {
-                let status = member.child.as_mut()?.try_wait().ok()??;
+                let status = member.child.as_mut()?.exited().ok()??;
                 member.child = None;
-                member.pid = None;
                 member.state = State::Ended;
                 Some((status, Arc::strong_count(&member.excuses) > 1))
             })

@@ -117,7 +117,7 @@ pub fn main(args: &DoctorArgs) -> Result<u8> {
             }
             println!(
                 "runs are on the ground {}{}",
-                ground.word(),
+                ground,
                 reduced.map(|why| format!(": {why}")).unwrap_or_default()
             );
         }

@@ -186,7 +186,7 @@ async fn whole(
     let began = palyra_began();
     let went = async {
         run.cluster
-            .birth(settings.replicas)
+            .bootstrap(settings.replicas)
             .await
             .context("the cluster's birth")?;
         conduct(&run, workload, asked, steps).await

@@ -6,26 +6,17 @@ use std::time::Duration;
 use super::table::{Mutant, NOTHING};
 
 /// What became of one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum::Display)]
 pub enum Fate {
     /// Its check caught it.
+    #[strum(to_string = "killed")]
     Killed,
     /// Others did, its own check did not.
+    #[strum(to_string = "killed by another check")]
     ByAnother,
     /// Nobody did.
+    #[strum(to_string = "SURVIVED")]
     Survived,
-}
-
-impl Fate {
-    /// Stable text form.
-    #[must_use]
-    pub fn as_str(&self) -> &'static str {
-        match self {
-            Fate::Killed => "killed",
-            Fate::ByAnother => "killed by another check",
-            Fate::Survived => "SURVIVED",
-        }
-    }
 }
 
 /// One mutant, judged.

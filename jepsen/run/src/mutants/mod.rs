@@ -26,7 +26,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use clap::{Args, ValueEnum};
+use clap::Args;
 
 pub use judge::{Fate, Judged};
 pub use report::list;
@@ -110,19 +110,4 @@ fn chosen(args: &MutantsArgs) -> Result<Vec<Mutant>> {
         Usage("none of these mutants is of that level; see: jepsen list mutants".to_owned())
     );
     Ok(chosen)
-}
-
-impl ValueEnum for Level {
-    fn value_variants<'a>() -> &'a [Self] {
-        &[Level::Sim, Level::Real, Level::Proxy]
-    }
-
-    fn to_possible_value(&self) -> Option<clap::builder::PossibleValue> {
-        let value = clap::builder::PossibleValue::new(self.as_str());
-        // What `jepsen scenario --level` calls it.
-        Some(match self {
-            Level::Sim | Level::Proxy => value,
-            Level::Real => value.alias("run"),
-        })
-    }
 }

@@ -31,11 +31,7 @@ fn row(judged: &Judged) -> String {
     let caught = judged.caught_by().unwrap_or("-");
     format!(
         "{:<4} {:<30} {:<26} {:>12}  {}",
-        mutant.id,
-        mutant.name,
-        caught,
-        unit,
-        judged.fate.as_str()
+        mutant.id, mutant.name, caught, unit, judged.fate
     )
 }
 
@@ -100,7 +96,7 @@ fn as_json(judged: &Judged) -> Value {
         "id": mutant.id,
         "name": mutant.name,
         "breaks": mutant.breaks,
-        "level": mutant.level.as_str(),
+        "level": mutant.level.to_string(),
         "workload": mutant.workload,
         "nemesis": mutant.nemesis,
         "checks": mutant.checks,
@@ -126,7 +122,7 @@ pub fn list(form: Form) -> String {
         Form::Json => Value::from(
             all.map(|mutant| {
                 json!({
-                    "id": mutant.id, "name": mutant.name, "breaks": mutant.breaks, "level": mutant.level.as_str(),
+                    "id": mutant.id, "name": mutant.name, "breaks": mutant.breaks, "level": mutant.level.to_string(),
                     "workload": mutant.workload, "nemesis": mutant.nemesis, "checks": mutant.checks,
                 })
             })
@@ -135,7 +131,7 @@ pub fn list(form: Form) -> String {
         .to_string(),
         Form::Text => all
             .map(|mutant| {
-                let level = mutant.level.as_str();
+                let level = mutant.level.to_string();
                 let against = format!("{} x {}", mutant.workload, mutant.nemesis);
                 format!("{:<4} {:<30} {level:<5} {against:<32} {}", mutant.id, mutant.name, mutant.breaks)
             })

@@ -6,26 +6,17 @@
 //! simulation workload and nemesis say what the bug needs; a seed draws them among all others.
 
 /// Where a mutant is run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display, clap::ValueEnum)]
+#[strum(serialize_all = "lowercase")]
 pub enum Level {
     /// In the simulation, for so many seeds.
     Sim,
     /// On real processes, for so many runs.
+    // `jepsen scenario --level` calls it `run`.
+    #[value(alias = "run")]
     Real,
     /// In the egress proxy, between a scripted tool and a scripted server.
     Proxy,
-}
-
-impl Level {
-    /// Stable text form.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Level::Sim => "sim",
-            Level::Real => "real",
-            Level::Proxy => "proxy",
-        }
-    }
 }
 
 /// One mutant.
@@ -480,19 +471,19 @@ const PROXY: &[Mutant] = &[
         ("E1", "verdict-on-name-alone"),
         "A listed name is allowed wherever it points",
         "private-answer",
-        &["verdict.all_answers_count"],
+        &["decisions.every_resolved_address_is_checked"],
     ),
     proxy(
         ("E2", "second-lookup"),
         "The name is resolved again for the connection",
         "rebinding",
-        &["verdict.resolved_once"],
+        &["decisions.name_is_resolved_once_per_tunnel"],
     ),
     proxy(
         ("E3", "secret-after-revocation"),
         "A revoked secret is still injected",
         "revocation",
-        &["secrets.always_current"],
+        &["secrets.each_request_uses_current_secret"],
     ),
 ];
 
@@ -547,7 +538,7 @@ mod tests {
         let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
         for mutant in mutants() {
             assert!(
-                ids.insert(mutant.id) && names.insert((mutant.name, mutant.level.as_str())),
+                ids.insert(mutant.id) && names.insert((mutant.name, mutant.level.to_string())),
                 "{} is there twice",
                 mutant.id
             );

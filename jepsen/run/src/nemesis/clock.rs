@@ -15,7 +15,7 @@ use super::{Evidence, Fault, Kind, Nemesis, Scene};
 use crate::abilities::Ability;
 use crate::chance::Chance;
 use crate::clock::{Seen, Setting, Wall, true_time};
-use crate::door::{Identity, Miss};
+use crate::door::Miss;
 use crate::plan::Step;
 use crate::run::Run;
 use crate::target::Target;
@@ -244,11 +244,7 @@ fn flicker(wrong: &BTreeMap<u64, Moved>, pause_ms: u64) -> JoinHandle<Result<u64
 /// Comes to each replica with the operator's certificate until it is refused. Answers what each said, if it refused.
 async fn refusals(run: Arc<Run>, targets: Vec<u64>) -> BTreeMap<u64, String> {
     let mut refused = BTreeMap::new();
-    let Ok(identity) = run
-        .cluster
-        .operator()
-        .and_then(|credential| Identity::of(&credential))
-    else {
+    let Ok(identity) = run.cluster.operator_identity() else {
         return refused;
     };
     while refused.len() < targets.len() {

@@ -48,7 +48,8 @@ const MEMORY: u64 = 48 << 20;
 /// The kernel's usual period, in microseconds.
 const PERIOD_US: u64 = 100_000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 enum Sort {
     Memory,
     Cpu,
@@ -56,15 +57,6 @@ enum Sort {
 
 /// A group that nobody is in is left alone for so long.
 const FRESH: Duration = Duration::from_secs(60);
-
-impl Sort {
-    fn word(self) -> &'static str {
-        match self {
-            Sort::Memory => "memory",
-            Sort::Cpu => "cpu",
-        }
-    }
-}
 
 /// A group of the harness's own.
 struct Group {
@@ -97,7 +89,7 @@ impl Group {
         if !file.exists() {
             bail!(
                 "the {} controller is not there: {} is missing",
-                sort.word(),
+                <&str>::from(sort),
                 file.display()
             );
         }
@@ -206,15 +198,22 @@ fn parent(own: &str, sort: Sort, root: &Path) -> Result<(PathBuf, bool)> {
             continue;
         };
         let path = path.trim_start_matches('/');
-        if controllers.split(',').any(|controller| controller == sort.word()) {
-            return Ok((existing(&root.join(sort.word()), path), false));
+        if controllers
+            .split(',')
+            .any(|controller| controller == <&str>::from(sort))
+        {
+            return Ok((existing(&root.join(<&str>::from(sort)), path), false));
         }
     }
     if root.join("cgroup.controllers").exists() {
         let line = own.lines().find_map(|line| line.strip_prefix("0::/"));
         return Ok((existing(root, line.unwrap_or_default()), true));
     }
-    bail!("there is no {} controller below {}", sort.word(), root.display())
+    bail!(
+        "there is no {} controller below {}",
+        <&str>::from(sort),
+        root.display()
+    )
 }
 
 /// The path within the tree if it can be seen from here, else the tree's root.
@@ -272,7 +271,7 @@ fn balloon(group: &Group) -> Result<Child> {
 #[async_trait]
 impl Nemesis for Limit {
     fn name(&self) -> &str {
-        self.sort.word()
+        self.sort.into()
     }
 
     fn targets(&self) -> &'static [Target] {

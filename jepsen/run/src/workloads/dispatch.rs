@@ -14,7 +14,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use palyra_client::{Client, new_ulid};
-use palyra_proto::common::v1::{Consistency, ReadOptions};
 use palyra_proto::dispatch::v1 as wire;
 use palyra_proto::dispatch::v1::dispatch_service_client::DispatchServiceClient;
 use palyra_proto::node::v1::ListNodesRequest;
@@ -23,8 +22,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::operator::{Asked, Operator};
-use super::session::Papers;
+use super::operator::{Asked, Operator, options};
 use super::{Kind, Workload, fleet};
 use crate::machines::{Machine, enlist, text};
 use crate::record::End;
@@ -109,7 +107,7 @@ impl Workload for Dispatch {
         for number in 1..=PLAYED {
             let machine = fleet::pair(&run.cluster, &format!("n{number}")).await?;
             devices.push(machine.device_id.clone());
-            let node = Node::new(run, Papers::of(&machine)?, number);
+            let node = Node::new(run, machine.identity, number);
             self.nodes.lock().await.spawn(node.live(Arc::clone(&self.over)));
         }
         online(&client, &devices).await?;
@@ -192,20 +190,11 @@ impl Dispatch {
             let submitted = operator.insist(
                 asked,
                 INSIST,
-                |channel| {
-                    let ask = ask.clone();
-                    async move { DispatchServiceClient::new(channel).invoke(ask).await }
-                },
+                |channel| async { DispatchServiceClient::new(channel).invoke(ask.clone()).await },
                 |done: &wire::InvokeResponse| {
-                    let id = done
-                        .dispatch
-                        .as_ref()
-                        .map(|dispatch| dispatch.id.clone())
-                        .unwrap_or_default();
-                    (
-                        json!({"job": id}),
-                        done.write.as_ref().map_or(0, |write| write.index),
-                    )
+                    let job = done.dispatch.as_ref().map_or("", |job| &job.id);
+                    let index = done.write.as_ref().map_or(0, |write| write.index);
+                    (json!({"job": job}), index)
                 },
             );
             if let Ok(done) = submitted.await {
@@ -231,15 +220,9 @@ async fn cancel(operator: &mut Operator, job: &str) {
         Asked::change("cancel", json!({"job": job}), &request),
         |channel| async move { DispatchServiceClient::new(channel).cancel(ask).await },
         |done: &wire::CancelResponse| {
-            let state = done
-                .dispatch
-                .as_ref()
-                .map(|dispatch| dispatch.state.clone())
-                .unwrap_or_default();
-            (
-                json!({"state": state}),
-                done.write.as_ref().map_or(0, |write| write.index),
-            )
+            let state = done.dispatch.as_ref().map_or("", |job| &job.state);
+            let index = done.write.as_ref().map_or(0, |write| write.index);
+            (json!({"state": state}), index)
         },
     );
     drop(cancelled.await);
@@ -247,19 +230,13 @@ async fn cancel(operator: &mut Operator, job: &str) {
 
 async fn read(operator: &mut Operator, job: &str) {
     let ask = wire::GetRequest {
-        read: Some(ReadOptions {
-            consistency: Consistency::Linearizable.into(),
-            min_index: 0,
-        }),
+        read: Some(options(false)),
         id: job.to_owned(),
     };
     let read = operator.insist(
         Asked::read("job", json!({"job": job})),
         INSIST,
-        |channel| {
-            let ask = ask.clone();
-            async move { DispatchServiceClient::new(channel).get(ask).await }
-        },
+        |channel| async { DispatchServiceClient::new(channel).get(ask.clone()).await },
         |done: &wire::GetResponse| {
             let found = done.dispatch.clone().unwrap_or_default();
             let told = json!({"state": found.state, "attempt": found.attempt, "error": found.error_code});
@@ -286,28 +263,16 @@ fn programs(ledger: &Path) -> Result<String> {
 
 /// Waits until all nodes are there.
 async fn online(client: &Client, devices: &[String]) -> Result<()> {
-    let until = Instant::now() + Duration::from_secs(40);
-    loop {
-        let listed = client
-            .list_nodes(ListNodesRequest::default())
-            .await
-            .context("the nodes")?;
-        let there = |device: &&String| {
-            let mut nodes = listed.nodes.iter();
-            nodes.any(|node| {
-                node.device_id == **device && node.status == "online" && !node.capabilities.is_empty()
-            })
-        };
-        let missing: Vec<&String> = devices.iter().filter(|device| !there(device)).collect();
-        if missing.is_empty() {
-            return Ok(());
+    palyra_testkit::retry(Duration::from_secs(40), Duration::from_millis(100), || async {
+        let mut nodes = client.list_nodes(ListNodesRequest::default()).await?.nodes;
+        nodes.retain(|node| node.status == "online" && !node.capabilities.is_empty());
+        for device in devices {
+            let online = nodes.iter().any(|node| node.device_id == *device);
+            ensure!(online, "{device} is not online; see the logs of h1 and h2");
         }
-        ensure!(
-            Instant::now() < until,
-            "nodes that did not come: {missing:?}; see the logs of h1 and h2"
-        );
-        sleep(Duration::from_millis(100)).await;
-    }
+        Ok(())
+    })
+    .await
 }
 
 async fn is_busy(client: &Client) -> bool {

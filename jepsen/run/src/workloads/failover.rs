@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
-use palyra_client::new_ulid;
 use palyra_proto::node::v1::RegisterRequest;
 use palyra_proto::node::v1::node_service_client::NodeServiceClient;
 use serde_json::json;
@@ -21,6 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::fleet::{self, Machine};
+use super::operator::Asked;
 use super::{Kind, Workload};
 use crate::chance::Chance;
 use crate::door::Door;
@@ -71,7 +71,7 @@ struct Ready {
 struct Pulse {
     number: u64,
     at: u64,
-    device: String,
+    register: RegisterRequest,
     door: Door,
     process: Process,
 }
@@ -159,7 +159,7 @@ impl Ready {
         Pulse {
             number,
             at,
-            device: machine.device_id.clone(),
+            register: machine.identity.registration(Vec::new()),
             door,
             process: idle.unwrap_or_else(|| run.record.process()),
         }
@@ -168,30 +168,18 @@ impl Ready {
 
 /// One try at one replica. Answers the process, which is free again.
 async fn pulse(f: &str, mut pulse: Pulse) -> Process {
-    let asked = json!({"number": pulse.number});
-    let request = new_ulid();
-    let register = RegisterRequest {
-        request_id: request.clone(),
-        device_id: pulse.device,
-        platform: "jepsen".to_owned(),
-        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-        labels: [("pulse".to_owned(), pulse.number.to_string())].into(),
-        ..Default::default()
-    };
-    let node = format!("r{}", pulse.at);
-    let call = pulse
-        .process
-        .invoke(f, asked.clone(), Some(&node), Some(&request));
-    let answer = pulse
-        .door
-        .call(CALL, |channel| async move {
-            NodeServiceClient::new(channel).register(register).await
-        })
-        .await;
-    let end = match answer {
-        Ok(done) => End::ok(asked).at(done.write.map_or(0, |write| write.index)),
-        Err(miss) => End::missed(miss.kind(true), asked, miss.to_string()),
-    };
-    pulse.process.end(call, end);
+    let (mut register, number) = (pulse.register, pulse.number);
+    register.labels.insert("pulse".to_owned(), number.to_string());
+    let request = register.request_id.clone();
+    let mut asked = Asked::change(f, json!({"number": number}), &request);
+    asked.within = CALL;
+    let send = |channel| async move { NodeServiceClient::new(channel).register(register).await };
+    let recorded = asked.record(
+        &mut pulse.process,
+        (pulse.at, &pulse.door),
+        send,
+        |asked, done| End::ok(asked).at(done.write.as_ref().map_or(0, |write| write.index)),
+    );
+    drop(recorded.await);
     pulse.process
 }

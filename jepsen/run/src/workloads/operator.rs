@@ -13,14 +13,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use palyra_client::Step;
 use palyra_jepsen_check::Kind;
+use palyra_proto::common::v1::{Consistency, ReadOptions};
 use palyra_proto::journal::v1::TailRequest;
+use palyra_testkit::Identity;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use crate::chance::Chance;
-use crate::door::{Door, Identity, Miss};
+use crate::door::{Door, Miss};
 use crate::record::{End, Process};
 use crate::run::Run;
 
@@ -78,6 +80,25 @@ impl<'a> Asked<'a> {
             within: CALL,
         }
     }
+
+    /// Makes one call through `door` to the replica `at`, and records it. `ok` builds the record of a success from the
+    /// operation's value and the response.
+    pub(super) async fn record<T, Fut: Future<Output = Result<Response<T>, Status>>>(
+        self,
+        process: &mut Process,
+        (at, door): (u64, &Door),
+        send: impl FnOnce(Channel) -> Fut,
+        ok: impl FnOnce(Value, &T) -> End,
+    ) -> Result<T, Miss> {
+        let call = process.invoke(self.f, self.value.clone(), Some(&format!("r{at}")), self.request);
+        let answer = door.call(self.within, send).await;
+        let end = match &answer {
+            Ok(done) => ok(self.value, done),
+            Err(miss) => End::missed(miss.kind(self.request.is_some()), self.value, miss.to_string()),
+        };
+        process.end(call, end);
+        answer
+    }
 }
 
 impl Operator {
@@ -89,7 +110,7 @@ impl Operator {
             at: run.pick(&mut chance, None),
             chance,
             process: run.record.process(),
-            identity: Identity::of(&run.cluster.operator()?)?,
+            identity: run.cluster.operator_identity()?,
             doors: BTreeMap::new(),
         })
     }
@@ -123,20 +144,11 @@ impl Operator {
             .entry(self.at)
             .or_insert_with(|| cluster.door(self.at, identity))
             .clone();
-        let node = format!("r{}", self.at);
-        let call = self
-            .process
-            .invoke(asked.f, asked.value.clone(), Some(&node), asked.request);
-        let answer = door.call(asked.within, send).await;
-        let end = match &answer {
-            Ok(done) => {
-                let (more, index) = tell(done);
-                End::ok(merge(asked.value, &more)).at(index)
-            }
-            Err(miss) => End::missed(miss.kind(asked.request.is_some()), asked.value, miss.to_string()),
+        let ok = |value, done: &T| {
+            let (more, index) = tell(done);
+            End::ok(merge(value, &more)).at(index)
         };
-        self.process.end(call, end);
-        answer
+        asked.record(&mut self.process, (self.at, &door), send, ok).await
     }
 
     /// Asks here and elsewhere, the same each time, until it is known what became of it, or for `within`.
@@ -227,6 +239,19 @@ pub(super) fn row(row: &palyra_proto::journal::v1::Row) -> Value {
         "prev": hex::encode(&row.prev_hash),
         "hash": hex::encode(&row.hash),
     })
+}
+
+/// Builds the options of a read: local to the replica if `stale`, otherwise linearizable.
+pub(super) fn options(stale: bool) -> ReadOptions {
+    let consistency = if stale {
+        Consistency::Local
+    } else {
+        Consistency::Linearizable
+    };
+    ReadOptions {
+        consistency: consistency.into(),
+        min_index: 0,
+    }
 }
 
 /// Whether nobody knows what became of it, or another try may do better.

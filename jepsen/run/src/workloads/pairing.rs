@@ -265,10 +265,7 @@ impl Pairing {
         let closed = operator.insist(
             asked,
             INSIST,
-            |channel| {
-                let send = send.clone();
-                async move { PairingServiceClient::new(channel).revoke_code(send).await }
-            },
+            |channel| async { PairingServiceClient::new(channel).revoke_code(send.clone()).await },
             |_| (json!({}), 0),
         );
         // Used, or gone: it is as closed as can be.
@@ -302,10 +299,7 @@ impl Pairing {
             let approved = operator.insist(
                 asked,
                 INSIST,
-                |channel| {
-                    let send = send.clone();
-                    async move { PairingServiceClient::new(channel).approve(send).await }
-                },
+                |channel| async { PairingServiceClient::new(channel).approve(send.clone()).await },
                 |done: &wire::ApproveResponse| {
                     let index = done.write.as_ref().map_or(0, |write| write.index);
                     (certificate(done.request.as_ref()), index)
@@ -327,10 +321,7 @@ impl Pairing {
         let rejected = operator.insist(
             asked,
             INSIST,
-            |channel| {
-                let send = send.clone();
-                async move { PairingServiceClient::new(channel).reject(send).await }
-            },
+            |channel| async { PairingServiceClient::new(channel).reject(send.clone()).await },
             |_| (json!({}), 0),
         );
         drop(rejected.await);

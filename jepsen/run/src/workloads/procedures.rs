@@ -108,7 +108,7 @@ async fn until(run: &Run, words: &[&str], wanted: fn(&Value) -> bool) -> Result<
     let words = [&["cluster"], words, &["-o", "json", "--endpoint", &up]].concat();
     let end = Instant::now() + STEP;
     loop {
-        let said = run.cluster.run(&palyra, &[], &words).await;
+        let said = palyra_testkit::process::run(run.cluster.command(&palyra, &[]).args(&words)).await;
         match said.and_then(|said| Ok(serde_json::from_str(&said)?)) {
             Ok(answer) if wanted(&answer) => return Ok(answer),
             last if Instant::now() > end => bail!("palyra {}: {last:?}", words.join(" ")),

@@ -17,19 +17,21 @@ use async_trait::async_trait;
 use palyra_client::new_ulid;
 use palyra_jepsen_check::Facts;
 use palyra_jepsen_check::context::RegisterRows;
-use palyra_proto::common::v1::{Consistency, ReadInfo, ReadOptions, WriteInfo};
+use palyra_proto::common::v1::{ReadInfo, WriteInfo};
 use palyra_proto::node::v1 as node;
 use palyra_proto::node::v1::fleet_service_client::FleetServiceClient;
 use palyra_proto::node::v1::node_service_client::NodeServiceClient;
 use palyra_proto::worker::v1 as worker;
 use palyra_proto::worker::v1::worker_service_client::WorkerServiceClient;
+use palyra_testkit::Identity;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 use super::fleet::{self, Machine};
+use super::operator::{Asked, merge, options};
 use super::{Kind, Workload};
 use crate::chance::Chance;
-use crate::door::{Door, Identity, Miss};
+use crate::door::{Door, Miss};
 use crate::record::{End, Process};
 use crate::run::Run;
 
@@ -110,7 +112,7 @@ impl Workload for Registry {
         for number in 1..=KEYS {
             machines.push(fleet::pair(&run.cluster, &format!("{}{number}", self.prefix)).await?);
         }
-        let operator = Identity::of(&run.cluster.operator()?)?;
+        let operator = run.cluster.operator_identity()?;
         ensure!(
             self.ready.set(Ready { machines, operator }).is_ok(),
             "prepared twice"
@@ -280,36 +282,29 @@ impl Hand<'_> {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
     }
 
+    /// Makes one recorded call at the current replica. Returns whether the client should try another replica.
+    async fn call<T, Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>>(
+        &mut self,
+        door: Door,
+        mut asked: Asked<'_>,
+        send: impl FnOnce(tonic::transport::Channel) -> Fut,
+        ok: impl FnOnce(Value, &T) -> End,
+    ) -> bool {
+        asked.within = CALL;
+        is_broken(&asked.record(&mut self.process, (self.at, &door), send, ok).await)
+    }
+
     async fn write(&mut self, key: usize) -> bool {
-        let (value, request) = (self.fresh(), new_ulid());
-        let machine = &self.ready.machines[key];
-        let asked = json!({"key": self.key(key), "value": value});
-        let register = node::RegisterRequest {
-            request_id: request.clone(),
-            device_id: machine.device_id.clone(),
-            platform: "jepsen".to_owned(),
-            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-            labels: [("value".to_owned(), value.to_string())].into(),
-            ..Default::default()
-        };
-        let door = self.machine(key);
-        let call = self
-            .process
-            .invoke("write", asked.clone(), Some(&self.name()), Some(&request));
-        let answer = door
-            .call(CALL, |channel| async move {
-                NodeServiceClient::new(channel).register(register).await
-            })
-            .await;
-        let end = match &answer {
-            Ok(done) => {
-                let value = changed(asked, done.generation, done.write.as_ref());
-                End::ok(value).at(done.write.as_ref().map_or(0, |write| write.index))
-            }
-            Err(miss) => End::missed(miss.kind(true), asked, miss.to_string()),
-        };
-        self.process.end(call, end);
-        is_broken(&answer)
+        let value = self.fresh();
+        let mut register = self.ready.machines[key].identity.registration(Vec::new());
+        register.labels.insert("value".to_owned(), value.to_string());
+        let (door, request) = (self.machine(key), register.request_id.clone());
+        let asked = Asked::change("write", json!({"key": self.key(key), "value": value}), &request);
+        let send = |channel| async move { NodeServiceClient::new(channel).register(register).await };
+        self.call(door, asked, send, |asked, done| {
+            changed(asked, done.generation, done.write.as_ref())
+        })
+        .await
     }
 
     async fn read(&mut self, key: usize, stale: bool) -> bool {
@@ -383,30 +378,20 @@ impl Hand<'_> {
     }
 
     async fn read_policy(&mut self) -> bool {
-        let asked = json!({"key": POLICY});
         let request = worker::GetPolicyRequest {
             read: Some(options(false)),
         };
-        let door = self.operator();
-        let call = self
-            .process
-            .invoke("read", asked.clone(), Some(&self.name()), None);
-        let answer = door
-            .call(CALL, |channel| async move {
-                WorkerServiceClient::new(channel).get_policy(request).await
-            })
-            .await;
-        let end = match &answer {
-            Ok(found) => {
-                let (version, value) = policy_of(found.policy.as_ref());
-                self.policy = Some((version, value.clone()));
-                End::ok(merge(asked, &json!({"version": version, "value": value})))
-                    .at(index(found.read.as_ref()))
-            }
-            Err(miss) => End::missed(miss.kind(false), asked, miss.to_string()),
-        };
-        self.process.end(call, end);
-        is_broken(&answer)
+        let (door, asked) = (self.operator(), Asked::read("read", json!({"key": POLICY})));
+        let send = |channel| async move { WorkerServiceClient::new(channel).get_policy(request).await };
+        let mut policy = self.policy.take();
+        let broken = self.call(door, asked, send, |asked, found| {
+            let (version, value) = policy.insert(policy_of(found.policy.as_ref()));
+            let told = merge(asked, &json!({"version": version, "value": value}));
+            End::ok(told).at(index(found.read.as_ref()))
+        });
+        let broken = broken.await;
+        self.policy = policy;
+        broken
     }
 
     /// Changes the policy from what this client has seen last.
@@ -422,26 +407,16 @@ impl Hand<'_> {
             expected_version,
             ..Default::default()
         };
-        let door = self.operator();
-        let call = self
-            .process
-            .invoke("cas", asked.clone(), Some(&self.name()), Some(&id));
-        let answer = door
-            .call(CALL, |channel| async move {
-                WorkerServiceClient::new(channel).set_policy(request).await
-            })
-            .await;
-        let end = match &answer {
-            Ok(done) => {
-                let version = done.policy.as_ref().map_or(0, |policy| policy.version);
-                self.policy = Some((version, value.into()));
-                let told = changed(asked, version, done.write.as_ref());
-                End::ok(told).at(done.write.as_ref().map_or(0, |write| write.index))
-            }
-            Err(miss) => End::missed(miss.kind(true), asked, miss.to_string()),
-        };
-        self.process.end(call, end);
-        is_broken(&answer)
+        let (door, asked, mut policy) = (self.operator(), Asked::change("cas", asked, &id), None);
+        let send = |channel| async move { WorkerServiceClient::new(channel).set_policy(request).await };
+        let broken = self.call(door, asked, send, |asked, done| {
+            let version = done.policy.as_ref().map_or(0, |policy| policy.version);
+            policy = Some((version, value.into()));
+            changed(asked, version, done.write.as_ref())
+        });
+        let broken = broken.await;
+        self.policy = policy;
+        broken
     }
 }
 
@@ -456,29 +431,17 @@ fn is_broken<T>(answer: &Result<T, Miss>) -> bool {
     }
 }
 
-fn options(stale: bool) -> ReadOptions {
-    let consistency = if stale {
-        Consistency::Local
-    } else {
-        Consistency::Linearizable
-    };
-    ReadOptions {
-        consistency: consistency.into(),
-        min_index: 0,
-    }
-}
-
 fn index(read: Option<&ReadInfo>) -> u64 {
     read.map_or(0, |read| read.index)
 }
 
 /// What a change answers.
-fn changed(asked: Value, version: u64, write: Option<&WriteInfo>) -> Value {
+fn changed(asked: Value, version: u64, write: Option<&WriteInfo>) -> End {
     let mut told = merge(asked, &json!({"version": version}));
     if write.is_some_and(|write| write.duplicate) {
         told["duplicate"] = true.into();
     }
-    told
+    End::ok(told).at(write.map_or(0, |write| write.index))
 }
 
 /// What a read of a node answers.
@@ -520,15 +483,6 @@ fn policy_of(policy: Option<&worker::FleetPolicy>) -> (u64, Value) {
         .first()
         .and_then(|image| u64::from_str_radix(image, 16).ok());
     (policy.version, image.map_or(Value::Null, Value::from))
-}
-
-fn merge(mut into: Value, from: &Value) -> Value {
-    if let (Some(into), Some(from)) = (into.as_object_mut(), from.as_object()) {
-        for (key, value) in from {
-            into.insert(key.clone(), value.clone());
-        }
-    }
-    into
 }
 
 #[cfg(test)]

@@ -16,6 +16,8 @@ use palyra_proto::journal::v1::StreamEventsRequest;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::fleet_service_client::FleetServiceClient;
 use palyra_proto::node::v1::server_message::Body as Heard;
+use palyra_testkit::session::{End, EndKind, Session};
+use palyra_testkit::{Identity, Transport};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -23,9 +25,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::fleet;
 use super::operator::{Asked, Operator, merge};
-use super::session::{self, CALL, Papers, Session, Way};
+use super::session::{connect, transport};
 use super::{Kind, Workload};
 use crate::chance::Chance;
+use crate::door::SESSION_TIMEOUT;
 use crate::record;
 use crate::run::Run;
 
@@ -74,20 +77,20 @@ struct Revocation {
 #[derive(Default)]
 struct Pool {
     /// Not revoked; the first [`KEPT`] never are.
-    live: Vec<Papers>,
+    live: Vec<Identity>,
     /// The one that is revoked next.
-    next: Option<Papers>,
-    revoked: Vec<(Papers, Instant)>,
+    next: Option<Identity>,
+    revoked: Vec<(Identity, Instant)>,
 }
 
 impl Pool {
     /// Whose certificate is shown next.
-    fn probed(&self, chance: &mut Chance) -> Option<Papers> {
-        let hot: Vec<&Papers> = self
+    fn probed(&self, chance: &mut Chance) -> Option<Identity> {
+        let hot: Vec<&Identity> = self
             .revoked
             .iter()
             .filter(|(_, at)| at.elapsed() < HOT)
-            .map(|(papers, _)| papers)
+            .map(|(identity, _)| identity)
             .collect();
         match chance.below(100) {
             0..20 if self.next.is_some() => self.next.clone(),
@@ -124,14 +127,15 @@ impl Workload for Revocation {
             machines.push(fleet::pair(&run.cluster, &format!("d{number}")).await?);
         }
         let mut live = Vec::new();
-        for machine in &machines {
-            let papers = Papers::of(machine)?;
+        for fleet::Machine { identity, name, .. } in machines {
             let at = run.cluster.replicas().first().copied().unwrap_or(1);
-            let connection = papers.connect(&run.cluster, at, Way::Grpc).await;
-            let connection = connection.map_err(|end| anyhow::anyhow!("{}: {end:?}", machine.name))?;
-            let registered = papers.register(&connection, Vec::new()).await;
-            registered.map_err(|end| anyhow::anyhow!("{} can't register: {end:?}", machine.name))?;
-            live.push(papers);
+            let failed = || format!("{name} can't register");
+            let connection = connect(run, &identity, at, Transport::Grpc)
+                .await
+                .with_context(failed)?;
+            let registered = identity.register(&connection, identity.registration(Vec::new()));
+            registered.await.with_context(failed)?;
+            live.push(identity);
         }
         self.pool.lock().await.live = live;
         Ok(())
@@ -157,11 +161,11 @@ impl Workload for Revocation {
         let mut process = run.record.process();
         let pool = self.pool.lock().await;
         for at in run.cluster.replicas() {
-            for papers in pool.live.iter().take(KEPT) {
-                probe(run, &mut process, papers, at, Way::Grpc).await;
+            for identity in pool.live.iter().take(KEPT) {
+                probe(run, &mut process, identity, at, Transport::Grpc).await;
             }
-            for (papers, _) in pool.revoked.iter().rev().take(20) {
-                probe(run, &mut process, papers, at, Way::Grpc).await;
+            for (identity, _) in pool.revoked.iter().rev().take(20) {
+                probe(run, &mut process, identity, at, Transport::Grpc).await;
             }
         }
         Ok(())
@@ -201,7 +205,7 @@ impl Revocation {
                 pool.next = None;
                 pool.revoked.push((next.clone(), began));
             }
-            revoke_one(&mut operator, &next.device).await;
+            revoke_one(&mut operator, &next.device_id).await;
             operator.roam(false);
             tokio::select! {
                 () = tokio::time::sleep_until(began + period(run) - KNOWN) => {},
@@ -216,12 +220,12 @@ impl Revocation {
         let mut chance = run.chance(&format!("prober {number}"));
         let mut process = run.record.process();
         while run.is_loading() {
-            let papers = self.pool.lock().await.probed(&mut chance).context("no devices")?;
+            let identity = self.pool.lock().await.probed(&mut chance).context("no devices")?;
             let members = run.cluster.replicas();
             ensure!(!members.is_empty(), "there is no replica");
             let at = *chance.one(&members);
-            let way = if chance.percent(30) { Way::Quic } else { Way::Grpc };
-            probe(run, &mut process, &papers, at, way).await;
+            let way = transport(&mut chance, 30);
+            probe(run, &mut process, &identity, at, way).await;
             run.pace(&mut chance).await;
         }
         Ok(())
@@ -234,15 +238,15 @@ impl Revocation {
         while run.is_loading() {
             while sessions.len() < SESSIONS {
                 let pool = self.pool.lock().await;
-                let papers = match &pool.next {
+                let identity = match &pool.next {
                     Some(next) if chance.percent(60) => next.clone(),
                     _ => chance.one(&pool.live).clone(),
                 };
                 drop(pool);
                 let at = run.pick(&mut chance, None);
-                let way = if chance.percent(50) { Way::Quic } else { Way::Grpc };
+                let way = transport(&mut chance, 50);
                 let stream = self.streams.fetch_add(1, Ordering::Relaxed);
-                sessions.spawn(hold_one(Arc::clone(run), papers, at, way, stream));
+                sessions.spawn(hold_one(Arc::clone(run), identity, at, way, stream));
             }
             tokio::select! {
                 ended = sessions.join_next() => ended.transpose().context("a session panicked")?.unwrap_or_default(),
@@ -274,10 +278,7 @@ async fn revoke_one(operator: &mut Operator, device: &str) {
     let revoked = operator.insist(
         asked,
         Duration::from_secs(20),
-        |channel| {
-            let send = send.clone();
-            async move { FleetServiceClient::new(channel).revoke_device(send).await }
-        },
+        |channel| async { FleetServiceClient::new(channel).revoke_device(send.clone()).await },
         |done: &wire::RevokeDeviceResponse| {
             let pending: Vec<String> = done.pending.iter().map(|id| format!("r{id}")).collect();
             (
@@ -290,14 +291,14 @@ async fn revoke_one(operator: &mut Operator, device: &str) {
 }
 
 /// A new connection with a certificate, and a call that the replica answers by what it knows itself.
-async fn probe(run: &Run, process: &mut record::Process, papers: &Papers, at: u64, way: Way) {
-    let how = if way == Way::Quic { "quic" } else { "grpc" };
-    let value = json!({"device": papers.device, "how": how});
+async fn probe(run: &Run, process: &mut record::Process, identity: &Identity, at: u64, way: Transport) {
+    let how = if way == Transport::Quic { "quic" } else { "grpc" };
+    let value = json!({"device": identity.device_id, "how": how});
     let call = process.invoke("probe", value.clone(), Some(&format!("r{at}")), None);
     let answer = async {
-        let connection = papers.connect(&run.cluster, at, way).await?;
+        let connection = connect(run, identity, at, way).await?;
         let events = wire::NodeEventsRequest {
-            device_id: papers.device.clone(),
+            device_id: identity.device_id.clone(),
             events: Some(StreamEventsRequest::default()),
         };
         // Over QUIC the call is open before it is answered: only what the replica says counts.
@@ -305,45 +306,49 @@ async fn probe(run: &Run, process: &mut record::Process, papers: &Papers, at: u6
             let mut feed = connection.events(events).await?;
             feed.message().await
         };
-        match timeout(CALL, first).await {
+        match timeout(SESSION_TIMEOUT, first).await {
             Ok(Ok(Some(_))) => Ok(()),
-            Ok(Ok(None)) => Err(session::End::Lost("the feed ended".to_owned())),
-            Ok(Err(failure)) => Err(session::End::of(&failure)),
-            Err(_) => Err(session::End::Lost("no answer".to_owned())),
+            Ok(Ok(None)) => Err(End::lost("the feed ended")),
+            Ok(Err(failure)) => Err(End::from(failure)),
+            Err(_) => Err(End::lost("no answer")),
         }
     };
     process.end(call, answered(value, answer.await.map_or_else(Some, |()| None)));
 }
 
 /// What an answer to a certificate is in the history.
-fn answered(value: Value, refused: Option<session::End>) -> record::End {
+fn answered(value: Value, refused: Option<End>) -> record::End {
     match refused {
         None => record::End::ok(merge(value, &json!({"accepted": true}))),
-        Some(session::End::Lost(why)) => record::End::info(value, why),
+        Some(end) if end.kind == EndKind::Lost => record::End::info(value, end.reason),
         Some(end) => {
-            let mut told = json!({"accepted": false, "reason": end.word()});
-            if let session::End::Revoked(why) = &end {
-                told["why"] = why.as_str().into();
+            let mut told = json!({"accepted": false, "reason": reason(&end)});
+            if end.kind == EndKind::Revoked {
+                told["why"] = end.reason.into();
             }
             record::End::ok(merge(value, &told))
         }
     }
 }
 
+/// Returns the reason that the history records. The checker looks for the exact text `revoked`.
+fn reason(end: &End) -> String {
+    match end.kind {
+        EndKind::Revoked => "revoked".to_owned(),
+        _ => end.reason.clone(),
+    }
+}
+
 /// One session, from its attach to its end, pinged all the time.
-async fn hold_one(run: Arc<Run>, papers: Papers, at: u64, way: Way, stream: u64) {
+async fn hold_one(run: Arc<Run>, identity: Identity, at: u64, way: Transport, stream: u64) {
     let node = format!("r{at}");
     let opened = async {
-        let connection = papers.connect(&run.cluster, at, way).await?;
-        let attach = wire::Attach {
-            request_id: new_ulid(),
-            ..Default::default()
-        };
-        let session = Session::attach(&connection, &papers.device, attach).await?;
-        Ok::<_, session::End>((connection, session))
+        let connection = connect(&run, &identity, at, way).await?;
+        let session = identity.attach(&connection).await?;
+        Ok::<_, End>((connection, session))
     };
     let (mut stream_process, mut process) = (run.record.process(), run.record.process());
-    let value = json!({"device": papers.device, "stream": stream});
+    let value = json!({"device": identity.device_id, "stream": stream});
     let Ok((_connection, mut session)) = opened.await else {
         // That it is refused is what probes are for; not in a tight loop.
         sleep(Duration::from_millis(300)).await;
@@ -351,32 +356,30 @@ async fn hold_one(run: Arc<Run>, papers: Papers, at: u64, way: Way, stream: u64)
     };
     let open = stream_process.invoke("stream", value.clone(), Some(&node), None);
     let until = Instant::now() + LIFE;
-    let mut sequence = 0;
     let end = loop {
         if Instant::now() >= until || !run.is_loading() {
             break "left".to_owned();
         }
-        sequence += 1;
         let call = process.invoke("ping", value.clone(), Some(&node), None);
-        let answer = ping(&mut session, sequence).await;
+        let answer = ping(&mut session).await;
         let refused = answer.err();
         process.end(call, answered(value.clone(), refused.clone()));
         if let Some(end) = refused {
-            break end.word();
+            break reason(&end);
         }
         sleep(session.interval.min(Duration::from_millis(400))).await;
     };
     stream_process.end(open, record::End::ok(merge(value, &json!({"end": end}))));
 }
 
-async fn ping(session: &mut Session, sequence: u64) -> Result<(), session::End> {
-    session.beat(sequence).await?;
-    let until = Instant::now() + CALL;
+async fn ping(session: &mut Session) -> Result<(), End> {
+    let sequence = session.heartbeat().await?;
+    let until = Instant::now() + SESSION_TIMEOUT;
     while Instant::now() < until {
         match session.next(until - Instant::now()).await? {
             Some(Heard::Heartbeat(answer)) if answer.sequence >= sequence => return Ok(()),
             _ => {}
         }
     }
-    Err(session::End::Lost("no answer to a heartbeat".to_owned()))
+    Err(End::lost("no answer to a heartbeat"))
 }

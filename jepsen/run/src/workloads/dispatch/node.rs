@@ -14,10 +14,12 @@ use palyra_client::new_ulid;
 use palyra_proto::node::v1 as wire;
 use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::server_message::Body as Heard;
+use palyra_testkit::Identity;
+use palyra_testkit::session::{End, Session, capability};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::super::session::{End, Papers, Session, Way};
+use super::super::session::{Reconnect, is_wanted};
 use super::{AGAIN, ATTEMPTS, ONCE};
 use crate::chance::Chance;
 use crate::record::{self, Call, Process};
@@ -45,81 +47,56 @@ struct Job {
 /// One node, over all of its sessions.
 pub(super) struct Node {
     run: Arc<Run>,
-    papers: Papers,
+    identity: Identity,
     chance: Chance,
-    number: u64,
+    reconnect: Reconnect,
     jobs: BTreeMap<String, Job>,
 }
 
 impl Node {
     /// One that holds nothing.
-    pub(super) fn new(run: &Arc<Run>, papers: Papers, number: u64) -> Node {
+    pub(super) fn new(run: &Arc<Run>, identity: Identity, number: u64) -> Node {
         Node {
             run: Arc::clone(run),
-            papers,
+            identity,
             chance: run.chance(&format!("node {number}")),
-            number,
+            reconnect: Reconnect::new(number, capabilities()),
             jobs: BTreeMap::new(),
         }
     }
 
     /// Lives until `over`.
     pub(super) async fn live(mut self, over: Arc<AtomicBool>) {
-        let mut at = self.number;
-        let mut registered = false;
-        while !over.load(Ordering::Relaxed) && !self.run.stop.is_cancelled() {
-            let members = self.run.cluster.replicas();
-            let replica = members[usize::try_from(at).unwrap_or(0) % members.len()];
-            at += 1;
-            let way = if self.chance.percent(40) {
-                Way::Quic
-            } else {
-                Way::Grpc
-            };
-            let _ended = self.session(replica, way, &mut registered, &over).await;
+        while is_wanted(&self.run, &over) {
+            let _ended = self.session(&over).await;
             let pause = self.chance.between(50, 350);
             sleep(Duration::from_millis(pause)).await;
         }
     }
 
-    async fn session(
-        &mut self,
-        at: u64,
-        way: Way,
-        registered: &mut bool,
-        over: &AtomicBool,
-    ) -> Result<(), End> {
-        let cluster = Arc::clone(&self.run.cluster);
-        let connection = self.papers.connect(&cluster, at, way).await?;
-        if !*registered {
-            self.papers.register(&connection, capabilities()).await?;
-            *registered = true;
-        }
+    async fn session(&mut self, over: &AtomicBool) -> Result<(), End> {
+        let connection = self
+            .reconnect
+            .connect(&self.run, &self.identity, &mut self.chance)
+            .await?;
         for job in self.jobs.values_mut() {
             job.said_at = None;
         }
         let attach = wire::Attach {
-            request_id: new_ulid(),
             held: self.jobs.keys().cloned().collect(),
             held_attempts: self.jobs.values().map(|job| job.attempt).collect(),
             ..Default::default()
         };
-        let mut session = Session::attach(&connection, &self.papers.device, attach).await?;
+        let mut session = self.identity.attach_with(&connection, attach).await?;
         for job in self.jobs.values_mut() {
             job.epoch = session.epoch;
         }
         let leave_at = Instant::now() + Duration::from_millis(self.chance.between(3_000, 12_000));
-        let mut beat_at = Instant::now() + session.interval.mul_f64(0.3);
-        let mut beats = 0;
         while !over.load(Ordering::Relaxed) {
             if let Some(heard) = session.next(TICK).await? {
                 self.take(&session, heard).await?;
             }
-            if Instant::now() >= beat_at {
-                beats += 1;
-                beat_at = Instant::now() + session.interval;
-                session.beat(beats).await?;
-            }
+            session.keep_alive().await?;
             self.speak(&session).await?;
             if self.run.is_loading() && Instant::now() >= leave_at {
                 // A connection breaks; now and then the machine with it.
@@ -135,12 +112,8 @@ impl Node {
     async fn take(&mut self, session: &Session, heard: Heard) -> Result<(), End> {
         match heard {
             Heard::Assignment(assignment) => {
-                let ack = wire::Ack {
-                    dispatch_id: assignment.dispatch_id.clone(),
-                    epoch: assignment.epoch,
-                };
                 self.assigned(&assignment);
-                session.say(Body::Ack(ack)).await
+                session.acknowledge(&assignment).await
             }
             Heard::Result(answer) => {
                 self.answered(&answer);
@@ -157,7 +130,7 @@ impl Node {
             "job": assignment.dispatch_id,
             "attempt": assignment.attempt,
             "epoch": assignment.epoch,
-            "device": self.papers.device,
+            "device": self.identity.device_id,
         });
         let mut process = self.run.record.process();
         let call = process.invoke("deliver", value.clone(), None, None);
@@ -186,7 +159,7 @@ impl Node {
             return;
         }
         let Some(call) = job.open.take() else { return };
-        let value = job.value(&answer.dispatch_id, &self.papers.device);
+        let value = job.value(&answer.dispatch_id, &self.identity.device_id);
         let end = if answer.accepted && !answer.late {
             record::End::ok(value)
         } else if answer.late {
@@ -211,7 +184,7 @@ impl Node {
             "job": cancel.dispatch_id,
             "attempt": cancel.attempt,
             "epoch": cancel.epoch,
-            "device": self.papers.device,
+            "device": self.identity.device_id,
             "outcome": "cancelled",
         });
         let mut process = self.run.record.process();
@@ -230,7 +203,7 @@ impl Node {
         };
         let result = job.result(&cancel.dispatch_id);
         self.jobs.insert(cancel.dispatch_id.clone(), job);
-        session.say(Body::Result(result)).await
+        session.send(Body::Result(result)).await
     }
 
     async fn speak(&mut self, session: &Session) -> Result<(), End> {
@@ -243,14 +216,14 @@ impl Node {
             if job.outcome.is_some() && due {
                 job.said_at = Some(Instant::now());
                 if job.open.is_none() {
-                    let value = job.value(id, &self.papers.device);
+                    let value = job.value(id, &self.identity.device_id);
                     job.open = Some(job.process.invoke("complete", value, None, Some(&job.request)));
                 }
                 says.push(job.result(id));
             }
         }
         for result in says {
-            session.say(Body::Result(result)).await?;
+            session.send(Body::Result(result)).await?;
         }
         Ok(())
     }
@@ -291,16 +264,9 @@ impl Job {
 }
 
 fn capabilities() -> Vec<wire::Capability> {
-    let one = |name: &str, effect: &str| wire::Capability {
-        name: name.to_owned(),
-        effect: effect.to_owned(),
-        timeout_ms: 20_000,
-        max_concurrency: 4,
-        ..Default::default()
-    };
-    let mut again = one(AGAIN, "idempotent");
+    let mut again = capability(AGAIN, "idempotent", 20_000, 4);
     again.max_attempts = ATTEMPTS;
     again.backoff_ms = 200;
     again.retry_on = vec!["failed".to_owned(), "session_lost".to_owned()];
-    vec![one(ONCE, "once"), again]
+    vec![capability(ONCE, "once", 20_000, 4), again]
 }

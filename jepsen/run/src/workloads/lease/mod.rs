@@ -4,7 +4,6 @@
 //! on writing, and sometimes dies and comes back knowing nothing. What leases protect is a resource of the harness
 //! that looks at fences. Conditions: `palyra_jepsen_check::lease`.
 
-mod proof;
 mod real;
 mod resource;
 mod worker;
@@ -16,24 +15,23 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
 use palyra_client::{Client, new_ulid};
+use palyra_proto::approval::v1::CreateGrantResponse;
 use palyra_proto::approval::v1::grant_service_client::GrantServiceClient;
-use palyra_proto::approval::v1::{CreateGrantRequest, CreateGrantResponse, DecideRequest};
-use palyra_proto::common::v1::{Consistency, ReadOptions};
 use palyra_proto::run::v1 as wire;
 use palyra_proto::run::v1::run_service_client::RunServiceClient;
+use palyra_testkit::retry;
+use palyra_testkit::worker::{FINAL_STATES, Signer, Tool, open_runs, set_policy};
 use serde_json::json;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::operator::{Asked, Operator};
-use super::session::Papers;
+use super::operator::{Asked, Operator, options};
 use super::{Kind, Workload, fleet};
 use crate::run::Run;
-use proof::Signer;
 use real::Real;
 use resource::Resource;
-use worker::{Shared, Worker};
+use worker::Worker;
 
 pub(super) const KIND: Kind = Kind {
     name: "lease",
@@ -69,12 +67,16 @@ const OPEN: usize = 6;
 const INSIST: Duration = Duration::from_secs(10);
 /// For everything to come to its end, once all is whole.
 const LAST: Duration = Duration::from_secs(60);
-/// What the approval of the first run covers.
-const SESSION: &str = "jepsen";
+/// The tool that the runs ask for.
+const TOOL: Tool = Tool {
+    name: "jepsen.hold",
+    authority: "jepsen",
+    session: "jepsen",
+};
 
 #[derive(Default)]
 struct Lease {
-    shared: Arc<Shared>,
+    resource: Arc<Resource>,
     workers: Mutex<JoinSet<()>>,
     real: Mutex<Option<Real>>,
     /// Runs that were started, or may have been.
@@ -100,19 +102,21 @@ impl Workload for Lease {
     async fn prepare(&self, run: &Arc<Run>) -> Result<()> {
         let client = run.cluster.client_of_all(Duration::from_secs(20))?;
         let real = Real::prepare(run, REAL, 1).await?;
-        proof::allow(&client, real.digests(), u32::try_from(PLAYED + REAL)?, SLOTS).await?;
+        let mut policy = TOOL.policy(u32::try_from(PLAYED + REAL)?, SLOTS);
+        real.allow(&mut policy);
+        set_policy(&client, policy, "jepsen").await?;
         for number in 1..=PLAYED {
             let machine = fleet::pair(&run.cluster, &format!("w{number}")).await?;
-            let signer = Signer::of(&machine.credential, SLOTS)?;
-            let worker = Worker::new(run, Papers::of(&machine)?, signer, number);
+            let signer = Signer::new(&machine.credential, TOOL, SLOTS)?;
+            let worker = Worker::new(run, machine.identity, signer, number);
             self.workers
                 .lock()
                 .await
-                .spawn(worker.live(Arc::clone(&self.shared), Arc::clone(&self.over)));
+                .spawn(worker.live(Arc::clone(&self.resource), Arc::clone(&self.over)));
         }
         real.start(run)?;
         *self.real.lock().await = Some(real);
-        permit(&client).await?;
+        TOOL.approve_session(&client, 24 * 3_600_000).await?;
         admitted(&client, PLAYED + REAL).await
     }
 
@@ -165,16 +169,13 @@ impl Workload for Lease {
 impl Lease {
     /// A grant, and the run that it is for.
     async fn start(&self, operator: &mut Operator, open: &mut Vec<String>) -> Result<()> {
-        let (run, request) = (new_ulid(), new_ulid());
-        let ask = grant(&run, &request);
-        let asked = Asked::change("grant", json!({"run": run}), &request);
+        let run = new_ulid();
+        let ask = TOOL.grant(&run);
+        let asked = Asked::change("grant", json!({"run": run}), &ask.request_id);
         let granted = operator.insist(
             asked,
             INSIST,
-            |channel| {
-                let ask = ask.clone();
-                async move { GrantServiceClient::new(channel).create(ask).await }
-            },
+            |channel| async { GrantServiceClient::new(channel).create(ask.clone()).await },
             |_: &CreateGrantResponse| (json!({}), 0),
         );
         if granted.await.is_err() {
@@ -190,7 +191,7 @@ impl Lease {
         let ask = wire::StartRequest {
             request_id: request.clone(),
             run_id: run.clone(),
-            tool: proof::TOOL.to_owned(),
+            tool: TOOL.name.to_owned(),
             params: format!("{{\"hold_ms\":{hold_ms}}}").into(),
             scope: Some(real::scope()),
             effect: effect.to_owned(),
@@ -204,10 +205,7 @@ impl Lease {
         let started = operator.insist(
             asked,
             INSIST,
-            |channel| {
-                let ask = ask.clone();
-                async move { RunServiceClient::new(channel).start(ask).await }
-            },
+            |channel| async { RunServiceClient::new(channel).start(ask.clone()).await },
             |done: &wire::StartResponse| (json!({}), done.write.as_ref().map_or(0, |write| write.index)),
         );
         let known = started.await.is_ok();
@@ -238,20 +236,14 @@ async fn cancel(operator: &mut Operator, run: &str) {
 /// Reads a run. Whether it is over, or there is none.
 async fn has_ended(operator: &mut Operator, run: &str, patience: Duration) -> bool {
     let ask = wire::GetRunRequest {
-        read: Some(ReadOptions {
-            consistency: Consistency::Linearizable.into(),
-            min_index: 0,
-        }),
+        read: Some(options(false)),
         id: run.to_owned(),
     };
     let asked = Asked::read("run", json!({"run": run}));
     let read = operator.insist(
         asked,
         patience,
-        |channel| {
-            let ask = ask.clone();
-            async move { RunServiceClient::new(channel).get(ask).await }
-        },
+        |channel| async { RunServiceClient::new(channel).get(ask.clone()).await },
         |done: &wire::GetRunResponse| {
             let info = done.run.clone().unwrap_or_default();
             let index = done.read.as_ref().map_or(0, |read| read.index);
@@ -264,79 +256,27 @@ async fn has_ended(operator: &mut Operator, run: &str, patience: Duration) -> bo
     match read.await {
         Ok(done) => {
             let state = done.run.unwrap_or_default().state;
-            ["succeeded", "failed", "refused", "cancelled", "timed_out", "lost"].contains(&state.as_str())
+            FINAL_STATES.contains(&state.as_str())
         }
         Err(_) => false,
     }
 }
 
-fn grant(run: &str, request: &str) -> CreateGrantRequest {
-    CreateGrantRequest {
-        request_id: request.to_owned(),
-        grant_id: new_ulid(),
-        run_id: run.to_owned(),
-        tool: proof::TOOL.to_owned(),
-        session: SESSION.to_owned(),
-        risk: "low".to_owned(),
-        ..Default::default()
-    }
-}
-
-/// Permits the first run of the session for all that follow.
-async fn permit(client: &Client) -> Result<()> {
-    let grant = client
-        .create_grant(grant(&new_ulid(), &new_ulid()))
-        .await
-        .context("the first grant")?
-        .grant
-        .unwrap_or_default();
-    if grant.state != "pending" {
-        return Ok(());
-    }
-    let decide = DecideRequest {
-        request_id: new_ulid(),
-        id: grant.approval_id,
-        decision: "allow".to_owned(),
-        scope: "session".to_owned(),
-        ttl_ms: 24 * 3_600_000,
-        reason: "jepsen".to_owned(),
-        ..Default::default()
-    };
-    client
-        .decide_approval(decide)
-        .await
-        .context("the approval of the session")?;
-    Ok(())
-}
-
 /// Waits until so many workers may be given work.
 async fn admitted(client: &Client, wanted: u64) -> Result<()> {
-    let until = Instant::now() + LAST;
-    loop {
-        let totals = client.fleet_totals().await.context("the fleet")?;
-        let ready = totals.workers.get("available").copied().unwrap_or(0);
-        if ready >= wanted {
-            return Ok(());
-        }
+    retry(LAST, Duration::from_millis(100), || async {
+        let workers = client.fleet_totals().await?.workers;
+        let ready = workers.get("available").copied().unwrap_or(0);
         ensure!(
-            Instant::now() < until,
-            "{ready} of {wanted} workers were admitted: {:?}",
-            totals.workers
+            ready >= wanted,
+            "{ready} of {wanted} workers were admitted: {workers:?}"
         );
-        sleep(Duration::from_millis(100)).await;
-    }
+        Ok(())
+    })
+    .await
 }
 
 async fn is_busy(client: &Client) -> bool {
-    let ends = ["succeeded", "failed", "refused", "cancelled", "timed_out", "lost"];
-    match client.fleet_totals().await {
-        Ok(totals) => {
-            let open = totals
-                .runs
-                .iter()
-                .filter(|(state, _)| !ends.contains(&state.as_str()));
-            totals.leases > 0 || open.map(|(_, count)| count).sum::<u64>() > 0
-        }
-        Err(_) => true,
-    }
+    let totals = client.fleet_totals().await;
+    !totals.is_ok_and(|totals| totals.leases == 0 && open_runs(&totals.runs) == 0)
 }

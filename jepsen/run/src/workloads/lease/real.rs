@@ -7,12 +7,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use palyra_proto::run::v1::WorkspaceScope;
+use palyra_proto::worker::v1::FleetPolicy;
 use serde_json::{Value, json};
-use tokio::process::Command;
 
-use super::proof::{AUTHORITY, TOOL};
+use super::TOOL;
 use crate::machines::{Machine, enlist, text};
 use crate::record::{Clock, End};
 use crate::run::Run;
@@ -62,15 +62,15 @@ impl Real {
         std::fs::create_dir_all(&beats)?;
         // Slots run as users of their own.
         std::fs::set_permissions(&beats, std::fs::Permissions::from_mode(0o777))?;
-        let tool = shop.join("hold.sh");
-        std::fs::write(&tool, HOLD)?;
-        std::fs::set_permissions(&tool, std::fs::Permissions::from_mode(0o755))?;
+        palyra_testkit::write_file(&shop.join("hold.sh"), HOLD, 0o755)?;
         let config = shop.join("worker.toml");
         let workspace = shop.join("workspace");
         let written = format!(
             "slots = {slots}\nrequire = []\nuid_base = 0\nworkspaces = {{ beats = {:?} }}\n\n[[tools]]\nname = \
-             \"{TOOL}\"\nauthority = \"{AUTHORITY}\"\ncommand = [\"./hold.sh\"]\n",
-            text(&workspace)?
+             \"{}\"\nauthority = \"{}\"\ncommand = [\"./hold.sh\"]\n",
+            text(&workspace)?,
+            TOOL.name,
+            TOOL.authority
         );
         std::fs::write(&config, written)?;
         let mut machines = Vec::new();
@@ -88,9 +88,13 @@ impl Real {
         })
     }
 
-    /// What they prove.
-    pub(super) fn digests(&self) -> &Value {
-        &self.digests
+    /// Adds the digests that these workers attest to `policy`.
+    pub(super) fn allow(&self, policy: &mut FleetPolicy) {
+        let measured = |name: &str| self.digests[name].as_str().map(str::to_owned);
+        policy.images.extend(measured("image"));
+        policy.builds.extend(measured("build"));
+        policy.artifacts.extend(measured("artifact"));
+        policy.supervisors.extend(measured("supervisor"));
     }
 
     /// Starts them.
@@ -154,30 +158,10 @@ fn origin(clock: Clock) -> Result<i128> {
 }
 
 async fn digests(run: &Run, config: &Path, folder: &Path) -> Result<Value> {
-    let mut command = Command::new(&run.cluster.programs().palyra);
-    command.args([
-        "worker",
-        "run",
-        "--config",
-        text(config)?,
-        "--data-dir",
-        text(folder)?,
-        "--digests",
-        "-o",
-        "json",
-    ]);
-    let output = command
-        .kill_on_drop(true)
-        .output()
-        .await
-        .context("palyra worker run --digests")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.success(),
-        "palyra worker run --digests: {}",
-        said.trim()
-    );
-    serde_json::from_slice(&output.stdout).context("palyra worker run --digests prints no JSON")
+    let paths = ["--config", text(config)?, "--data-dir", text(folder)?];
+    let arguments = [["worker", "run", "--digests", "-ojson"], paths].concat();
+    let output = run.cluster.palyra(&arguments).await?;
+    serde_json::from_str(&output).context("palyra worker run --digests prints no JSON")
 }
 
 #[cfg(test)]

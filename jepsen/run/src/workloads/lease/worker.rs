@@ -11,19 +11,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use palyra_client::new_ulid;
-use palyra_proto::node::v1 as wire;
-use palyra_proto::node::v1::node_message::Body;
 use palyra_proto::node::v1::server_message::Body as Heard;
 use palyra_proto::worker::v1 as work;
 use palyra_proto::worker::v1::worker_message::Body as Say;
 use palyra_proto::worker::v1::worker_order::Body as Order;
+use palyra_testkit::Identity;
+use palyra_testkit::session::{End, Session};
+use palyra_testkit::worker::{Signer, Stage};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::super::operator::merge;
-use super::super::session::{End, Papers, Session, Way};
+use super::super::session::{Reconnect, is_wanted};
 use super::Resource;
-use super::proof::Signer;
 use crate::chance::Chance;
 use crate::record::{self, Call, Process};
 use crate::run::Run;
@@ -36,25 +36,6 @@ const TICK: Duration = Duration::from_millis(50);
 const WRITE: Duration = Duration::from_millis(300);
 /// A message whose answer was that nothing was decided, or none, is sent again.
 const AGAIN: Duration = Duration::from_millis(800);
-
-/// What workers share.
-#[derive(Default)]
-pub(super) struct Shared {
-    resource: Resource,
-}
-
-/// Where a lease stands with its worker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    /// Its acceptance is not answered yet.
-    Offered,
-    /// It runs, once a renewal was confirmed.
-    Running,
-    /// Its result is not answered yet.
-    Finishing,
-    /// Its cleanup is not answered yet.
-    Cleaning,
-}
 
 /// A lease that a worker has.
 struct Lease {
@@ -83,10 +64,10 @@ struct Lease {
 /// One worker, over all of its sessions.
 pub(super) struct Worker {
     run: Arc<Run>,
-    papers: Papers,
+    identity: Identity,
     signer: Signer,
     chance: Chance,
-    number: u64,
+    reconnect: Reconnect,
     leases: BTreeMap<String, Lease>,
     sequence: u64,
     sleep_at: Instant,
@@ -95,13 +76,13 @@ pub(super) struct Worker {
 
 impl Worker {
     /// One that holds nothing.
-    pub(super) fn new(run: &Arc<Run>, papers: Papers, signer: Signer, number: u64) -> Worker {
+    pub(super) fn new(run: &Arc<Run>, identity: Identity, signer: Signer, number: u64) -> Worker {
         Worker {
             run: Arc::clone(run),
-            papers,
+            identity,
             signer,
             chance: run.chance(&format!("worker {number}")),
-            number,
+            reconnect: Reconnect::new(number, Vec::new()),
             leases: BTreeMap::new(),
             sequence: 0,
             sleep_at: Instant::now() + Duration::from_secs(12),
@@ -110,62 +91,34 @@ impl Worker {
     }
 
     /// Lives until `over`, and until it holds nothing.
-    pub(super) async fn live(mut self, shared: Arc<Shared>, over: Arc<AtomicBool>) {
-        let mut at = self.number;
-        let mut registered = false;
-        while !over.load(Ordering::Relaxed) && !self.run.stop.is_cancelled() {
-            let members = self.run.cluster.replicas();
-            let replica = members[usize::try_from(at).unwrap_or(0) % members.len()];
-            at += 1;
-            let way = if self.chance.percent(40) {
-                Way::Quic
-            } else {
-                Way::Grpc
-            };
-            let _ended = self.session(replica, way, &mut registered, &shared, &over).await;
-            self.look(&shared);
+    pub(super) async fn live(mut self, resource: Arc<Resource>, over: Arc<AtomicBool>) {
+        while is_wanted(&self.run, &over) {
+            let _ended = self.session(&resource, &over).await;
+            self.look(&resource);
             let pause = self.chance.between(50, 350);
             sleep(Duration::from_millis(pause)).await;
         }
     }
 
-    async fn session(
-        &mut self,
-        at: u64,
-        way: Way,
-        registered: &mut bool,
-        shared: &Shared,
-        over: &AtomicBool,
-    ) -> Result<(), End> {
-        let cluster = Arc::clone(&self.run.cluster);
-        let connection = self.papers.connect(&cluster, at, way).await?;
-        if !*registered {
-            self.papers.register(&connection, Vec::new()).await?;
-            *registered = true;
-        }
-        let attach = wire::Attach {
-            request_id: new_ulid(),
-            ..Default::default()
-        };
-        let mut session = Session::attach(&connection, &self.papers.device, attach).await?;
+    async fn session(&mut self, resource: &Resource, over: &AtomicBool) -> Result<(), End> {
+        let connection = self
+            .reconnect
+            .connect(&self.run, &self.identity, &mut self.chance)
+            .await?;
+        let mut session = self.identity.attach(&connection).await?;
         self.report(&session).await?;
-        let mut beat_at = Instant::now() + session.interval.mul_f64(0.3);
-        let (mut beats, mut admitted) = (0, false);
+        let mut admitted = false;
         while !over.load(Ordering::Relaxed) {
             if let Some(heard) = session.next(TICK).await? {
                 self.take(&session, heard, &mut admitted).await?;
             }
-            if Instant::now() >= beat_at {
-                beats += 1;
-                beat_at = Instant::now() + session.interval;
-                session.beat(beats).await?;
-            }
-            self.look(shared);
+            session.keep_alive().await?;
+            self.look(resource);
             self.speak(&session).await?;
-            if self.maybe_dies(shared) {
+            if self.maybe_dies() {
                 return Ok(());
             }
-            self.maybe_sleeps(shared).await;
+            self.maybe_sleeps(resource).await;
         }
         Ok(())
     }
@@ -175,18 +128,22 @@ impl Worker {
         for lease in self.leases.values_mut() {
             lease.said_at = None;
         }
-        let held: Vec<work::HeldLease> = self.leases.iter().map(|(id, lease)| lease.held(id)).collect();
+        let held: Vec<work::HeldLease> = self
+            .leases
+            .iter()
+            .map(|(id, lease)| lease.stage.held(id, lease.fence))
+            .collect();
         let told: Vec<Value> = held
             .iter()
             .map(|held| json!({"lease": held.lease_id, "fence": held.fence, "state": held.state}))
             .collect();
-        let value = json!({"device": self.papers.device, "held": told});
+        let value = json!({"device": self.identity.device_id, "held": told});
         let call = self.reports.invoke("report", value.clone(), None, None);
         let report = work::Report {
             request_id: new_ulid(),
             held,
         };
-        let said = say(session, Say::Report(report)).await;
+        let said = session.send_worker(Say::Report(report)).await;
         self.reports.end(call, record::End::ok(value));
         said
     }
@@ -195,27 +152,20 @@ impl Worker {
         let Heard::Worker(work::WorkerOrder { body: Some(order) }) = heard else {
             return Ok(());
         };
-        match order {
+        match &order {
             Order::Reconciled(reconciled) => {
-                for end in reconciled.end {
-                    self.over(session, &end).await?;
-                }
-                if !*admitted {
-                    let ask = work::ChallengeRequest {
-                        request_id: new_ulid(),
-                    };
-                    say(session, Say::Challenge(ask)).await?;
+                for end in &reconciled.end {
+                    self.over(session, end).await?;
                 }
             }
-            Order::Challenge(challenge) => say(session, Say::Attest(self.signer.attest(&challenge))).await?,
             Order::Attested(answer) => *admitted |= answer.admitted,
-            Order::Offer(offer) => self.offered(offer),
-            Order::Renewed(answer) => self.renewed(&answer),
-            Order::Answer(answer) => self.answered(&answer),
-            Order::End(end) => self.over(session, &end).await?,
+            Order::Offer(offer) => self.offered(offer.clone()),
+            Order::Renewed(answer) => self.renewed(answer),
+            Order::Answer(answer) => self.answered(answer),
+            Order::End(end) => self.over(session, end).await?,
             _ => {}
         }
-        Ok(())
+        self.signer.respond(session, &order, *admitted).await
     }
 
     fn offered(&mut self, offer: work::LeaseOffer) {
@@ -227,7 +177,7 @@ impl Worker {
         let record = &self.run.record;
         let lease = Lease {
             run: offer.run_id,
-            slot: format!("{}/{}", self.papers.device, offer.slot),
+            slot: format!("{}/{}", self.identity.device_id, offer.slot),
             fence: offer.fence,
             stage: Stage::Offered,
             ttl: Duration::from_millis(offer.ttl_ms),
@@ -317,7 +267,8 @@ impl Worker {
     /// given to it.
     async fn over(&mut self, session: &Session, end: &work::LeaseEnd) -> Result<(), End> {
         if !self.leases.contains_key(&end.lease_id) {
-            return say(session, cleaned(&end.lease_id, end.fence, new_ulid())).await;
+            let cleaned = Stage::Cleaning.message(&new_ulid(), &end.lease_id, end.fence);
+            return session.send_worker(cleaned).await;
         }
         self.end(end);
         Ok(())
@@ -334,12 +285,12 @@ impl Worker {
     }
 
     /// Works: writes, and stops what is over.
-    fn look(&mut self, shared: &Shared) {
+    fn look(&mut self, resource: &Resource) {
         let (now, nanos) = (Instant::now(), self.run.record.clock().nanos());
         for (id, lease) in &mut self.leases {
             let over = lease.until != 0 && nanos >= lease.until;
             if lease.stage == Stage::Running && lease.until != 0 && !over {
-                lease.write(&shared.resource, now);
+                lease.write(resource, now);
                 if now >= lease.done_at {
                     lease.stop(id);
                     lease.next(Stage::Finishing);
@@ -382,20 +333,20 @@ impl Worker {
             }
         }
         for body in says {
-            say(session, body).await?;
+            session.send_worker(body).await?;
         }
         if !renew.is_empty() {
             let renew = work::LeaseRenew {
                 sequence: self.sequence,
                 leases: renew,
             };
-            say(session, Say::Renew(renew)).await?;
+            session.send_worker(Say::Renew(renew)).await?;
         }
         Ok(())
     }
 
     /// Sleeps for longer than its leases, while what it ran writes on; then reports results under the old fences.
-    async fn maybe_sleeps(&mut self, shared: &Shared) {
+    async fn maybe_sleeps(&mut self, resource: &Resource) {
         if Instant::now() < self.sleep_at || !self.run.is_loading() {
             return;
         }
@@ -409,7 +360,7 @@ impl Worker {
             let (now, nanos) = (Instant::now(), self.run.record.clock().nanos());
             for (id, lease) in &mut self.leases {
                 if lease.stage == Stage::Running && lease.until != 0 {
-                    lease.write(&shared.resource, now);
+                    lease.write(resource, now);
                     if nanos >= lease.until {
                         lease.stop(id);
                     }
@@ -426,7 +377,7 @@ impl Worker {
     }
 
     /// Dies with everything that it runs, and comes back knowing nothing.
-    fn maybe_dies(&mut self, _: &Shared) -> bool {
+    fn maybe_dies(&mut self) -> bool {
         // Twenty looks a second: about once in a minute and a half.
         let dies = self.run.is_loading() && !self.leases.is_empty() && self.chance.below(1_800) == 0;
         if dies {
@@ -484,60 +435,14 @@ impl Lease {
 
     /// What it says now; the operation begins with the first time.
     fn speak(&mut self, id: &str) -> Say {
-        let (request, lease_id, fence) = (self.request.clone(), id.to_owned(), self.fence);
         let f = match self.stage {
             Stage::Offered | Stage::Running => "accept",
             Stage::Finishing => "finish",
             Stage::Cleaning => "clean",
         };
         if self.open.is_none() {
-            self.open = Some(self.life.invoke(f, self.value(id), None, Some(&request)));
+            self.open = Some(self.life.invoke(f, self.value(id), None, Some(&self.request)));
         }
-        match self.stage {
-            Stage::Offered | Stage::Running => Say::Accept(work::LeaseAccept {
-                request_id: request,
-                lease_id,
-                fence,
-            }),
-            Stage::Finishing => Say::Finish(work::LeaseFinish {
-                request_id: request,
-                lease_id,
-                fence,
-                outcome: "succeeded".to_owned(),
-                result: b"{}".to_vec().into(),
-                ..work::LeaseFinish::default()
-            }),
-            Stage::Cleaning => cleaned(id, fence, request),
-        }
+        self.stage.message(&self.request, id, self.fence)
     }
-
-    fn held(&self, id: &str) -> work::HeldLease {
-        let state = match self.stage {
-            Stage::Offered | Stage::Running => "running",
-            Stage::Finishing => "finished",
-            Stage::Cleaning => "cleaned",
-        };
-        work::HeldLease {
-            lease_id: id.to_owned(),
-            fence: self.fence,
-            state: state.to_owned(),
-            message: String::new(),
-        }
-    }
-}
-
-fn cleaned(lease: &str, fence: u64, request_id: String) -> Say {
-    Say::Cleaned(work::LeaseCleaned {
-        request_id,
-        lease_id: lease.to_owned(),
-        fence,
-        ok: true,
-        ..work::LeaseCleaned::default()
-    })
-}
-
-async fn say(session: &Session, body: Say) -> Result<(), End> {
-    session
-        .say(Body::Worker(work::WorkerMessage { body: Some(body) }))
-        .await
 }

@@ -1,14 +1,15 @@
 //! How a cluster is born: the first replica makes it, the others join by token, each is started with this run's
 //! settings.
 
-use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use palyra_client::new_ulid;
-use palyra_proto::cluster::v1::{MintJoinTokenRequest, RemoveReplicaRequest, StatusResponse};
+use palyra_proto::cluster::v1::{RemoveReplicaRequest, StatusResponse};
+use palyra_testkit::{process, retry};
+use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::launch::prefixed;
@@ -28,22 +29,11 @@ impl Cluster {
     ///
     /// # Errors
     /// When a step fails, with what its program said.
-    pub async fn birth(&self, count: u64) -> Result<()> {
+    pub async fn bootstrap(&self, count: u64) -> Result<()> {
         self.enlist(1).await?;
-        let folder = self.folder(1);
-        let (host, port) = (self.host(1), self.port(1, 0).to_string());
-        let init: [&str; 8] = [
-            "cluster",
-            "init",
-            "--data-dir",
-            text(&folder)?,
-            "--name",
-            "r1",
-            "--context",
-            "local",
-        ];
-        let at = ["--listen-host", &host, "--base-port", &port];
-        self.palyra(&[&init[..], &at[..]].concat()).await?;
+        self.replica(1)
+            .init(self.command(&self.programs.palyra, &[]))
+            .await?;
         self.configure(1)?;
         self.start(1).await?;
         for id in 2..=count {
@@ -60,15 +50,12 @@ impl Cluster {
         for old in former {
             self.strike_out(old)?;
         }
-        let (from, to, name) = (self.folder(survivor), self.folder(id), format!("r{id}"));
-        let (host, port) = (self.host(id), self.port(id, 0).to_string());
-        let what = ["cluster", "recover", text(&from)?, "--yes"];
-        let new = ["--data-dir", text(&to)?, "--name", &name];
-        let at = ["--listen-host", &host, "--advertise-host", &host];
-        self.palyra(&[&what[..], &new, &at, &["--base-port", &port]].concat())
-            .await?;
+        let (replica, mut command) = (self.replica(id), self.command(&self.programs.palyra, &[]));
+        command.args(["cluster", "recover"]).arg(self.folder(survivor));
+        command.args(["--yes", "--advertise-host", &replica.host]);
+        process::run(replica.add_flags(&mut command)).await?;
         let given = self.given_id(id)?;
-        ensure!(given == id, "the recovery gave {name} the id {given}");
+        ensure!(given == id, "the recovery gave r{id} the id {given}");
         self.configure(id)?;
         self.start(id).await
     }
@@ -83,20 +70,18 @@ impl Cluster {
 
     /// [`Cluster::join`], with the given token in place of a new one.
     pub(crate) async fn join_by(&self, id: u64, token: Option<&str>) -> Result<()> {
-        let name = format!("r{id}");
+        let replica = self.replica(id);
         let members: Vec<u64> = self.replicas();
         self.enlist(id).await?;
         let client = self.client(&members, CALL)?;
-        let request = MintJoinTokenRequest {
-            name: name.clone(),
-            ..Default::default()
-        };
         let joined = async {
             let token = match token {
                 Some(token) => token.to_owned(),
-                None => client.mint_join_token(request).await?.token,
+                None => replica.join_token(&client).await?,
             };
-            self.join_with(id, &name, &token).await?;
+            let palyrad = self.command(&self.programs.palyrad, &replica.prefix);
+            let output = replica.join(palyrad, &token).await?;
+            ensure!(output.code == 0, "palyrad join failed: {}", output.err.trim());
             self.configure(id)?;
             let given = self.given_id(id)?;
             ensure!(given == id, "the cluster gave it the id {given}");
@@ -111,31 +96,8 @@ impl Cluster {
                 _ => self.give_up(id).await?,
             }
         }
-        joined.with_context(|| format!("{name} does not join"))?;
+        joined.with_context(|| format!("r{id} does not join"))?;
         self.start(id).await
-    }
-
-    async fn join_with(&self, id: u64, name: &str, token: &str) -> Result<()> {
-        let file = self.data.join(format!("{name}.token"));
-        std::fs::write(&file, token)?;
-        let folder = self.folder(id);
-        let (host, port) = (self.host(id), self.port(id, 0).to_string());
-        let what = [
-            "join",
-            "--token-file",
-            text(&file)?,
-            "--data-dir",
-            text(&folder)?,
-            "--name",
-            name,
-        ];
-        let at = ["--listen-host", &host, "--base-port", &port];
-        let palyrad = self.programs.palyrad.clone();
-        let answer = self
-            .run(&palyrad, &self.prefix(id), &[&what[..], &at[..]].concat())
-            .await;
-        std::fs::remove_file(&file)?;
-        answer.map(|_| ())
     }
 
     /// After a join that nobody heard succeed: the cluster may have given the id away all the same, and then never
@@ -182,14 +144,9 @@ impl Cluster {
             // One request, asked for until it is answered.
             request_id: new_ulid(),
         };
-        let until = Instant::now() + within;
-        while let Err(error) = client.remove_replica(request.clone()).await {
-            if Instant::now() >= until {
-                return Err(error).with_context(|| format!("r{id} can't be removed"));
-            }
-            sleep(AGAIN).await;
-        }
-        Ok(())
+        let remove = || async { Ok(client.remove_replica(request.clone()).await.map(drop)?) };
+        let removed = retry(within, AGAIN, remove).await;
+        removed.with_context(|| format!("r{id} can't be removed"))
     }
 
     /// After a join that got another id than it has a seat for: an earlier one that was given up went through after
@@ -225,7 +182,6 @@ impl Cluster {
         let member = Member {
             state: State::Down,
             child: None,
-            pid: None,
             starts: 0,
             launch,
             doubted: false,
@@ -273,32 +229,22 @@ impl Cluster {
 
     /// The id that a replica's configuration has.
     fn given_id(&self, id: u64) -> Result<u64> {
-        let config: toml::Table = std::fs::read_to_string(self.folder(id).join("palyrad.toml"))?.parse()?;
-        let given = config.get("replica").and_then(|replica| replica.get("id"));
-        let given = given
-            .and_then(toml::Value::as_integer)
-            .context("its configuration has no id")?;
-        Ok(u64::try_from(given)?)
+        Ok(u64::try_from(self.replica(id).config_number("replica", "id")?)?)
     }
 
     /// Puts this run's settings into a replica's configuration.
     fn configure(&self, id: u64) -> Result<()> {
-        let path = self.folder(id).join("palyrad.toml");
-        let text =
-            std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let mut config: toml::Table = text
-            .parse()
-            .with_context(|| format!("{} is no TOML", path.display()))?;
-        merge(&mut config, &self.settings);
+        let replica = self.replica(id);
+        let mut config = replica.config_with(&self.settings)?;
         // The harness looks at it from its own seat.
         let listen = config
             .entry("listen")
             .or_insert_with(|| toml::Table::new().into());
         if let Some(listen) = listen.as_table_mut() {
-            listen.insert("metrics".to_owned(), self.address(id, 5).into());
+            listen.insert("metrics".to_owned(), replica.address(5).into());
         }
         // The rest of the folder is the product's to make durable; this is the harness's.
-        crate::disk::write_durably(&path, &config.to_string())
+        crate::disk::write_durably(&replica.config_file(), &config.to_string())
     }
 
     /// Waits until all replicas that run are voters, can be reached, agree on a leader and have applied what was
@@ -314,8 +260,7 @@ impl Cluster {
             let last = match client.status().await {
                 Ok(status) => {
                     self.end_doubts(&status).await?;
-                    let newest = status.replicas.iter().map(|replica| replica.applied_index).max();
-                    let wanted = *wanted.get_or_insert(newest.unwrap_or(0));
+                    let wanted = *wanted.get_or_insert(palyra_testkit::applied(&status));
                     match unsettled(&status, &self.replicas(), wanted) {
                         None => return Ok(status),
                         Some(why) => why,
@@ -337,29 +282,14 @@ impl Cluster {
     /// # Errors
     /// When it fails, with what it said.
     pub async fn palyra(&self, arguments: &[&str]) -> Result<String> {
-        let program = self.programs.palyra.clone();
-        self.run(&program, &[], arguments).await
+        process::run(self.command(&self.programs.palyra, &[]).args(arguments)).await
     }
 
-    pub(crate) async fn run(&self, program: &Path, prefix: &[String], arguments: &[&str]) -> Result<String> {
+    /// Builds a command that runs `program` through `prefix`, as the first operator.
+    pub(crate) fn command(&self, program: &Path, prefix: &[String]) -> Command {
         let mut command = prefixed(program, prefix);
+        command.env("PALYRA_HOME", self.operator_home());
         command
-            .args(arguments)
-            .env("PALYRA_HOME", self.operator_home())
-            .kill_on_drop(true);
-        let output = command
-            .output()
-            .await
-            .with_context(|| format!("{} does not start", program.display()))?;
-        let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        ensure!(
-            output.status.success(),
-            "{} {} failed: {}",
-            program.file_name().unwrap_or_default().display(),
-            arguments.first().unwrap_or(&""),
-            said(&output.stderr)
-        );
-        Ok(said(&output.stdout))
     }
 }
 
@@ -389,36 +319,6 @@ fn unsettled(status: &StatusResponse, members: &[u64], wanted: u64) -> Option<St
         }
     }
     None
-}
-
-fn text(path: &Path) -> Result<&str> {
-    path.to_str()
-        .with_context(|| format!("{} is not UTF-8", path.display()))
-}
-
-/// Puts one table's keys into another, table by table.
-pub(crate) fn merge(into: &mut toml::Table, from: &toml::Table) {
-    for (key, value) in from {
-        match (into.get_mut(key), value) {
-            (Some(toml::Value::Table(inner)), toml::Value::Table(more)) => merge(inner, more),
-            _ => {
-                into.insert(key.clone(), value.clone());
-            }
-        }
-    }
-}
-
-/// A base such that the ports of nine replicas on loopback are free now.
-pub(super) fn free_ports() -> Result<u16> {
-    let seed = u16::try_from(std::process::id() % 500).unwrap_or(0);
-    let free = |base: &u16| {
-        let mut ports = (0..90u16).filter(|port| port % 10 < 6).map(|port| base + port);
-        ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
-    };
-    (0..200u16)
-        .map(|step| 12_000 + (seed + step * 7) % 200 * 90)
-        .find(free)
-        .ok_or_else(|| anyhow!("no ninety ports in a row are free between 12000 and 30000"))
 }
 
 #[cfg(test)]
@@ -455,15 +355,5 @@ mod tests {
         assert_eq!(says(&status, &[2]), "r2 is learner");
         status.leader_id = 0;
         assert_eq!(says(&status, &[1]), "there is no leader");
-    }
-
-    #[test]
-    fn settings_are_merged_by_table() {
-        let mut config: toml::Table = "[raft]\nheartbeat = \"100ms\"\n[log]\nlevel = \"info\""
-            .parse()
-            .unwrap();
-        merge(&mut config, &"[raft]\nsnapshot_entries = 200".parse().unwrap());
-        assert_eq!(config["raft"]["heartbeat"].as_str(), Some("100ms"));
-        assert_eq!(config["raft"]["snapshot_entries"].as_integer(), Some(200));
     }
 }
