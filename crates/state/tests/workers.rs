@@ -110,7 +110,7 @@ fn time_and_a_new_policy_take_a_statement_from_a_worker() {
 /// The bytes of the document are those of the record, and of what signs.
 #[test]
 fn the_document_has_the_test_vector() {
-    let text = document("protocol/attestation.md");
+    let text = document("design/protocol/attestation.md");
     let hex = text.split("```\n").nth(1).unwrap().replace('\n', "");
     let bytes: Vec<u8> = (0..hex.len() / 2)
         .map(|at| u8::from_str_radix(&hex[at * 2..at * 2 + 2], 16).unwrap())
