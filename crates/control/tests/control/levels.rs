@@ -42,7 +42,10 @@ async fn an_admin_is_let_in_once_every_replica_understands_it() {
         panic!("the cluster has no reason to refuse");
     };
     assert_eq!(refused.kind(), Code::FeatureMissing);
-    assert!(refused.message().contains("all that r1 can do"), "{refused}");
+    assert!(
+        refused.message().contains("highest that r1 supports"),
+        "{refused}"
+    );
     assert_eq!(
         one.last_log(),
         before,
