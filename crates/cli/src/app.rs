@@ -6,7 +6,6 @@ mod args;
 mod complete;
 mod context;
 mod login;
-mod man;
 mod settings;
 mod short_ids;
 mod version;
@@ -92,6 +91,6 @@ async fn run(cli: Cli) -> Result {
         Command::Whoami => nouns::operator::whoami(&global).await,
         Command::Version => version::version(&global).await,
         Command::Completion { shell } => complete::script(&global, shell),
-        Command::Man { dir } => man::write(&global, &dir),
+        Command::Man { dir } => args::man::write(&global, &dir),
     }
 }

@@ -1,5 +1,7 @@
 //! The clap command tree and the layout of `--help`. Each noun declares its own verbs in its module.
 
+pub(super) mod man;
+
 use std::path::PathBuf;
 
 use clap::{Arg, Command as Tree, CommandFactory, Parser, Subcommand};
@@ -59,6 +61,7 @@ pub(crate) struct Cli {
 
 /// All top-level commands.
 #[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "a process has one value of this type")]
 pub(crate) enum Command {
     #[command(flatten)]
     Core(nouns::Command),
@@ -223,7 +226,7 @@ mod tests {
     fn every_command_has_manual_page() {
         let dir = std::env::temp_dir().join(format!("palyra-man-{}", palyra_client::new_ulid()));
         let global = Cli::try_parse_from(["palyra", "whoami"]).unwrap().global;
-        crate::app::man::write(&global, &dir).unwrap();
+        man::write(&global, &dir).unwrap();
         let mut all = Vec::new();
         leaves(&Cli::command(), "", &mut all);
         for (path, _) in all.iter().filter(|(_, command)| !command.is_hide_set()) {

@@ -38,7 +38,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Show a task
+    /// Show the state and settings of a task
     #[command(visible_aliases = ["describe", "show"], after_help = "Example:\n  palyra task get 7H189K")]
     Get {
         /// The task's id

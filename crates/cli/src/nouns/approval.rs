@@ -96,7 +96,7 @@ pub(crate) struct List {
     search: Search,
 }
 
-/// What a decision covers.
+/// The scope of an approval: which runs it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 enum Scope {

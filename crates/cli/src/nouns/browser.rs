@@ -25,7 +25,7 @@ pub(crate) enum Verb {
     /// List your browser sessions. Admins see the sessions of all operators
     #[command(visible_alias = "list", after_help = "Example:\n  palyra session ls")]
     Ls,
-    /// Show a session
+    /// Show the details of a browser session
     #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra session describe 3J5K7M9A")]
     Describe {
         /// The session's id

@@ -45,7 +45,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra grant ls --state active\n  palyra grant ls -w"
     )]
     Ls(List),
-    /// Show one grant
+    /// Show the details of one grant
     #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra grant describe 01J9ZM")]
     Describe {
         /// The grant's id, or a prefix of it

@@ -22,7 +22,7 @@ pub(crate) enum Verb {
         after_help = "Example:\n  palyra lease ls --worker web-1\n  palyra lease ls --state all -w"
     )]
     Ls(List),
-    /// Show one lease
+    /// Show the details of one lease
     #[command(visible_aliases = ["get", "show"], after_help = "Example:\n  palyra lease describe 01J9ZM")]
     Describe {
         /// The lease's id, or a prefix of it

@@ -26,7 +26,7 @@ pub(crate) enum Verb {
     /// Remove the limits of an operator or a token, so that the defaults apply
     #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra limit rm anna/ci")]
     Rm {
-        /// Whose limits to remove: OPERATOR, OPERATOR/TOKEN, or '*' for the setting that applies to all operators
+        /// The principal whose limits to remove: OPERATOR, OPERATOR/TOKEN, or '*' for the setting that applies to all operators
         principal: String,
     },
     /// Show how full each shared pool is, and your share of it
@@ -38,7 +38,7 @@ pub(crate) enum Verb {
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("setting").required(true).multiple(true)))]
 pub(crate) struct Set {
-    /// Whose limits to set: OPERATOR, OPERATOR/TOKEN, or '*' for every operator without its own setting
+    /// The principal to limit: OPERATOR, OPERATOR/TOKEN, or '*' for every operator without its own setting
     principal: String,
     /// The maximum rate of starting jobs and runs, such as 100/s or 50/10m. Default: no limit
     #[arg(long, group = "setting", value_name = "RATE", value_parser = parse_rate)]

@@ -121,8 +121,7 @@ pub(crate) async fn run(global: &Global, verb: Verb) -> Result {
                 ("expires", view.expires_at.to_text(wall_ms())),
                 (
                     "next",
-                    "save the token now, because it is not shown again; palyra token ls shows only its name"
-                        .to_owned(),
+                    "save it now, it is not shown again; palyra token ls shows its name".to_owned(),
                 ),
             ];
             let made = Created {

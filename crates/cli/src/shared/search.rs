@@ -66,7 +66,7 @@ pub(crate) struct Search {
     #[arg(long, visible_alias = "sort-by", value_name = "FIELD")]
     #[arg(value_parser = one_of(&["id", "name", "state", "created", "changed", "node"]))]
     sort: Option<String>,
-    /// Sort in descending order. Without --sort, list the newest first
+    /// Sort descending. Without --sort: newest first
     #[arg(short = 'r', long, visible_alias = "reverse")]
     desc: bool,
     /// Print the number of matches, in total and per state, instead of the list

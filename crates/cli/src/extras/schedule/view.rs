@@ -1,4 +1,4 @@
-//! The output of schedules.
+//! Formats schedules as table rows, labelled lines and JSON.
 
 use std::collections::BTreeMap;
 

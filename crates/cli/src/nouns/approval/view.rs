@@ -1,4 +1,4 @@
-//! The output of approvals.
+//! Formats approvals as table rows, labelled lines and JSON.
 
 use palyra_client::wall_ms;
 use palyra_proto::approval::v1::ApprovalInfo;
@@ -172,7 +172,7 @@ impl ApprovalView {
         facts
     }
 
-    /// What a decision for a session or a time covers beyond this run.
+    /// Describes the further runs that a session or timeboxed approval covers.
     pub(crate) fn further_runs(&self) -> &'static str {
         if self.digest.is_empty() {
             "further runs with any parameters and any network"

@@ -53,7 +53,7 @@ pub(crate) struct NewCluster {
     /// The name of a new admin, for whom a context is created. Default: restored
     #[arg(long, value_name = "NAME")]
     operator: Option<String>,
-    /// Reject certificates that were renewed after the restored state was saved
+    /// Reject certificates that the restored state does not know, such as those renewed after the backup
     #[arg(long)]
     no_readmit: bool,
     /// Make the new context the current one. Default: only if there is no current context
@@ -150,11 +150,8 @@ pub(super) fn report(
                 dir.display(),
                 failure.words()
             );
-            Failure::local(
-                Class::Precondition,
-                message,
-                "start the replica, and use an earlier context or palyrad admin-recover",
-            )
+            let next = "start the replica, and use an earlier context or palyrad admin-recover";
+            Failure::local(Class::Precondition, message, next)
         })?;
     let config = dir.join(layout::CONFIG).display().to_string();
     let (operator, was) = (&restored.operator, &restored.former_cluster_id);

@@ -210,10 +210,7 @@ async fn make_sure(client: &Client, args: &Args, old: &RemovedReplica) -> Result
 pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result {
     let bounds = JOIN_TOKEN_TTL_MIN..=JOIN_TOKEN_TTL_MAX;
     if args.ttl.is_some_and(|ttl| !bounds.contains(&millis(ttl))) {
-        return Err(Failure::usage(
-            "--ttl is out of range",
-            "give a duration from 30s to 24h",
-        ));
+        return Err(Failure::usage("--ttl is out of range", "give 30s to 24h"));
     }
     let status = client.status().await?;
     let (old, step) = plan(&status, args)?;
@@ -226,16 +223,11 @@ pub(super) async fn run(global: &Global, client: &Client, args: &Args) -> Result
     let mut facts = vec![("removed", format!("{} (replica {})", old.name, old.id))];
     if let Step::Joined(id, standing) = step {
         replaced.successor_id = Some(id);
-        let next = match standing.as_str() {
-            "voter" => {
-                format!("nothing is left to do; to replace the successor: palyra cluster replace {id}")
-            }
-            _ => {
-                format!(
-                    "it becomes a voter once its palyrad runs; to abandon it: palyra cluster replace {id}"
-                )
-            }
+        let hint = match standing.as_str() {
+            "voter" => "nothing is left to do; to replace the successor",
+            _ => "it becomes a voter once its palyrad runs; to abandon it",
         };
+        let next = format!("{hint}: palyra cluster replace {id}");
         facts.extend([("successor", format!("replica {id}, {standing}")), ("next", next)]);
         return global.out().one(&replaced, Source::from(status.read), &facts);
     }
@@ -304,7 +296,7 @@ mod tests {
         let words =
             |status: &StatusResponse, replica| planned(status, replica).unwrap_err().words().to_owned();
         assert!(words(&status, "r2").contains("is still running; 3 of 3 voters"));
-        assert!(words(&status, "r9").contains("there are r1, r2, r3"));
+        assert!(words(&status, "r9").contains("the replicas are r1, r2, r3"));
         status.replicas[1].reachable = false;
         status.replicas[2].reachable = false;
         assert!(words(&status, "r2").ends_with("1 of 3 voters are active, and a majority is 2"));

@@ -444,11 +444,8 @@ fn open_files(facts: &Facts, found: &mut Findings) -> Option<String> {
 fn certificates(facts: &Facts, found: &mut Findings) -> Option<String> {
     let now = facts.asked_ms.end;
     let ends = |what: &str, end: u64| {
-        format!(
-            "{what} {} {}",
-            if end > now { "expires" } else { "expired" },
-            Moment(end).to_text(now)
-        )
+        let verb = if end > now { "expires" } else { "expired" };
+        format!("{what} {verb} {}", Moment(end).to_text(now))
     };
     let within = |end: u64, ms: u64| end > 0 && end < now.saturating_add(ms);
     let mut all = Vec::new();

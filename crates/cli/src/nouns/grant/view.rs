@@ -1,4 +1,4 @@
-//! The output of grants.
+//! Formats grants as table rows, labelled lines and JSON.
 
 use palyra_client::wall_ms;
 use palyra_proto::approval::v1::GrantInfo;

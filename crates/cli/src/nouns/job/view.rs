@@ -1,4 +1,4 @@
-//! The output of a job, and the exit code for each of its final states.
+//! Formats a job for printing, and maps its final state to an exit code.
 
 use palyra_client::wall_ms;
 use palyra_proto::dispatch::v1::{AttemptInfo, DispatchInfo, LateInfo, MediationInfo};

@@ -1,4 +1,4 @@
-//! The output of journal rows and of verification results.
+//! Formats journal rows and verification results as table rows, labelled lines and JSON.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The output of leases.
+//! Formats leases as table rows, labelled lines and JSON.
 
 use palyra_client::wall_ms;
 use palyra_proto::run::v1::{CleanupInfo, LeaseInfo, WorkspaceScope};

@@ -1,4 +1,4 @@
-//! The output of nodes.
+//! Formats nodes as table rows, labelled lines and JSON.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@ use palyra_proto::access::v1::{ForgetOperatorRequest, ListOperatorsRequest};
 use crate::shared::failure::Result;
 use crate::shared::global::Global;
 
-/// The people to forget.
+/// The options of `palyra operator forget`.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct Forget {

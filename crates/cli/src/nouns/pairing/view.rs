@@ -1,4 +1,4 @@
-//! The output of codes and pairing requests.
+//! Formats codes and pairing requests as table rows, labelled lines and JSON.
 
 use palyra_client::wall_ms;
 use palyra_proto::pairing::v1::{CodeInfo, RequestInfo};

@@ -1,4 +1,4 @@
-//! The output of versions, dry runs and explanations of the access policy.
+//! Formats the versions, dry runs and explanations of the access policy.
 
 use palyra_client::wall_ms;
 use palyra_proto::policy::v1 as wire;

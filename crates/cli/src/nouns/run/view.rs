@@ -1,4 +1,4 @@
-//! The output of a run, and the exit code for each of its final states.
+//! Formats a run for printing, and maps its final state to an exit code.
 
 use std::collections::BTreeMap;
 

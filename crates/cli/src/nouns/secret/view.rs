@@ -1,4 +1,4 @@
-//! The output of secrets and their versions.
+//! Formats secrets and their versions as table rows, labelled lines and JSON.
 
 use palyra_client::wall_ms;
 use palyra_proto::vault::v1 as wire;

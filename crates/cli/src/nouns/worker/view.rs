@@ -1,4 +1,4 @@
-//! The output of workers.
+//! Formats workers as table rows, labelled lines and JSON.
 //!
 //! An evidence level is always printed with an explanation of what it guarantees.
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::CommandFactory;
 use serde::Serialize;
 
-use crate::app::args::Cli;
+use super::Cli;
 use crate::shared::failure::{Failure, Result};
 use crate::shared::global::Global;
 
