@@ -139,7 +139,7 @@ pub(super) fn verify(global: &Global, file: &Path) -> Result {
         let is_formed = it.task == last.task && !fields[..3].concat().contains('\n');
         if !is_formed || tasks::link(previous, it.number, it.at_ms, fields).to_string() != it.hash {
             note(&format!(
-                "entry {} was modified, or an earlier entry is missing",
+                "entry {} was changed, or an earlier entry is missing",
                 it.number
             ));
             return Err(Failure::Silent(PROBLEMS));
