@@ -1,7 +1,7 @@
-//! Actions: a form that names the target and the consequence, one call, and its result.
+//! Console actions. Each [`Action`] shows a confirmation form, makes one API call, and shows the result.
 //!
-//! Invariants: only a `POST` changes anything; the target's name comes from the cluster, never from the address; an
-//! action on a selection touches only what its preview has shown.
+//! Only a `POST` changes anything. The target's name comes from the cluster, never from the URL. A bulk action affects
+//! only the targets that its preview showed.
 
 mod results;
 pub(crate) mod table;
@@ -15,33 +15,33 @@ use crate::words::{quoted, visible};
 use results::Then;
 use targets::{Found, Target};
 
-/// What an action can break, which decides how it is confirmed.
+/// How destructive an action is. This decides how the user confirms it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Damage {
     None,
-    /// Work is ended or somebody is turned away: the button is red.
+    /// The action stops work or denies access. Its button is red.
     Some,
-    /// It cannot be taken back: the target's name has to be typed.
+    /// The action is irreversible. The user must type the target's name.
     Lasting,
 }
 
-/// A field of an action's form, named as the request's field that it fills.
+/// A field of an action's form. It has the name of the request field that it fills.
 enum Input {
     Optional(&'static str, &'static str),
     Required(&'static str, &'static str),
     Json(&'static str, &'static str),
-    /// Values with their labels; the first is the default.
+    /// A drop-down list of (value, label) pairs. The first pair is the default.
     Choice(
         &'static str,
         &'static str,
         &'static [(&'static str, &'static str)],
     ),
-    /// A value that the address brings.
+    /// A value taken from the URL's query.
     Given(&'static str),
     Fixed(&'static str, &'static str),
 }
 
-/// One row of [`table`].
+/// The definition of a console action. All actions are listed in [`table`].
 pub(crate) struct Action {
     name: &'static str,
     label: &'static str,
@@ -50,19 +50,19 @@ pub(crate) struct Action {
     damage: Damage,
     consequence: &'static str,
     inputs: &'static [Input],
-    /// The same on the command line. `{field}` is a field's value; an option whose value is empty is left out.
+    /// The equivalent CLI command. `{field}` is replaced by the field's value; options with empty values are omitted.
     command: &'static str,
     then: Then,
-    /// The page to go back to, with `{}` for the target.
+    /// The page to return to. `{}` is replaced by the target.
     back: &'static str,
 }
 
-/// What a form that was sent leads to.
+/// The response to a submitted form.
 #[derive(Debug)]
 pub enum Outcome {
-    /// Another page, by its address below the console's root.
+    /// A redirect to a path relative to the console's root.
     Redirect(String),
-    /// A result that is shown once, or the form again with its refusal.
+    /// A result page that is shown once, or the form again with an error.
     Page(Page),
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn named(name: &str) -> Result<&'static Action> {
         .ok_or_else(pages::missing)
 }
 
-/// Carries out the action whose form was sent.
+/// Runs the action `name` with the submitted form values.
 pub async fn submit(visit: &Visit<'_>, name: &str, given: &Params) -> Result<Outcome> {
     let action = named(name)?;
     match action.carry_out(visit, given).await {
@@ -84,12 +84,12 @@ pub async fn submit(visit: &Visit<'_>, name: &str, given: &Params) -> Result<Out
 }
 
 impl Action {
-    /// The button that leads to the form for one target.
+    /// Returns a button that opens this action's form for one target.
     pub(crate) fn button(&self, visit: &Visit<'_>, target: impl std::fmt::Display) -> Span {
         Span::Button(self.control(visit, &Params::of(self.target.field(), target)))
     }
 
-    /// The button that leads to the form with these values.
+    /// Returns a button that opens this action's form with the given values.
     pub(crate) fn control(&self, visit: &Visit<'_>, given: &Params) -> Button {
         let needed = visit.calls.role_for(self.call);
         let off = match (visit.role < needed, visit.has_quorum) {
@@ -118,7 +118,7 @@ impl Action {
         format!("{}: done.", self.label)
     }
 
-    /// The page with the form.
+    /// Builds the page that shows this action's form.
     pub(crate) async fn page(&self, visit: &Visit<'_>, given: &Params) -> Result<Page> {
         let found = self.target.find(visit, self, given).await?;
         Ok(self.form(visit, found, &visit.request_id))
@@ -147,7 +147,8 @@ impl Action {
             .outcome(visit, self, given, visit.calls.call(self.call, request).await?)
     }
 
-    /// The form with what was typed, under the refusal. An outcome that is unknown keeps its request id.
+    /// Shows the submitted form again with the error. Keeps the request id if the error is retryable or the outcome
+    /// unknown.
     async fn again(&self, visit: &Visit<'_>, given: &Params, failure: Failure) -> Page {
         let found = self.target.find(visit, self, given).await;
         let found = found.unwrap_or_else(|_| Found::unseen(given));
@@ -164,7 +165,7 @@ impl Action {
         }
     }
 
-    /// The fields of the call. A form cannot set others than the action names.
+    /// Builds the API request. Form fields that the action does not declare are ignored.
     fn request(&self, given: &Params) -> Params {
         let target = given.only(&[self.target.field()]);
         self.inputs.iter().fold(target, |request, input| match *input {
@@ -262,7 +263,7 @@ impl Input {
     }
 }
 
-/// A command's pattern with the values in it, quoted for a shell.
+/// Fills a command pattern with shell-quoted values.
 fn fill(pattern: &str, values: &Params) -> String {
     let mut words: Vec<String> = Vec::new();
     for word in pattern.split(' ') {
@@ -285,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_form_sets_only_the_fields_that_its_action_names() {
+    fn form_sets_only_fields_declared_by_its_action() {
         let sent = Params::parse(b"id=7&decision=allow&scope=timeboxed&reason=+it%27s+late+");
         let request = table::DENY.request(&sent);
         assert_eq!(request.to_string(), "id=7&decision=deny&reason=it%27s+late");

@@ -1,4 +1,4 @@
-//! The geometry of pictures, which the templates draw as SVG.
+//! Computes the geometry of bar charts, the cluster diagram and QR codes. The templates draw them as SVG.
 
 use std::f64::consts::{FRAC_PI_2, TAU};
 
@@ -8,19 +8,19 @@ use qrcode::{Color, EcLevel, QrCode};
 use crate::view::tone;
 use crate::words::{count, grouped, spaced};
 
-/// A replica is drawn with at most this many nodes around it; more are drawn in proportion.
+/// The maximum number of nodes drawn around one replica. Larger counts are scaled down.
 const SPOKES: u64 = 15;
 
-/// Shares of a whole, on a line that is 1,000 long.
+/// A stacked bar chart, 1,000 units long.
 #[derive(Debug, Default)]
 pub(crate) struct Bar {
-    /// Tone, beginning and length of each share.
+    /// The colour class, start and length of each segment.
     pub(crate) shares: Vec<(&'static str, u64, u64)>,
     pub(crate) legend: String,
 }
 
 impl Bar {
-    /// A bar of states with their counts, largest first. One among thousands stays visible.
+    /// Builds a bar from state counts, largest first. Each segment has a minimum length so that it stays visible.
     pub(crate) fn of(mut counts: Vec<(&str, u64)>) -> Bar {
         counts.retain(|(_, count)| *count > 0);
         counts.sort_by_key(|(_, count)| u64::MAX - count);
@@ -41,7 +41,7 @@ impl Bar {
     }
 }
 
-/// The replicas on an ellipse, each with its nodes, and lines from the leader.
+/// The cluster diagram: replicas on an ellipse, their nodes around them, and lines from the leader.
 #[derive(Debug)]
 pub(crate) struct Diagram {
     pub(crate) replicas: Vec<Dot>,
@@ -118,7 +118,7 @@ impl Diagram {
     }
 }
 
-/// A QR code as one path, with its quiet zone.
+/// A QR code as a single SVG path, including the quiet zone.
 #[derive(Debug)]
 pub(crate) struct Qr {
     pub(crate) side: usize,

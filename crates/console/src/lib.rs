@@ -1,8 +1,8 @@
-//! The web console: pages as functions from the API's messages to HTML.
+//! The web console. Builds HTML pages from the responses of the operator API.
 //!
-//! What never lives here: sockets, cookies, clocks and state; the server brings them in a [`Visit`]. Invariants: a page
-//! learns and changes things only through the operators' calls, so roles and errors are those of the API; text reaches
-//! HTML only through the templates, which escape it; every page works without the script.
+//! This crate has no sockets, cookies, clocks or state; the server passes what a page needs in a [`Visit`]. Pages read
+//! and write only through operator calls, so they have the API's roles and errors. Text reaches HTML only through the
+//! templates, which escape it. Every page works without JavaScript.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -25,7 +25,7 @@ pub use settings::Settings;
 pub use view::Page;
 pub use visit::{Calls, Failure, Visit};
 
-/// The files that pages refer to: name, media type, content.
+/// The static files that pages load, as (name, media type, content).
 pub const ASSETS: &[(&str, &str, &str)] = &[
     (
         "console.css",

@@ -1,4 +1,4 @@
-//! A list that is searched, sorted, counted and paged at the replica. Its address holds the whole view.
+//! [`List`] is a table page that the replica searches, sorts, counts and paginates. The URL holds all view settings.
 
 use palyra_proto::common::v1::PageInfo;
 
@@ -8,9 +8,9 @@ use crate::view::{Body, Button, Column, Page, Row, Section, Table, quiet};
 use crate::visit::{Result, Visit};
 use crate::words::{grouped, quoted, spaced};
 
-/// Rows of a page unless more are asked for, and the sizes that may be.
+/// The page sizes that the user can choose. The first is the default.
 const SIZES: [&str; 3] = ["100", "500", "1000"];
-/// The parameters that select, each with its option of `palyra`.
+/// The filter and sort parameters, each with the equivalent `palyra` option.
 const OPTIONS: [(&str, &str); 7] = [
     ("text", "--search"),
     ("selector", "--selector"),
@@ -20,23 +20,23 @@ const OPTIONS: [(&str, &str); 7] = [
     ("action_prefix", "--action"),
     ("sort", "--sort"),
 ];
-/// The boxes of a list whose entries have labels.
+/// The search boxes of a list whose entries have labels.
 pub(crate) const TEXT_AND_LABELS: &[(&str, &str)] =
     &[("text", "Search"), ("selector", "Labels: zone=b,!spare")];
 
-/// What is fixed for a list.
+/// The static definition of a list page.
 pub(crate) struct List {
     pub(crate) path: &'static str,
     pub(crate) title: &'static str,
     pub(crate) call: &'static str,
     pub(crate) command: &'static str,
-    /// Headings as [`Section::table`] takes them, each with what it sorts by.
+    /// The columns, as (heading, sort key). Headings use the format of [`Section::table`].
     pub(crate) columns: &'static [(&'static str, &'static str)],
-    /// The boxes to type into: parameter and label.
+    /// The search boxes, as (parameter, label).
     pub(crate) boxes: &'static [(&'static str, &'static str)],
-    /// The order without a choice; empty: newest first.
+    /// The default sort key. Empty means newest first.
     pub(crate) sort: &'static str,
-    /// Whether its entries are counted and picked by state.
+    /// Whether entries can be counted and filtered by state.
     pub(crate) has_states: bool,
     pub(crate) actions: &'static [&'static Action],
 }
@@ -45,11 +45,11 @@ pub(crate) struct List {
 #[derive(Debug)]
 pub(crate) struct Filters {
     pub(crate) path: &'static str,
-    /// Parameter, label and value.
+    /// The search boxes, as (parameter, label, value).
     pub(crate) boxes: Vec<(&'static str, &'static str, String)>,
-    /// The part of the view that a new search keeps.
+    /// The view parameters that a new search preserves.
     pub(crate) kept: Params,
-    /// The filters, for an action on all that match.
+    /// The current filters, used by bulk actions on all matching rows.
     pub(crate) selection: Params,
     pub(crate) chips: Vec<Chip>,
     pub(crate) pages: Vec<Chip>,
@@ -66,7 +66,7 @@ pub(crate) struct Chip {
 }
 
 impl List {
-    /// The request for the view in a page's address.
+    /// Builds the API request from the page's query parameters.
     pub(crate) fn request(&self, view: &Params) -> Params {
         let mut names = vec!["states", "sort", "descending", "after"];
         names.extend(self.boxes.iter().map(|(name, _)| *name));
@@ -82,13 +82,13 @@ impl List {
         request.and("counts", self.has_states)
     }
 
-    /// A few rows of this list as a section of another page.
+    /// Builds a section that shows a few rows of this list on another page.
     pub(crate) fn excerpt(&self, title: &'static str, rows: Vec<Row>) -> Section {
         let headings: Vec<&str> = self.columns.iter().map(|column| column.0).collect();
         Section::table(title, &headings, rows)
     }
 
-    /// The page with the rows that were found. A mistake in a filter is told beside the box that holds it.
+    /// Builds the list page. An invalid filter is reported next to its search box.
     pub(crate) fn page(
         &self,
         visit: &Visit<'_>,
@@ -231,7 +231,7 @@ fn size(view: &Params) -> &'static str {
         .unwrap_or(SIZES[0])
 }
 
-/// The request for the newest entries of a list.
+/// Builds a request for the newest `limit` entries of a list.
 pub(crate) fn newest(limit: u32) -> Params {
     Params::of("descending", true).and("limit", limit)
 }

@@ -1,4 +1,4 @@
-//! Which page an address means.
+//! Routes a console URL to the function that builds its page.
 
 mod approvals;
 mod cluster;
@@ -18,7 +18,7 @@ use crate::params::Params;
 use crate::view::{Page, Section, mono, text};
 use crate::visit::{Failure, Result, Visit, refusal};
 
-/// The page at `path` below the console's root, with `view` as its query.
+/// Builds the page at `path`, which is relative to the console's root. `view` is the URL's query.
 pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> {
     let path = path.trim_end_matches('/');
     let mut page = match path.split_once('/').unwrap_or((path, "")) {
@@ -51,7 +51,7 @@ pub async fn page(visit: &Visit<'_>, path: &str, view: &Params) -> Result<Page> 
     Ok(page)
 }
 
-/// The page for a refusal. When the cause may pass, the page stays live and becomes the one that was asked for.
+/// Builds an error page. After a retryable error the page stays live and shows the requested content once it loads.
 pub fn failure(failure: Failure) -> Page {
     let title = if failure.class == "not_found" {
         "Not found"

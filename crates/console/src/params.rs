@@ -1,13 +1,13 @@
-//! The names and values of a query or a form.
+//! [`Params`] holds the name-value pairs of a URL query or a form.
 
 use std::fmt;
 
-/// Names and values in their order; a name may come several times. Empty values are left out.
+/// An ordered list of name-value pairs. A name may repeat. Empty values are dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Params(Vec<(String, String)>);
 
 impl Params {
-    /// Reads a query, or the body of a form.
+    /// Parses a URL query or a form body.
     pub fn parse(encoded: &[u8]) -> Params {
         let pairs = form_urlencoded::parse(encoded);
         pairs.fold(Params::default(), |all, (name, value)| {
@@ -15,12 +15,12 @@ impl Params {
         })
     }
 
-    /// One name with its value.
+    /// Creates a list with a single pair.
     pub fn of(name: &str, value: impl fmt::Display) -> Params {
         Params::default().and(name, value)
     }
 
-    /// The first value of a name; empty when there is none.
+    /// Returns the first value of `name`, or an empty string if there is none.
     pub fn get(&self, name: &str) -> &str {
         self.pairs().find(|pair| pair.0 == name).map_or("", |pair| pair.1)
     }
@@ -30,7 +30,7 @@ impl Params {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// With one more value.
+    /// Appends a pair, unless the value is empty.
     #[must_use]
     pub fn and(mut self, name: &str, value: impl fmt::Display) -> Params {
         let value = value.to_string();
@@ -64,12 +64,12 @@ impl Params {
         )
     }
 
-    /// With this value in place of those that the name had.
+    /// Returns a copy in which `value` replaces all values of `name`.
     pub(crate) fn with(&self, name: &str, value: impl fmt::Display) -> Params {
         self.without(&[name]).and(name, value)
     }
 
-    /// The address of a page with these as its query.
+    /// Returns the URL of `page` with these parameters as its query.
     pub fn at(&self, page: &str) -> String {
         if self.0.is_empty() {
             page.to_owned()

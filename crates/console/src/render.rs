@@ -1,4 +1,4 @@
-//! Pages as HTML: whole, and in the fragments that a live update replaces.
+//! Renders a [`Page`] as a complete HTML document, or as fragments for live updates.
 
 use askama::Template;
 use askama::filters::HtmlSafe;
@@ -8,7 +8,7 @@ use crate::view::{Body, Page, Section, Span};
 use crate::visit::Visit;
 use crate::words;
 
-/// The navigation: path, name, and the key that leads there after `g`.
+/// The navigation entries, as (path, label, shortcut key pressed after `g`).
 const AREAS: [(&str, &str, char); 12] = [
     ("", "Overview", 'o'),
     ("nodes", "Nodes", 'n'),
@@ -50,33 +50,33 @@ struct Spans<'a> {
     spans: &'a [Span],
 }
 
-// These two are templates, which have escaped their text.
+// Both types are templates, so their text is already escaped.
 impl HtmlSafe for Sheet<'_> {}
 impl HtmlSafe for Spans<'_> {}
 
-/// The page for a browser that has no session.
+/// The sign-in page, shown to a browser that has no session.
 #[derive(Template)]
 #[template(path = "sign-in.html")]
 pub struct SignIn<'a> {
-    /// The path of the console, without a last slash.
+    /// The console's root path, without a trailing slash.
     pub root: &'a str,
     /// The browser's preferences.
     pub settings: &'a Settings,
-    /// Why the visitor is here; may be empty.
+    /// A message that explains why sign-in is needed. May be empty.
     pub notice: &'a str,
-    /// The address below the root at which to go on.
+    /// The page to open after sign-in, relative to the root.
     pub next: &'a str,
-    /// The address below the root that begins the company sign-in, if there is one.
+    /// The URL that starts single sign-on, relative to the root, if single sign-on is configured.
     pub company: Option<String>,
 }
 
 impl Visit<'_> {
-    /// The whole document.
+    /// Renders the page as a complete HTML document.
     pub fn render(&self, page: &Page) -> String {
         self.whole(page).to_string()
     }
 
-    /// The navigation, the head and each section, in the order of the page.
+    /// Renders the navigation, the header and each section as separate fragments, in page order.
     pub fn fragments(&self, page: &Page) -> Vec<Fragment> {
         let whole = self.whole(page);
         let frame = [
@@ -107,7 +107,7 @@ impl Visit<'_> {
         Spans { visit: self, spans }
     }
 
-    /// The figure beside an entry of the navigation.
+    /// Returns the count shown next to a navigation entry, unless it is zero.
     fn badge(&self, area: &str) -> Option<String> {
         let figure = match area {
             "nodes" => self.fleet.nodes,
@@ -126,7 +126,7 @@ impl Visit<'_> {
         ms.saturating_sub(self.now_ms)
     }
 
-    /// The exact time; of today without the date.
+    /// Formats an absolute time. The date is omitted if it is today.
     fn exact(&self, ms: &u64) -> String {
         let today = self.settings.time(*ms, "%F") == self.settings.time(self.now_ms, "%F");
         self.settings.time(*ms, if today { "%T" } else { "%F %H:%M" })

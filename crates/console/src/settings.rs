@@ -1,4 +1,4 @@
-//! What one browser prefers: theme, density and time zone.
+//! Per-browser [`Settings`]: theme, density and time zone.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -17,7 +17,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads a form or a cookie. A value that is unknown gives way to the default.
+    /// Parses settings from a form or a cookie. Unknown values fall back to the defaults.
     pub fn read(given: &Params) -> Settings {
         let one_of = |name, known: &[&'static str]| {
             known
@@ -33,7 +33,7 @@ impl Settings {
         }
     }
 
-    /// The values that [`Settings::read`] takes.
+    /// Returns the settings in the form that [`Settings::read`] accepts.
     pub fn params(&self) -> Params {
         Params::of("theme", self.theme)
             .and("density", self.density)
@@ -44,7 +44,7 @@ impl Settings {
         self.zone.iana_name().unwrap_or("UTC")
     }
 
-    /// A moment in the chosen zone, by a pattern of `strftime`.
+    /// Formats a timestamp in the chosen time zone with a `strftime` pattern.
     pub(crate) fn time(&self, ms: u64, pattern: &str) -> String {
         let moment = i64::try_from(ms)
             .ok()

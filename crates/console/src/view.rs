@@ -1,27 +1,27 @@
-//! What pages are made of. A page names its parts; the templates decide how they look.
+//! The view model: a [`Page`] consists of [`Section`]s and [`Span`]s. The templates decide how these look.
 
 use crate::charts::{Bar, Diagram, Qr};
 use crate::list::Filters;
 use crate::params::Params;
 use crate::words::{self, visible};
 
-/// A text that is longer is cut on the page, and whole in its download.
+/// Text longer than this many bytes is truncated on the page. The download is complete.
 const TEXT_MAX: usize = 100_000;
 
 /// A page, ready to be rendered.
 #[derive(Debug, Default)]
 pub struct Page {
     pub(crate) title: String,
-    /// The entry of the navigation that it belongs to.
+    /// The navigation entry that this page belongs to.
     pub(crate) area: &'static str,
-    /// State and actions, beside the title.
+    /// The status and action buttons shown next to the title.
     pub(crate) head: Line,
     pub(crate) sections: Vec<Section>,
-    /// The page shows a form or a secret, which no update may replace.
+    /// Whether live updates are off, because the page shows a form or a secret.
     pub(crate) still: bool,
-    /// The page shows something that changes without an entry in the log.
+    /// Whether the page shows data that can change without a new log entry.
     pub restless: bool,
-    /// The class of the refusal that the page shows; empty when there is none.
+    /// The class of the error that the page shows, or empty if there is none.
     pub refused: String,
 }
 
@@ -41,13 +41,13 @@ impl Page {
     }
 }
 
-/// One sheet of a page, and the unit of a live update.
+/// One panel of a page. Live updates replace whole sections.
 #[derive(Debug)]
 pub(crate) struct Section {
     pub(crate) title: &'static str,
     pub(crate) aside: Line,
     pub(crate) body: Body,
-    /// The same on the command line.
+    /// The equivalent CLI command.
     pub(crate) command: String,
     pub(crate) half: bool,
 }
@@ -63,7 +63,7 @@ impl Section {
         }
     }
 
-    /// Names with their values; one without a value is left out.
+    /// Builds a section of name-value pairs. Pairs without a value are omitted.
     pub(crate) fn facts(title: &'static str, mut facts: Vec<(&'static str, Line)>) -> Section {
         facts.retain(|(_, line)| line.iter().any(|span| !matches!(span, Span::Nothing)));
         Section::new(title, Body::Facts(facts))
@@ -128,7 +128,7 @@ pub(crate) enum Body {
     Secret(String, Option<Qr>),
 }
 
-/// A sentence with its actions at the end.
+/// A line of text followed by its action buttons.
 #[derive(Debug)]
 pub(crate) struct Note {
     pub(crate) tone: &'static str,
@@ -171,9 +171,9 @@ pub(crate) struct Column {
     pub(crate) heading: &'static str,
     pub(crate) wide: bool,
     pub(crate) shown: bool,
-    /// The address that sorts by it; empty when it does not sort.
+    /// The URL that sorts by this column, or empty if the column is not sortable.
     pub(crate) sort: String,
-    /// `ascending` or `descending`, while the list is sorted by it.
+    /// `ascending` or `descending` if the list is sorted by this column, otherwise empty.
     pub(crate) order: &'static str,
 }
 
@@ -191,12 +191,12 @@ impl Column {
 
 #[derive(Debug)]
 pub(crate) struct Row {
-    /// Keeps a row's tick and focus when rows around it come and go.
+    /// A stable key that preserves the row's selection and focus when other rows are added or removed.
     pub(crate) key: String,
     pub(crate) cells: Vec<Line>,
 }
 
-/// A [`Row`] of a key and its cells, each a list of spans.
+/// Builds a [`Row`] from a key and cells. Each cell is a list of spans.
 macro_rules! row {
     ($key:expr; $($cell:expr),* $(,)?) => {
         $crate::view::Row { key: $key.to_string(), cells: vec![$(Vec::from($cell)),*] }
@@ -212,7 +212,7 @@ pub(crate) struct Form {
     pub(crate) fields: Vec<Field>,
     pub(crate) submit: Button,
     pub(crate) back: String,
-    /// The command with `{field}` for each field, which the script fills in while people type.
+    /// The CLI command with `{field}` placeholders, which the script fills in as the user types.
     pub(crate) pattern: String,
 }
 
@@ -223,7 +223,7 @@ pub(crate) struct Field {
     pub(crate) value: String,
     pub(crate) required: bool,
     pub(crate) multiline: bool,
-    /// Values with their labels; none for free text.
+    /// The choices, as (value, label). Empty for a free-text field.
     pub(crate) options: Vec<(String, String)>,
 }
 
@@ -233,7 +233,7 @@ pub(crate) struct Button {
     pub(crate) to: String,
     /// `main`, `danger`, or empty.
     pub(crate) style: &'static str,
-    /// Why it cannot be used; empty when it can.
+    /// The reason why the button is disabled, or empty if it is enabled.
     pub(crate) off: String,
 }
 
@@ -242,13 +242,13 @@ pub(crate) type Line = Vec<Span>;
 #[derive(Clone, Debug)]
 pub(crate) enum Span {
     Nothing,
-    /// A class of the style sheet, and a text.
+    /// Styled text: CSS class and text.
     Text(&'static str, String),
-    /// A class, an address below the console's root, and a text.
+    /// A link: CSS class, URL relative to the console's root, and text.
     Link(&'static str, String, String),
-    /// An address below the root, a file name, and a text.
+    /// A download link: URL relative to the console's root, file name, and text.
     Download(String, String, String),
-    /// A tone, and a text.
+    /// A status badge: colour class and text.
     State(&'static str, String),
     Time(u64),
     Countdown(u64),
@@ -256,7 +256,7 @@ pub(crate) enum Span {
 }
 
 impl Span {
-    /// Turns a button off, with the reason, when the cluster would refuse it.
+    /// Disables a button and shows `why`, if the cluster would reject its action.
     pub(crate) fn off_if(mut self, refused: bool, why: &str) -> Span {
         if let Span::Button(button) = &mut self
             && refused
@@ -284,7 +284,7 @@ pub(crate) fn quiet(text: impl AsRef<str>) -> Span {
     styled("quiet", text.as_ref())
 }
 
-/// A reason, set off from what it explains.
+/// Formats a reason as muted text after a separator.
 pub(crate) fn because(reason: impl AsRef<str>) -> Span {
     quiet(format!("· {}", reason.as_ref())).when(!reason.as_ref().is_empty())
 }
@@ -305,7 +305,7 @@ pub(crate) fn time(ms: u64) -> Span {
     Span::Time(ms).when(ms != 0)
 }
 
-/// An actor of the journal; an operator by the bare name.
+/// Formats a journal actor, without the `operator/` prefix.
 pub(crate) fn actor(actor: &str) -> Span {
     text(actor.strip_prefix("operator/").unwrap_or(actor))
 }
@@ -314,7 +314,7 @@ pub(crate) fn link(to: impl Into<String>, text: &str) -> Span {
     Span::Link("", to.into(), visible(text))
 }
 
-/// A link to one thing of a list, by its name, or by its short id when it has none.
+/// Links to an item of a list. The link text is the item's name, or its short id if it has no name.
 pub(crate) fn item(list: &str, id: &str, name: &str) -> Span {
     let (class, name) = if name.is_empty() {
         ("mono", words::short(id))
@@ -324,7 +324,7 @@ pub(crate) fn item(list: &str, id: &str, name: &str) -> Span {
     Span::Link(class, format!("{list}/{id}"), visible(name)).when(!id.is_empty())
 }
 
-/// A state of the API in words, with the colour that it has on every page.
+/// Formats an API state as a badge. Each state has the same colour on every page.
 pub(crate) fn state(word: &str) -> Span {
     Span::State(tone(word), visible(&words::spaced(word)))
 }

@@ -1,4 +1,4 @@
-//! One request of a signed-in operator, and the way from a page to the cluster.
+//! [`Visit`] is the context of one request by a signed-in operator. Pages reach the cluster through [`Calls`].
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -9,24 +9,24 @@ use palyra_state::access::Role;
 use crate::params::Params;
 use crate::settings::Settings;
 
-/// A refusal, as the API tells it.
+/// An error returned by the API.
 pub type Failure = Box<ErrorDetail>;
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
-/// The operators' calls, made in the visitor's name. A call is named `Service/Method`.
+/// Makes operator API calls on behalf of the signed-in user. Calls are named `Service/Method`.
 pub trait Calls: Sync {
-    /// The encoded answer to a request whose fields are named as in a query of the API; of a stream, the last answer.
+    /// Makes a call and returns the encoded response (for a stream, the last one). Fields are named as in an API query.
     fn call<'a>(&'a self, call: &'a str, request: Params) -> BoxFuture<'a, Result<Bytes>>;
 
-    /// The least role that may make a call.
+    /// Returns the lowest role that may make the call.
     fn role_for(&self, call: &str) -> Role;
 }
 
-/// What every page knows.
+/// The request context that is available to every page.
 pub struct Visit<'a> {
-    /// The cluster.
+    /// The interface for calling the cluster.
     pub calls: &'a dyn Calls,
-    /// The path of the console, without a last slash.
+    /// The console's root path, without a trailing slash.
     pub root: &'a str,
     /// The operator's name.
     pub operator: String,
@@ -34,17 +34,17 @@ pub struct Visit<'a> {
     pub role: Role,
     /// The browser's preferences.
     pub settings: Settings,
-    /// The name of the replica that serves.
+    /// The name of the replica that serves this request.
     pub replica: String,
-    /// Where machines enrol at that replica.
+    /// The enrolment address of the serving replica.
     pub enrol_addr: String,
-    /// Whether that replica hears a quorum.
+    /// Whether the serving replica is in contact with a quorum.
     pub has_quorum: bool,
-    /// The figures beside the navigation.
+    /// The counts shown in the navigation.
     pub fleet: FleetCounts,
-    /// Milliseconds since the Unix epoch.
+    /// The current time in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// A fresh request id, so that a form that is sent twice acts once.
+    /// A new request id, so that a form that is submitted twice takes effect once.
     pub request_id: String,
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn decode<A: prost::Message + Default>(answer: Bytes) -> Result<A> {
     A::decode(answer).map_err(|cause| refusal("internal", cause.to_string(), "see the replica's log"))
 }
 
-/// A refusal of the console's own; `class` is one of the API's.
+/// Builds an error raised by the console itself. `class` must be one of the API's error classes.
 pub(crate) fn refusal(class: &str, message: impl Into<String>, next: &str) -> Failure {
     Box::new(ErrorDetail {
         class: class.to_owned(),

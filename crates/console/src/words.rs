@@ -1,6 +1,6 @@
-//! Numbers, times and foreign text as people read them.
+//! Formats numbers, times and untrusted text for display.
 
-/// A text in which characters that reorder or hide their neighbours are spelled out.
+/// Escapes control characters and bidirectional overrides, which could hide or reorder the surrounding text.
 pub(crate) fn visible(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.replace("\r\n", "\n").chars() {
@@ -15,7 +15,7 @@ pub(crate) fn visible(text: &str) -> String {
     shown
 }
 
-/// A value as one word of a shell's command.
+/// Quotes a value as a single shell argument.
 pub(crate) fn quoted(value: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/=@".contains(c);
     if !value.is_empty() && value.chars().all(is_plain) {
@@ -24,7 +24,7 @@ pub(crate) fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\'', "'\\''"))
 }
 
-/// A number with commas between its thousands.
+/// Formats a number with commas as thousands separators.
 pub(crate) fn grouped(number: u64) -> String {
     match number {
         0..1_000 => number.to_string(),
@@ -32,12 +32,12 @@ pub(crate) fn grouped(number: u64) -> String {
     }
 }
 
-/// A number with its noun.
+/// Formats a count with its noun in singular or plural.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", grouped(number), if number == 1 { "" } else { "s" })
 }
 
-/// A duration in its largest unit.
+/// Formats a duration in the largest suitable unit.
 pub(crate) fn duration(ms: u64) -> String {
     match ms / 1_000 {
         0 => format!("{ms} ms"),
@@ -48,7 +48,7 @@ pub(crate) fn duration(ms: u64) -> String {
     }
 }
 
-/// A moment as seen from `now`. The first minute has one wording, so that a page is not sent anew each second.
+/// Formats a time relative to `now`. The whole first minute is "just now", so pages are not resent every second.
 pub(crate) fn relative(ms: u64, now: u64) -> String {
     let apart = match ms.abs_diff(now) {
         0..60_000 if ms < now + 2_000 => return "just now".to_owned(),
@@ -71,17 +71,17 @@ pub(crate) fn size(bytes: u64) -> String {
     }
 }
 
-/// The end of an id, as `palyra` shows and takes it.
+/// Returns the last 8 characters of an id, which is the short form that `palyra` shows and accepts.
 pub(crate) fn short(id: &str) -> &str {
     id.get(id.len().saturating_sub(8)..).unwrap_or(id)
 }
 
-/// A stable word of the API, such as `timed_out`, in prose.
+/// Turns an API identifier such as `timed_out` into words.
 pub(crate) fn spaced(word: &str) -> String {
     word.replace('_', " ")
 }
 
-/// Why a node is not connected.
+/// Explains why a node is not connected.
 pub(crate) fn absence(reason: &str) -> String {
     match reason {
         "left" => "its agent was stopped".to_owned(),
@@ -90,7 +90,7 @@ pub(crate) fn absence(reason: &str) -> String {
     }
 }
 
-/// JSON for reading: a string as its text, anything else indented. Numbers keep their digits.
+/// Formats JSON for display: a string as plain text, anything else indented. Numbers keep all their digits.
 pub(crate) fn json(bytes: &[u8]) -> String {
     if let Ok(text) = serde_json::from_slice::<String>(bytes) {
         return text;
@@ -129,14 +129,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_text_cannot_reorder_a_line_or_leave_its_quotes() {
+    fn untrusted_text_is_escaped_and_shell_quoted() {
         assert_eq!(visible("a\u{202e}b\u{1b}\r\nשלום"), "a\\u{202e}b\\u{1b}\nשלום");
         assert_eq!(quoted("zone=b"), "zone=b");
         assert_eq!(quoted("it's $(x)"), "'it'\\''s $(x)'");
     }
 
     #[test]
-    fn json_is_indented_and_not_changed() {
+    fn json_is_indented_without_changing_values() {
         let given = br#"{"n":12345678901234567890123, "s":"a,\"{\\", "e":[ ]}"#;
         assert_eq!(
             json(given),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn times_and_numbers_are_in_words() {
+    fn times_and_counts_are_formatted_for_display() {
         let now = 1 << 40;
         let told = [now - 59_000, now - 90_000, now + 30_000, now + 259_200_000].map(|ms| relative(ms, now));
         assert_eq!(told, ["just now", "1 min ago", "in 30 s", "in 3 days"]);

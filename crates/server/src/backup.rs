@@ -1,4 +1,4 @@
-//! Backups of this replica's database, and new clusters made from backups and from surviving folders.
+//! Backs up this replica's database, and creates new clusters from backups or surviving data directories.
 
 mod copy;
 mod found;
@@ -18,17 +18,17 @@ use crate::config::Config;
 pub(crate) use offline::answer;
 pub(crate) use recovery::refuse_fenced;
 
-/// The folder, within the data folder, of checkpoints and trial restores.
+/// The subdirectory of the data directory that holds checkpoints and test restores.
 const SCRATCH: &str = "backup.tmp";
 
-/// Serves backups from now on, and returns the runner of the schedule.
+/// Enables backup requests, and returns the task that runs scheduled backups.
 pub(crate) fn serve(
     config: &Config,
     control: &Control,
     replica: &Replica,
 ) -> impl Future<Output = ()> + Send + use<> {
     let scratch = config.replica.data_dir.join(SCRATCH);
-    // A checkpoint that a crash has left keeps tables on disk that the database has deleted.
+    // Remove checkpoints left by a crash: they keep deleted table files on disk.
     let _ = std::fs::remove_dir_all(&scratch);
     control.write_backups_with(Box::new(save::Host::new(
         scratch.clone(),
@@ -70,7 +70,7 @@ pub(crate) fn gauges(control: &Control, replica: &Replica) -> [(&'static str, &'
     ]
 }
 
-/// Stands in for the writer where a test's database has no files.
+/// A stub backup writer for tests whose database has no files.
 #[cfg(test)]
 pub(crate) struct EmptyBackups;
 

@@ -1,4 +1,4 @@
-//! The command line of `palyrad`, and how the process ends.
+//! The `palyrad` command line: parses arguments, starts the runtime, and turns failures into exit codes.
 
 mod config;
 
@@ -17,7 +17,7 @@ use crate::config::{Config, Environment};
 use crate::exit::{Code, Failure};
 use crate::{join, logging, offline, recover, startup};
 
-/// One replica of a Palyra cluster.
+/// Runs one replica of a Palyra cluster.
 #[derive(Debug, Parser)]
 #[command(name = "palyrad", version, about, disable_help_subcommand = true)]
 struct Command {
@@ -27,64 +27,64 @@ struct Command {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Runs the replica of a data folder until it is told to stop (SIGTERM or SIGINT).
+    /// Runs a replica until it receives SIGTERM or SIGINT.
     ///
-    /// SIGHUP reloads the configuration. PALYRAD_SECTION_KEY in the environment overrides a key of it.
+    /// SIGHUP reloads the configuration. An environment variable PALYRAD_SECTION_KEY overrides that configuration key.
     #[command(after_help = "Example:\n  palyrad run --config /var/lib/palyra/r1/palyrad.toml")]
     Run(RunArgs),
-    /// Makes this machine a replica of a cluster, with a token of `palyra cluster join-token`.
+    /// Adds this machine to a cluster as a replica, using a token from `palyra cluster join-token`.
     #[command(
         after_help = "Example:\n  palyrad join --token-file token --data-dir /var/lib/palyra/r2 --name r2"
     )]
     Join(JoinArgs),
-    /// Checks a configuration, or prints the defaults.
+    /// Checks a configuration file, or prints the default configuration.
     #[command(subcommand, after_help = "Example:\n  palyrad config defaults")]
     Config(config::Verb),
-    /// The same as `config check`.
+    /// Checks a configuration file. Same as `config check`.
     #[command(after_help = "Example:\n  palyrad check-config --config /var/lib/palyra/r1/palyrad.toml")]
     CheckConfig(ConfigFile),
-    /// Checks the hash chain of the journal in the data folder of a replica that does not run.
+    /// Verifies the journal's hash chain in the data directory of a stopped replica.
     #[command(after_help = "Example:\n  palyrad journal-verify --data-dir /var/lib/palyra/r1 -o json")]
     JournalVerify(JournalVerifyArgs),
-    /// Lets a new admin in when no admin can get in.
+    /// Creates a new admin credential when no admin can sign in.
     ///
-    /// For root and the user that the replica of the data folder runs as. That replica has to run, and as many others
-    /// as make a majority. The journal says who asked, and on which machine.
+    /// Run this as root or as the replica's user. The replica and a majority of the cluster must be running. The
+    /// journal records who ran the command and on which machine.
     #[command(
         after_help = "Example:\n  palyrad admin-recover --data-dir /var/lib/palyra/r1 --out admin.json"
     )]
     AdminRecover(recover::Args),
-    /// Does what `palyra backup restore` and `palyra cluster recover` ask on standard input.
+    /// Runs a request from `palyra backup restore` or `palyra cluster recover`, read from standard input.
     #[command(hide = true)]
     Offline,
     /// Prints the version.
     #[command(after_help = "Example:\n  palyrad version")]
     Version,
-    /// Prints completion for a shell.
+    /// Prints a shell completion script.
     #[command(
         after_help = "Example:\n  palyrad completion bash > ~/.local/share/bash-completion/completions/palyrad"
     )]
     Completion {
-        /// Which shell.
+        /// The shell to generate the script for.
         shell: Shell,
     },
-    /// Writes manual pages, one for each command.
+    /// Writes a manual page for each command.
     #[command(after_help = "Example:\n  palyrad man --dir ~/.local/share/man/man1")]
     Man {
-        /// The folder for them; made when there is none.
+        /// The output directory. It is created if it does not exist.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
     },
 }
 
-/// What `palyrad journal-verify` is told.
+/// The arguments of `palyrad journal-verify`.
 #[derive(Debug, Args)]
 struct JournalVerifyArgs {
-    /// The data folder, or a copy of it.
+    /// The replica's data directory, or a copy of it.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// `text`, or `json`: one object with `intact`, `rows`, `first`, `last`, `head`, or `broken_at` and
-    /// `problem`.
+    /// The output format. `json` prints one object with `intact`, `rows`, `first`, `last` and `head`, or with
+    /// `broken_at` and `problem`.
     #[arg(short = 'o', long = "output", value_name = "FORMAT")]
     #[arg(default_value = "text", value_parser = ["text", "json"])]
     output: String,
@@ -92,22 +92,22 @@ struct JournalVerifyArgs {
 
 #[derive(Debug, Args)]
 struct ConfigFile {
-    /// The configuration, `palyrad.toml` of a data folder.
+    /// The configuration file, usually `palyrad.toml` in the data directory.
     #[arg(long, value_name = "FILE", env = "PALYRAD_CONFIG")]
     config: PathBuf,
 }
 
-/// What `palyrad run` is told.
+/// The arguments of `palyrad run`.
 #[derive(Debug, Args)]
 struct RunArgs {
     #[command(flatten)]
     file: ConfigFile,
-    /// Where other replicas are now, when none is where this one knows it: their ports for replicas, base port + 4.
-    /// Needed once, after all of them have moved.
+    /// The current peer addresses (base port + 4) of the other replicas. Needed only once, after all their addresses
+    /// have changed.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = peer_address)]
     peers: Vec<String>,
-    /// Take part although others remember more of this replica than its folder holds (E9116): all replicas were
-    /// restored from copies. With one that was not, changes would be lost.
+    /// Start even if this data directory is older than the other replicas expect (E9116). Use only when all replicas
+    /// were restored from copies; otherwise changes can be lost.
     #[arg(long)]
     restored: bool,
 }
@@ -122,10 +122,10 @@ fn host(text: &str) -> Result<String, String> {
     read_host(text).map_err(|error| error.told())
 }
 
-/// What `palyrad join` is told.
+/// The arguments of `palyrad join`.
 #[derive(Debug, Args)]
 pub(crate) struct JoinArgs {
-    /// The token itself. Others on this machine may see it while the command runs: prefer --token-file.
+    /// The join token. Other users of this machine can see it in the process list, so prefer --token-file.
     #[arg(
         long,
         value_name = "TOKEN",
@@ -133,33 +133,33 @@ pub(crate) struct JoinArgs {
         required_unless_present = "token_file"
     )]
     pub(crate) token: Option<String>,
-    /// A file that holds the token; `-` reads it from standard input.
+    /// A file that contains the join token. Use `-` for standard input.
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// The folder to make; it may exist if it is empty.
+    /// The data directory to create. It may already exist if it is empty.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
-    /// The replica's name, as the token was made for.
+    /// The replica's name. It must match the name that the token was created for.
     #[arg(long, value_name = "NAME")]
     pub(crate) name: String,
     /// Address to listen on.
     #[arg(long, value_name = "HOST", default_value = "127.0.0.1", value_parser = host)]
     pub(crate) listen_host: String,
-    /// First of six ports: HTTP API and console; +1 nodes and operators, +2 enrolment, +3 QUIC (UDP), +4 replicas,
+    /// The first of six ports: HTTP API and console; +1 nodes and operators, +2 enrolment, +3 QUIC (UDP), +4 replicas,
     /// +5 metrics.
     #[arg(long, value_name = "PORT", default_value_t = 7450)]
     pub(crate) base_port: u16,
-    /// Host that others reach this replica at, when it is not the address it listens on.
+    /// The host name or address that others use to reach this replica. Default: the listen address.
     #[arg(long, value_name = "HOST", value_parser = host)]
     pub(crate) advertise_host: Option<String>,
 }
 
-/// Reads the command line and does what it says.
+/// Parses the command line, runs the command, and returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
     forbid_core_dumps();
     let command = Command::parse();
-    // Whoever links a library that asks for a default gets the same provider as everything here.
+    // Make libraries that use the default rustls provider use the same one as the rest of the process.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let done = match command.verb {
         Verb::Run(args) => run(args),
@@ -211,8 +211,8 @@ fn man(dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Keeps keys and secrets out of core dumps. The limit alone would not: the kernel ignores it for a handler behind a
-/// pipe. It is set for `kek.command`, which inherits only that.
+/// Disables core dumps, which would contain keys. The kernel ignores `RLIMIT_CORE` when it pipes dumps to a handler, so
+/// the process is also marked non-dumpable. The limit is still needed for `kek.command`, which inherits only it.
 fn forbid_core_dumps() {
     let forbidden = setrlimit(Resource::RLIMIT_CORE, 0, 0);
     #[cfg(target_os = "linux")]
@@ -222,8 +222,8 @@ fn forbid_core_dumps() {
     }
 }
 
-/// Has the kernel back memory by small pages only. What the allocator sets aside would be resident in steps of 2 MiB,
-/// used or not: half as much memory again, and no write was faster for it (docs/decisions/allocator.md).
+/// Disables transparent huge pages. They make the allocator's reserves resident in 2 MiB steps, which costs 50 % more
+/// memory without speeding up writes (docs/decisions/allocator.md).
 fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
@@ -251,7 +251,7 @@ fn run(args: RunArgs) -> Result<(), Failure> {
     done
 }
 
-/// How long tasks may take to be dropped at the end; none does more than one step by then.
+/// How long the runtime waits for remaining tasks at exit. By then each task has at most one step left.
 const LAST_TASKS: Duration = Duration::from_secs(2);
 
 fn with_runtime<F>(work: impl FnOnce() -> F) -> Result<(), Failure>
@@ -261,7 +261,7 @@ where
     let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if cores < 2 {
-        // One that waits for a disk must not keep the others from being heard. Else TOKIO_WORKER_THREADS is obeyed.
+        // Use two threads, so one blocked on the disk cannot stall all tasks. With more cores, the default applies.
         runtime.worker_threads(2);
     }
     let runtime = runtime
@@ -270,7 +270,7 @@ where
         .build()
         .map_err(|error| Failure::new(Code::Internal, format!("the runtime does not start: {error}")))?;
     let done = runtime.block_on(work());
-    // What is still running belongs to connections that were given their time; it is dropped before this returns.
+    // Any remaining tasks belong to connections whose grace period is over. Drop them before returning.
     runtime.shutdown_timeout(LAST_TASKS);
     done
 }

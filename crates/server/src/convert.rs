@@ -1,4 +1,4 @@
-//! Wire forms of what several domains share: endpoints, trust bundles, times of certificates.
+//! Converts endpoints, trust bundles and certificate times, which several services share, to protobuf messages.
 
 pub(crate) use palyra_control::convert::{chain, millis};
 use palyra_control::{CertificateTimes, Endpoint};
@@ -35,7 +35,7 @@ pub(crate) fn trust_bundle(trust: &TrustBundle, endpoints: Vec<Endpoint>) -> Opt
     })
 }
 
-/// The times of a certificate.
+/// Converts a certificate's renewal and expiry times to their protobuf form.
 pub(crate) fn certificate_times(times: CertificateTimes) -> node::CertificateTimes {
     let millis = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     node::CertificateTimes {

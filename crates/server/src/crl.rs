@@ -1,8 +1,7 @@
-//! The lists of revoked certificates over plain HTTP, on the listener for metrics and health: what is signed needs no
-//! TLS.
+//! Serves certificate revocation lists (CRLs) on the metrics listener. CRLs are signed, so plain HTTP is enough.
 //!
-//! `GET /crl` lists them, `/crl/<name>.crl` is one in DER, `/crl/<name>.pem` in PEM. Names are `r1-2` for the second
-//! authority of replica 1, `root-1` for the first root. Every replica serves all.
+//! `GET /crl` lists them. `/crl/<name>.crl` returns one as DER and `/crl/<name>.pem` as PEM. `r1-2` names the second
+//! intermediate CA of replica 1, and `root-1` the first root CA. Every replica serves all CRLs.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -14,10 +13,10 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use palyra_state::ca::Crl;
 
-/// Where the lists come from.
+/// A function that returns the current CRLs.
 pub(crate) type Lists = Arc<dyn Fn() -> Vec<Crl> + Send + Sync>;
 
-/// The routes.
+/// Builds the `/crl` routes.
 pub(crate) fn routes(lists: Lists) -> Router {
     let all = Arc::clone(&lists);
     Router::new()
@@ -77,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_named_after_who_signed_them() {
+    fn crls_are_named_after_their_issuer() {
         let mut crl = Crl {
             replica_id: 3,
             number: 2,

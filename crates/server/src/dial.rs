@@ -1,4 +1,4 @@
-//! One client connection to an enrol listener, known only by the pin in a join token.
+//! Connects to an enrolment listener and authenticates it by the root CA pin in a join token.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// Time for TCP and TLS together.
+/// The timeout for the TCP connection and TLS handshake together.
 const CONNECT: Duration = Duration::from_secs(5);
 
-/// A connection and what binds a transcript to it.
+/// An established connection and its TLS channel binding.
 pub(crate) struct Dialled {
     /// The connection; it does not reconnect.
     pub(crate) channel: Channel,
@@ -23,7 +23,7 @@ pub(crate) struct Dialled {
     pub(crate) end_point: [u8; 32],
 }
 
-/// Connects to a server whose chain must end in the pinned root, at whichever address of its name has one.
+/// Connects to a server whose chain ends in the pinned root CA, trying each address that its name resolves to.
 pub(crate) async fn pinned(endpoint: &str, pin: [u8; 32], cluster_id: &str) -> anyhow::Result<Dialled> {
     let address: Address = endpoint
         .parse()
@@ -82,7 +82,7 @@ async fn one(address: SocketAddr, pin: [u8; 32], cluster_id: &str) -> anyhow::Re
     Ok(Dialled { channel, end_point })
 }
 
-/// The reason why a server's certificate was refused, when that is what a failed connection is about.
+/// Explains a failed connection, with the certificate error if that was the cause.
 fn explain(error: &std::io::Error) -> anyhow::Error {
     let tls = error
         .get_ref()

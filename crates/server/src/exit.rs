@@ -1,8 +1,7 @@
-//! How `palyrad` ends when it can't go on: an exit code for the supervisor, a stable code with a page in
-//! `docs/errors`, and a sentence.
+//! [`Failure`] is a fatal error of `palyrad`: an exit code, a stable error code (see `docs/errors`) and a message.
 //!
-//! Invariant: what may pass although nobody changes the configuration or the data ends with an exit code after which a
-//! supervisor starts the replica again, and what can't with one after which it doesn't.
+//! A failure that may clear without a change to the configuration or data has an exit code that makes the supervisor
+//! restart the replica. A permanent failure has an exit code that prevents a restart.
 
 use std::fmt;
 use std::path::Path;
@@ -13,13 +12,13 @@ use palyra_backup::offline::Refusal;
 use crate::config::ConfigError;
 use crate::files::{self, FilesError};
 
-/// "Try again later": EX_TEMPFAIL of sysexits.h.
+/// The exit code for temporary failures: `EX_TEMPFAIL` from sysexits.h.
 const MAY_PASS: u8 = 75;
 
-/// What kind of end it is.
+/// The category of a fatal error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
-    /// A fault of ours, or of the machine.
+    /// A bug in Palyra or a fault of the machine.
     Internal,
     /// The command line or configuration is wrong.
     Usage,
@@ -27,48 +26,48 @@ pub(crate) enum Code {
     Auth,
     /// No replica of the cluster can be reached.
     Unreachable,
-    /// The data are of a newer release.
+    /// The data was written by a newer release.
     Unsupported,
-    /// A file of the data folder, or what the cluster has, is not as it must be.
+    /// A file in the data directory, or the cluster's state, does not meet a requirement.
     Precondition,
-    /// Somebody else has it already.
+    /// The requested name or resource is already taken.
     Conflict,
     /// A check found problems.
     Problems,
-    /// An address can't be listened on; it may be there later, or free.
+    /// A listen address is in use or not available yet.
     Address,
-    /// An address that this process must not listen on.
+    /// This process is not permitted to listen on an address.
     AddressDenied,
-    /// The data folder is in use by another process.
+    /// Another process is using the data directory.
     InUse,
-    /// The data folder is of another cluster or replica.
+    /// The data directory belongs to another cluster or replica.
     Foreign,
     /// The database is damaged.
     Damaged,
     /// The replica was removed from its cluster.
     Removed,
-    /// The data folder is an older copy.
+    /// The data directory is an outdated copy.
     Outdated,
-    /// The others have lost what this replica has.
+    /// The other replicas have lost data that this replica holds.
     Overruled,
-    /// The state differs from a majority's. The process stays, so this is told and never ends it.
+    /// This replica's state differs from the majority's. This is only reported; the process keeps running.
     Diverged,
-    /// The disk is full, fails, or doesn't answer.
+    /// The disk is full, failing or unresponsive.
     Disk,
-    /// The clock stands before the cluster's beginning.
+    /// The system clock is earlier than the start of the replica's CA certificate.
     Clock,
-    /// The data folder is absent or empty, as before its disk is mounted.
+    /// The data directory is missing or empty, for example because its disk is not mounted yet.
     Absent,
-    /// `kek.command` failed, as when its key service is down.
+    /// `kek.command` failed, for example because its key service is down.
     KekCommand,
-    /// The folder's cluster was recovered as another one.
+    /// The data directory's cluster has been recovered as a new cluster.
     Fenced,
-    /// A file is no backup, or a damaged one.
+    /// A file is not a backup, or is a damaged backup.
     BackupDamaged,
 }
 
 impl Code {
-    /// The exit code, as in the documentation.
+    /// Returns the documented process exit code.
     fn exit(self) -> u8 {
         match self {
             Code::Internal => 1,
@@ -87,7 +86,7 @@ impl Code {
         }
     }
 
-    /// The stable code.
+    /// Returns the stable error code, such as `E9100`.
     fn as_str(self) -> &'static str {
         match self {
             Code::Internal => "E9100",
@@ -116,7 +115,7 @@ impl Code {
     }
 }
 
-/// Why the process ends.
+/// A fatal error that makes `palyrad` exit.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     code: Code,
@@ -124,7 +123,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Ends with `code`; the message names the thing, the cause and the next step.
+    /// Creates a failure. The message should give the cause, then `; ` and the next step.
     pub(crate) fn new(code: Code, message: impl fmt::Display) -> Failure {
         Failure {
             code,
@@ -132,7 +131,7 @@ impl Failure {
         }
     }
 
-    /// What kind of end it is.
+    /// Returns the failure's category.
     pub(crate) fn code(&self) -> Code {
         self.code
     }
@@ -147,7 +146,7 @@ impl Failure {
         matches!(self.code, Code::Damaged | Code::BackupDamaged | Code::Problems)
     }
 
-    /// For `palyra`, which has asked this process.
+    /// Converts the failure into the error response for the `palyra` process that started this one.
     pub(crate) fn into_refusal(self) -> Refusal {
         Refusal {
             code: self.code.as_str().to_owned(),
@@ -156,7 +155,7 @@ impl Failure {
         }
     }
 
-    /// For the process.
+    /// Returns the process exit code.
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.code.exit())
     }
@@ -174,7 +173,7 @@ impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Failure {
         let path = error.0.strip_prefix("cannot read the configuration ");
         let absent = path.and_then(|rest| rest.split_once(": No such file"));
-        // The file lies in the data folder, unless somebody moved it.
+        // The configuration is normally in the data directory, so an empty directory suggests an unmounted disk.
         let folder = absent.and_then(|(path, _)| Path::new(path).parent());
         match folder {
             Some(folder) if files::is_vacant(folder) => Failure::new(
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_unit_and_the_manual_know_which_codes_are_worth_another_start() {
+    fn systemd_unit_and_manual_agree_on_restartable_exit_codes() {
         let unit = text("packaging/palyrad@.service");
         let prevented = unit
             .lines()
@@ -255,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_on_a_disk_that_is_not_mounted_may_be_there_later() {
+    fn configuration_missing_from_empty_directory_is_temporary_failure() {
         let dir = tempfile::tempdir().unwrap();
         let code = |path: &Path| Failure::from(Config::load(path).unwrap_err()).code;
         let mount_point = dir.path().join("r1");

@@ -1,8 +1,8 @@
-//! The files of a data folder: reading what a replica starts from, and writing it once, when it joins.
+//! Reads the files that a replica starts from ([`ReplicaFiles`]), and writes them when it joins ([`NewFiles`]).
 //!
-//! Names and contexts are `palyra_pki::layout`'s; the database is `storage`'s. Invariants: a file is replaced
-//! as a whole (written aside, synced, renamed, folder synced); secrets are written with mode 0600 and a key
-//! file that others may read is refused; `palyrad.toml` is written last, so a folder with it is complete.
+//! Files are replaced atomically: write, sync, rename, sync the directory. Secrets have mode 0600, and a key file that
+//! others can read is rejected. `palyrad.toml` is written last, so a data directory that contains it is complete. File
+//! names come from `palyra_pki::layout`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -22,10 +22,10 @@ use crate::config::Config;
 use crate::exit::Code;
 use crate::kek::KekStore;
 
-/// No file that is read here is larger.
+/// The maximum size in bytes of any file that this module reads.
 const MAX_FILE: u64 = 1 << 20;
 
-/// Why a data folder can't be used; the text names path, cause and next step.
+/// An error in the data directory. The message gives the path, the cause and the next step.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct FilesError {
@@ -38,26 +38,26 @@ impl FilesError {
         FilesError { code, text }
     }
 
-    /// What kind of end it is for the process.
+    /// Returns the failure category, which determines the exit code.
     pub(crate) fn code(&self) -> Code {
         self.code
     }
 }
 
-/// What a replica starts from.
+/// The keys and certificates that a replica loads at startup.
 pub(crate) struct ReplicaFiles {
     /// The cluster's key encryption keys.
     pub(crate) keks: KekStore,
-    /// This replica's issuing authority, with the first of its certificates.
+    /// This replica's intermediate CA, with the first of its certificates.
     pub(crate) authority: Authority,
-    /// Its certificates, DER: one for each root that trusts it.
+    /// The intermediate CA's DER certificates, one for each root CA that signed it.
     pub(crate) own: Vec<Vec<u8>>,
-    /// The cluster's roots.
+    /// The cluster's root CAs.
     pub(crate) trust: TrustBundle,
 }
 
 impl ReplicaFiles {
-    /// Reads the files of the folder that the configuration names.
+    /// Loads the files from the configured data directory.
     pub(crate) fn load(config: &Config) -> Result<ReplicaFiles, FilesError> {
         let dir = &config.replica.data_dir;
         let keks = KekStore::load(config)?;
@@ -77,7 +77,7 @@ impl ReplicaFiles {
         let certificate_path = dir.join(layout::AUTHORITY_CERT);
         let certificate = first_certificate(&certificate_path)?;
         let authority = match Authority::new(certificate.clone(), key) {
-            // A rotation of the authority was cut off between its two files: the new key lies beside the old one.
+            // A CA rotation was interrupted between its two writes. The new key is in the keys directory.
             Err(CaError::KeyMismatch) => {
                 let name = palyra_pki::identity::spki_sha256(&certificate)
                     .map_err(|error| unusable(&certificate_path, &error))?;
@@ -95,8 +95,8 @@ impl ReplicaFiles {
     }
 }
 
-/// Refuses a time before this replica's authority began: machines without a battery for their clock start years ago,
-/// and set it once they have a network.
+/// Fails if the clock is earlier than the start of this replica's CA certificate. Machines without a battery-backed
+/// clock boot with a date years in the past, and correct it once the network is up.
 pub(crate) fn refuse_early(authority: &Authority, now_ms: u64) -> Result<(), FilesError> {
     let begins = palyra_pki::ca::describe(authority.der()).map_or(0, |own| own.not_before_ms);
     let minutes = begins.saturating_sub(now_ms).div_ceil(60_000);
@@ -114,13 +114,13 @@ pub(crate) fn refuse_early(authority: &Authority, now_ms: u64) -> Result<(), Fil
     Err(FilesError::new(Code::Clock, text))
 }
 
-/// Where the sealed key of an authority is kept beside the one in use.
+/// Returns the path of an intermediate CA's encrypted key in the keys directory.
 pub(crate) fn key_path(dir: &Path, name: &[u8; 32]) -> PathBuf {
     let name: String = name.iter().map(|byte| format!("{byte:02x}")).collect();
     dir.join(layout::KEYS_DIR).join(format!("{name}.sealed"))
 }
 
-/// All files that [`key_path`] has named.
+/// Lists the key files stored at [`key_path`] locations.
 pub(crate) fn key_paths(dir: &Path) -> Result<Vec<PathBuf>, FilesError> {
     let dir = dir.join(layout::KEYS_DIR);
     let listed = fs::read_dir(&dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
@@ -142,24 +142,24 @@ pub(crate) fn first_certificate(path: &Path) -> Result<Vec<u8>, FilesError> {
     })
 }
 
-/// What a joined replica's folder is made of, besides its configuration.
+/// The contents of a newly joined replica's data directory.
 pub(crate) struct NewFiles<'a> {
     /// The cluster's key encryption key.
     pub(crate) kek: &'a Kek,
-    /// The authority's key, sealed.
+    /// The intermediate CA's encrypted key.
     pub(crate) authority_key_sealed: &'a [u8],
-    /// The authority's certificate, DER.
+    /// The intermediate CA's DER certificate.
     pub(crate) authority_cert: &'a [u8],
-    /// The cluster's roots, DER.
+    /// The DER certificates of the cluster's root CAs.
     pub(crate) root_certs: &'a [Vec<u8>],
-    /// Where the other replicas are, `host:port` by id.
+    /// The `host:port` of each other replica, by replica id.
     pub(crate) peers: BTreeMap<u64, String>,
     /// The configuration's text.
     pub(crate) config: &'a str,
 }
 
 impl NewFiles<'_> {
-    /// Writes the folder, the configuration last. Safe to be repeated after a crash.
+    /// Writes the data directory, with the configuration last. Safe to repeat after a crash.
     pub(crate) fn store(&self, dir: &Path) -> Result<(), FilesError> {
         make_private_dir(dir)?;
         make_private_dir(&dir.join(layout::TLS_DIR))?;
@@ -174,22 +174,21 @@ impl NewFiles<'_> {
     }
 }
 
-/// The lock of a data folder; held while the process lives, released by the kernel when it ends in whatever
-/// way.
+/// An exclusive lock on a data directory. The kernel releases it when the process exits, even after a crash.
 #[derive(Debug)]
-pub(crate) struct FolderLock(
+pub(crate) struct DataDirLock(
     #[allow(dead_code, reason = "holding the open file is what locks")] nix::fcntl::Flock<File>,
 );
 
-impl FolderLock {
-    /// Takes the lock of a folder that holds something.
-    pub(crate) fn claim(dir: &Path) -> Result<FolderLock, FilesError> {
+impl DataDirLock {
+    /// Locks a data directory. Fails if the directory is missing or empty.
+    pub(crate) fn claim(dir: &Path) -> Result<DataDirLock, FilesError> {
         refuse_vacant(dir)?;
-        FolderLock::take(dir)
+        DataDirLock::take(dir)
     }
 
-    /// Takes the lock, or says which process has it.
-    pub(crate) fn take(dir: &Path) -> Result<FolderLock, FilesError> {
+    /// Takes the lock, or returns an error that names the process holding it.
+    pub(crate) fn take(dir: &Path) -> Result<DataDirLock, FilesError> {
         let path = dir.join(layout::LOCK);
         let mut file = OpenOptions::new()
             .read(true)
@@ -207,7 +206,7 @@ impl FolderLock {
                     io::Seek::rewind(&mut *lock)?;
                     lock.write_all(format!("{}\n", std::process::id()).as_bytes())
                 });
-                Ok(FolderLock(lock))
+                Ok(DataDirLock(lock))
             }
             Err((_, Errno::EWOULDBLOCK)) => Err(FilesError::new(
                 Code::InUse,
@@ -227,7 +226,7 @@ impl FolderLock {
     }
 }
 
-/// What a file system that is reached over a network is called; nothing for one of this machine.
+/// Returns the type of the network file system that holds `dir`, or `None` for a local file system.
 fn network_of(dir: &Path) -> Option<&'static str> {
     // The numbers are those of Linux's magic.h.
     match statfs::statfs(dir).ok()?.filesystem_type().0 {
@@ -239,7 +238,7 @@ fn network_of(dir: &Path) -> Option<&'static str> {
     }
 }
 
-/// Whether there is nothing of a replica: no folder, or one without files, as a mount point is.
+/// Returns whether the directory is missing or empty, like an unused mount point.
 pub(crate) fn is_vacant(dir: &Path) -> bool {
     match fs::read_dir(dir) {
         Ok(entries) => entries.flatten().all(|entry| {
@@ -251,7 +250,7 @@ pub(crate) fn is_vacant(dir: &Path) -> bool {
     }
 }
 
-/// Refuses a folder in which there is nothing, before anything is written below a mount point.
+/// Rejects a missing or empty directory, so that nothing is written under an unmounted mount point.
 fn refuse_vacant(dir: &Path) -> Result<(), FilesError> {
     if !is_vacant(dir) {
         return Ok(());
@@ -264,15 +263,15 @@ fn refuse_vacant(dir: &Path) -> Result<(), FilesError> {
     Err(FilesError::new(Code::Absent, text))
 }
 
-/// Refuses a folder whose replica has run and whose database is gone. Started afresh it would have forgotten its
-/// votes and what it acknowledged, and could help to elect a leader that lacks committed entries.
+/// Fails if the replica has run before but its database is missing. A replica that forgot its votes and
+/// acknowledgements could help to elect a leader that lacks committed entries.
 pub(crate) fn refuse_lost_database(dir: &Path) -> Result<(), FilesError> {
     let db = dir.join(layout::DB);
     let holds_something = fs::read_dir(&db).is_ok_and(|mut entries| entries.next().is_some());
     if holds_something || !dir.join(layout::STARTED).exists() {
         return Ok(());
     }
-    // An empty folder is what a mount point is before its disk is there.
+    // An empty directory may be a mount point whose disk is not mounted yet.
     let code = match db.exists() {
         true => Code::Absent,
         false => Code::Precondition,
@@ -286,7 +285,7 @@ pub(crate) fn refuse_lost_database(dir: &Path) -> Result<(), FilesError> {
     Err(FilesError::new(code, text))
 }
 
-/// Notes that the folder's replica has a database from now on.
+/// Writes the marker file that records that this replica has a database.
 pub(crate) fn mark_started(dir: &Path) -> Result<(), FilesError> {
     let path = dir.join(layout::STARTED);
     if path.exists() {
@@ -295,23 +294,23 @@ pub(crate) fn mark_started(dir: &Path) -> Result<(), FilesError> {
     replace(&path, b"", 0o600)
 }
 
-/// Makes a folder that only its owner may enter, durably; its parents too. One that exists is left as it is.
+/// Creates a directory with mode 0700, and its parents. An existing directory keeps its mode.
 ///
-/// What is synced in a folder is lost with it when the power goes before its own name was synced.
+/// The parent is synced, because otherwise a power failure could lose the directory and its synced contents.
 pub(crate) fn make_private_dir(path: &Path) -> Result<(), FilesError> {
-    // A folder that was made before a crash may not have been synced then.
+    // Sync even if the directory exists: a crash may have come between its creation and the sync.
     host::make_dir(path, 0o700, Folder::Any)
         .and_then(|()| sync_parent(path))
         .map_err(|error| failed("make the folder", path, &error))
 }
 
-/// Replaces a file as a whole: a crash leaves the old one or the new one.
+/// Replaces a file atomically: a crash leaves either the old or the new contents.
 pub(crate) fn replace(path: &Path, contents: &[u8], mode: u32) -> Result<(), FilesError> {
     host::replace(path, contents, Mode::from_bits(mode), Folder::Data)
         .map_err(|error| failed("write", path, &error))
 }
 
-/// Removes a file for good; one that is absent already is fine.
+/// Removes a file durably. Succeeds if the file does not exist.
 pub(crate) fn remove(path: &Path) -> Result<(), FilesError> {
     match fs::remove_file(path) {
         Ok(()) => sync_parent(path).map_err(|error| failed("remove", path, &error)),
@@ -335,7 +334,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, FilesError> {
     Ok(bytes)
 }
 
-/// Reads a text file that nobody but its owner may read.
+/// Reads a secret text file. Fails if anyone but the owner has access to it.
 pub(crate) fn secret_text(path: &Path) -> Result<Zeroizing<String>, FilesError> {
     let mode = fs::metadata(path)
         .map_err(|error| failed("read", path, &error))?
@@ -379,7 +378,7 @@ fn failed(what: &str, path: &Path, error: &io::Error) -> FilesError {
     FilesError::new(code, format!("cannot {what} {}: {error}{next}", path.display()))
 }
 
-/// Whether the same call may work later: there is space again, or the disk answers.
+/// Returns whether an I/O error may be temporary, such as a full or unresponsive disk.
 fn may_pass(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw);
     matches!(
@@ -399,7 +398,7 @@ fn may_pass(error: &io::Error) -> bool {
     )
 }
 
-/// What somebody has to put right first.
+/// Builds a permanent error, which an operator must fix before a restart can succeed.
 pub(crate) fn lasting(text: String) -> FilesError {
     FilesError::new(Code::Precondition, text)
 }
@@ -416,17 +415,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_is_locked_once() {
+    fn data_directory_lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
-        let lock = FolderLock::take(dir.path()).unwrap();
-        let error = FolderLock::take(dir.path()).unwrap_err().to_string();
+        let lock = DataDirLock::take(dir.path()).unwrap();
+        let error = DataDirLock::take(dir.path()).unwrap_err().to_string();
         assert!(error.contains(&std::process::id().to_string()), "{error}");
         drop(lock);
-        FolderLock::take(dir.path()).unwrap();
+        DataDirLock::take(dir.path()).unwrap();
     }
 
     #[test]
-    fn a_clock_before_the_cluster_is_not_set_yet() {
+    fn clock_before_ca_validity_is_rejected() {
         const NOW: u64 = 1_800_000_000_000;
         const DAY: u64 = 24 * 3_600_000;
         let rng = &mut palyra_platform::fill_random;
@@ -444,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_files_is_vacant() {
+    fn missing_or_empty_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let code = |dir: &Path| refuse_vacant(dir).unwrap_err().code();
         assert_eq!(code(&dir.path().join("absent")), Code::Absent);
@@ -455,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_may_have_space_later_and_a_missing_key_stays_missing() {
+    fn full_disk_is_temporary_error_and_missing_file_is_permanent() {
         let code = |errno: Errno| failed("write", Path::new("/d/x"), &io::Error::from(errno)).code();
         for errno in [Errno::ENOSPC, Errno::EDQUOT, Errno::EIO] {
             assert_eq!(code(errno), Code::Disk, "{errno}");
@@ -466,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_file_is_whole_and_private() {
+    fn replaced_file_has_new_contents_and_private_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
         replace(&path, b"one", 0o600).unwrap();
@@ -483,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_ran_does_not_start_without_its_database() {
+    fn previously_started_replica_refuses_to_start_without_database() {
         let dir = tempfile::tempdir().unwrap();
         refuse_lost_database(dir.path()).unwrap();
         make_private_dir(&dir.path().join(layout::DB)).unwrap();
@@ -505,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_others_may_read_is_refused() {
+    fn group_readable_key_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kek.key");
         replace(&path, b"x", 0o640).unwrap();

@@ -1,4 +1,4 @@
-//! What health and metrics show, gathered from the replica and the control plane.
+//! Collects readiness and metrics from the replica, the control plane and the disk monitor.
 
 mod disk;
 
@@ -16,12 +16,12 @@ use crate::http::{Figure, Kind, Sample, Source};
 use crate::metered::Meter;
 use crate::quic;
 
-pub(crate) use disk::{Disk, OpenDatabase, Watch, room_of, watch_over};
+pub(crate) use disk::{Disk, OpenDatabase, Watch, room_of, start_monitor};
 
-/// How often the gRPC health service is told.
+/// How often the gRPC health status is refreshed.
 const REPORT: Duration = Duration::from_secs(1);
 
-/// Keeps the gRPC health service right: this replica may serve nodes, or not, as on the page `/health/ready`.
+/// Keeps the gRPC health status up to date with whether this replica can serve nodes, like `/health/ready`.
 pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc<Disk>) {
     let mut ticks = tokio::time::interval(REPORT);
     let mut told = None;
@@ -29,7 +29,7 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
         ticks.tick().await;
         control.note_disk(disk.report());
         let fresh = control.check_fresh().is_ok() && disk.trouble().is_none();
-        // Whoever watches hears of changes, not of each look.
+        // Notify watchers only when the status changes.
         if told.replace(fresh) == Some(fresh) {
             continue;
         }
@@ -44,7 +44,7 @@ pub(crate) async fn report(reporter: HealthReporter, control: Control, disk: Arc
     }
 }
 
-/// Samples are taken when somebody asks.
+/// Returns a function that collects a [`Sample`] on demand.
 pub(crate) fn source(
     control: Control,
     replica: Replica,
@@ -65,7 +65,7 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
     };
     // The disk comes first, because a replica whose disk hangs soon loses its leader and its freshness as well.
     let not_ready = disk.trouble().map(str::to_owned).or(symptom);
-    let not_ready = crate::own::divergence(replica).or(not_ready);
+    let not_ready = crate::registration::divergence(replica).or(not_ready);
     let mut figures = raft_figures(&status);
     figures.extend(condition_figures(replica, disk));
     figures.extend(control_figures(control, replica));
@@ -287,7 +287,7 @@ fn condition_figures(replica: &Replica, disk: &Disk) -> [Figure; 6] {
         (
             "feature_level",
             "The cluster's feature level.",
-            crate::own::feature_level(replica).into(),
+            crate::registration::feature_level(replica).into(),
         ),
         (
             "disk_available_bytes",

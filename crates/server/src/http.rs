@@ -1,7 +1,7 @@
-//! Health, metrics and lists of revoked certificates over plain HTTP, on loopback unless set otherwise.
+//! The plain HTTP listener for health checks, metrics and revocation lists. It binds to loopback by default.
 //!
-//! Invariants: nothing here changes anything or waits for a quorum; `/health/live` answers while the process
-//! does, `/health/ready` only while the replica may serve nodes.
+//! No endpoint changes state or waits for a quorum. `/health/live` succeeds while the process runs, and `/health/ready`
+//! only while the replica can serve nodes.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -13,40 +13,40 @@ use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// What health and metrics show of a replica, at one moment.
+/// A snapshot of a replica's readiness and metrics.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sample {
-    /// Why the replica may not serve nodes now; nothing when it may.
+    /// The reason why the replica cannot serve nodes, or `None` if it is ready.
     pub(crate) not_ready: Option<String>,
-    /// leader, follower, candidate or learner.
+    /// The Raft role: leader, follower, candidate or learner.
     pub(crate) role: &'static str,
-    /// What is measured.
+    /// The metric values.
     pub(crate) figures: Vec<Figure>,
 }
 
-/// One thing that is measured.
+/// A single metric and its current value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Figure {
-    /// Its name, without the prefix `palyra_`.
+    /// The metric's name, without the `palyra_` prefix.
     pub(crate) name: &'static str,
-    /// What it does over time.
+    /// The metric's type.
     pub(crate) kind: Kind,
-    /// What it is, in a sentence.
+    /// The metric's `HELP` text.
     pub(crate) help: &'static str,
-    /// How much it is now.
+    /// The current value.
     pub(crate) value: u64,
 }
 
-/// What a figure does over time.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Goes up and down.
+    /// A value that can go up and down.
     Gauge,
-    /// Only grows.
+    /// A value that only increases.
     Counter,
 }
 
-/// Where a sample comes from.
+/// A function that collects a [`Sample`].
 pub(crate) type Source = Arc<dyn Fn() -> Sample + Send + Sync>;
 
 /// Serves until `stop` is cancelled.
@@ -83,7 +83,7 @@ fn answer_ready(sample: &Sample) -> impl IntoResponse + use<> {
     }
 }
 
-/// Prometheus text.
+/// Formats a sample in the Prometheus text format.
 pub(crate) fn render(sample: &Sample) -> String {
     let mut out = String::with_capacity(4096);
     let mut figure = |name: &str, kind: Kind, help: &str, value: &dyn std::fmt::Display| {
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metrics_are_prometheus_text() {
+    fn metrics_render_in_prometheus_text_format() {
         let sample = Sample {
             not_ready: None,
             role: "leader",

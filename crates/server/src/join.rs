@@ -1,9 +1,8 @@
-//! `palyrad join`: from a token to the data folder of a new replica.
+//! `palyrad join`: uses a join token to add a replica to a cluster and create its data directory.
 //!
-//! What never lives here: the replica's start; `palyrad run` does that. Invariants: nothing that the other
-//! side says is believed unless its TLS chain ends in the root that the token pins; the keys are made here
-//! and never sent; what was begun is written down first, so that a repeated call after a crash asks for the
-//! same and gets the same replica id; `palyrad.toml` is written last.
+//! The server is trusted only if its TLS chain ends in the root CA that the token pins. Private keys are generated
+//! locally and never sent. The request is saved to disk first, so a retry after a crash gets the same replica id.
+//! `palyrad.toml` is written last. `palyrad run` then starts the replica.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,23 +27,22 @@ use crate::exit::{Code, Failure};
 use crate::files::{self, NewFiles};
 use crate::status::TRAILER;
 
-/// Where a join that is under way keeps its keys.
+/// The file that stores the keys of an unfinished join.
 const PENDING: &str = "join.pending";
-/// How long one replica may take to answer.
+/// The timeout for one replica's response.
 const ANSWER: Duration = Duration::from_secs(20);
-/// How often all endpoints of the token are tried.
+/// The number of times that each endpoint in the token is tried.
 const ROUNDS: u32 = 3;
-/// Pause between rounds.
+/// The delay between rounds of attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A join that was begun.
+/// An unfinished join, as saved in the [`PENDING`] file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Pending {
     token_id: String,
     name: String,
-    /// Where the replica will be reached, in the order of the join transcript: the cluster keeps what it was
-    /// told first.
+    /// The replica's advertised addresses, in join transcript order. The cluster keeps those of the first attempt.
     addresses: [String; 4],
     authority_key: String,
     replica_key: String,
@@ -57,7 +55,7 @@ impl Drop for Pending {
     }
 }
 
-/// Does what the command line says.
+/// Runs `palyrad join`.
 pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let token = JoinToken::parse(&token_text(&args)?).map_err(|error| Failure::new(Code::Usage, error))?;
     if let Some(done) = already_joined(&args, &token)? {
@@ -68,7 +66,7 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let pending = begin(&args, &token, addresses)?;
     let admitted = match ask_all(&args, &token, &pending).await {
         Ok(admitted) => admitted,
-        Err(Trouble::Next(cause)) => {
+        Err(JoinError::Next(cause)) => {
             let next = "see that one of its replicas is up and reachable, then repeat";
             let message = format!(
                 "cluster {} did not admit this replica ({cause}); {next}",
@@ -76,13 +74,13 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
             );
             return Err(Failure::new(Code::Unreachable, message));
         }
-        Err(Trouble::Refused(failure)) => {
-            // The keys were made for this token, and the cluster knows none of them.
+        Err(JoinError::Refused(failure)) => {
+            // The cluster rejected the join and has not recorded these keys, so discard them.
             files::remove(&args.data_dir.join(PENDING))?;
             return Err(failure);
         }
-        // The cluster may know the keys: they stay, for the next try.
-        Err(Trouble::Final(failure)) => return Err(failure),
+        // The cluster may have recorded the keys, so keep them for the next attempt.
+        Err(JoinError::Final(failure)) => return Err(failure),
     };
     let replica_id = admitted.replica_id;
     store(&args, &token, &admitted)?;
@@ -108,8 +106,8 @@ fn token_text(args: &JoinArgs) -> Result<zeroize::Zeroizing<String>, Failure> {
     Ok(zeroize::Zeroizing::new(text))
 }
 
-/// A sentence when the folder is that of this very join, finished; a refusal when it is anything else but
-/// empty or a join under way.
+/// Returns a message if this join has already completed, or `None` if the directory is empty or holds an unfinished
+/// join. Fails if it holds anything else.
 fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, Failure> {
     let dir = &args.data_dir;
     let config = dir.join(layout::CONFIG);
@@ -136,7 +134,7 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
     if dir.join(PENDING).exists() {
         return Ok(None);
     }
-    // Some file systems are born with a folder for what a repair finds.
+    // Some file systems create `lost+found` automatically.
     let foreign = |entry: &std::fs::DirEntry| entry.file_name() != "lost+found";
     let stranger = std::fs::read_dir(dir)
         .ok()
@@ -154,7 +152,7 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
     }
 }
 
-/// Addresses as the new replica's configuration will give them, in the order of the join transcript.
+/// Returns the addresses that the new replica will advertise, in join transcript order.
 fn addresses(args: &JoinArgs) -> Result<[String; 4], Failure> {
     let text = config_text(args, "01JD7Z8QK3M5N7P9R1S3T5V7X9", "palyra.internal", 1);
     let Addresses {
@@ -162,7 +160,7 @@ fn addresses(args: &JoinArgs) -> Result<[String; 4], Failure> {
         node,
         enrol,
         metrics,
-        // They are announced with the first start, as every change of an address is.
+        // The replica announces these at its first start, like any address change.
         quic: _,
         http: _,
     } = Config::parse(&text, Path::new("palyrad join"))?.advertised_addresses();
@@ -181,7 +179,7 @@ fn config_text(args: &JoinArgs, cluster_id: &str, trust_domain: &str, replica_id
     })
 }
 
-/// What was begun before, or a new beginning, on disk before anything is asked.
+/// Loads the unfinished join, or creates a new one and saves it before any request is sent.
 fn begin(args: &JoinArgs, token: &JoinToken, addresses: [String; 4]) -> Result<Pending, Failure> {
     let path = args.data_dir.join(PENDING);
     if path.exists() {
@@ -227,9 +225,9 @@ fn begin(args: &JoinArgs, token: &JoinToken, addresses: [String; 4]) -> Result<P
     Ok(pending)
 }
 
-/// What the cluster answered, checked and opened.
+/// The cluster's response to a join, verified and decrypted.
 struct Admitted {
-    /// The id in credentials and seals. After a restore the token has another.
+    /// The cluster's original id, used in credentials and encryption contexts. After a restore, the token's id differs.
     founding_id: String,
     replica_id: u64,
     trust_domain: String,
@@ -239,17 +237,17 @@ struct Admitted {
     peers: BTreeMap<u64, String>,
 }
 
-/// Why one endpoint gave nothing.
-enum Trouble {
-    /// Try another one.
+/// The reason why a join attempt at one endpoint failed.
+enum JoinError {
+    /// A temporary failure. Try the next endpoint.
     Next(String),
-    /// The cluster refused: no other one will say anything else.
+    /// The cluster rejected the join. Other endpoints would do the same.
     Refused(Failure),
-    /// Going on makes no sense, and whether the cluster admitted this replica isn't known.
+    /// A fatal error. The cluster may or may not have admitted this replica.
     Final(Failure),
 }
 
-async fn ask_all(args: &JoinArgs, token: &JoinToken, pending: &Pending) -> Result<Admitted, Trouble> {
+async fn ask_all(args: &JoinArgs, token: &JoinToken, pending: &Pending) -> Result<Admitted, JoinError> {
     let mut tried = Vec::new();
     for round in 0..ROUNDS {
         if round > 0 {
@@ -259,12 +257,12 @@ async fn ask_all(args: &JoinArgs, token: &JoinToken, pending: &Pending) -> Resul
         for endpoint in &token.endpoints {
             match ask(endpoint, args, token, pending).await {
                 Ok(admitted) => return Ok(admitted),
-                Err(Trouble::Next(cause)) => tried.push(format!("{endpoint}: {cause}")),
+                Err(JoinError::Next(cause)) => tried.push(format!("{endpoint}: {cause}")),
                 Err(last) => return Err(last),
             }
         }
     }
-    Err(Trouble::Next(tried.join("; ")))
+    Err(JoinError::Next(tried.join("; ")))
 }
 
 async fn ask(
@@ -272,11 +270,11 @@ async fn ask(
     args: &JoinArgs,
     token: &JoinToken,
     pending: &Pending,
-) -> Result<Admitted, Trouble> {
+) -> Result<Admitted, JoinError> {
     let Dialled { channel, end_point } = dial::pinned(endpoint, token.root_pin, &token.cluster_id)
         .await
-        .map_err(|error| Trouble::Next(error.to_string()))?;
-    let internal = |error: &dyn std::error::Error| Trouble::Final(Failure::new(Code::Internal, error));
+        .map_err(|error| JoinError::Next(error.to_string()))?;
+    let internal = |error: &dyn std::error::Error| JoinError::Final(Failure::new(Code::Internal, error));
     let authority_key = KeyPair::from_pem(&pending.authority_key).map_err(|error| internal(&error))?;
     let replica_key = KeyPair::from_pem(&pending.replica_key).map_err(|error| internal(&error))?;
     let authority_csr = authority_key.make_csr().map_err(|error| internal(&error))?;
@@ -308,31 +306,36 @@ async fn ask(
     let answer = match tokio::time::timeout(ANSWER, call).await {
         Ok(Ok(answer)) => answer.into_inner(),
         Ok(Err(status)) => return Err(refusal(&status)),
-        Err(_) => return Err(Trouble::Next(format!("no answer within {} s", ANSWER.as_secs()))),
+        Err(_) => {
+            return Err(JoinError::Next(format!(
+                "no answer within {} s",
+                ANSWER.as_secs()
+            )));
+        }
     };
     open(token, &proved, authority_key, answer).map_err(|error| {
         let next = "nothing was stored; repeat, and if it stays so, mint another token with `palyra cluster \
                     join-token --name NAME`";
         let message =
             format!("the answer of {endpoint} is not what the token vouches for: {error:#}; {next}");
-        Trouble::Final(Failure::new(Code::Auth, message))
+        JoinError::Final(Failure::new(Code::Auth, message))
     })
 }
 
-/// Whether another replica may say something else.
-fn refusal(status: &Status) -> Trouble {
+/// Classifies a gRPC error as retryable at another replica or as a rejection.
+fn refusal(status: &Status) -> JoinError {
     let detail = status
         .metadata()
         .get_bin(TRAILER)
         .and_then(|value| value.to_bytes().ok())
         .and_then(|bytes| ErrorDetail::decode(bytes).ok());
     let Some(detail) = detail else {
-        return Trouble::Next(status.message().to_owned());
+        return JoinError::Next(status.message().to_owned());
     };
     let text = format!("{}: {}; {}", detail.code, detail.message, detail.next);
-    // A defect of one replica need not be another's, and it may have come after the admission.
+    // An internal error may affect only that replica, and may have occurred after the admission.
     if detail.retryable || detail.unknown || detail.class == "internal" {
-        return Trouble::Next(text);
+        return JoinError::Next(text);
     }
     let code = match detail.class.as_str() {
         "denied" => Code::Auth,
@@ -340,10 +343,10 @@ fn refusal(status: &Status) -> Trouble {
         "conflict" => Code::Conflict,
         _ => Code::Precondition,
     };
-    Trouble::Refused(Failure::new(code, text))
+    JoinError::Refused(Failure::new(code, text))
 }
 
-/// Checks an answer against the token: cluster, root, and that the authority is ours.
+/// Verifies that the response matches the token's cluster and root CA, and that the CA certificate is for our key.
 fn open(
     token: &JoinToken,
     proved: &Proved<'_>,
@@ -392,7 +395,7 @@ fn open(
     )?;
     let authority = Authority::new(answer.authority_certificate.to_vec(), authority_key)?;
     let authority = std::sync::Arc::new(authority);
-    // The first certificate that it issues is checked against the root: what does not verify now never will.
+    // Issue a certificate and verify it against the root CA now, so that a bad chain fails the join.
     drop(crate::tls::Tls::new(
         std::sync::Arc::clone(&authority),
         bundle,

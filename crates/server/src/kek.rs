@@ -1,7 +1,7 @@
-//! The key encryption keys (KEKs) of this replica, from files or from a command, and the files that they seal.
+//! [`KekStore`] loads this replica's key encryption keys (KEKs) from files or a command, and encrypts key files.
 //!
-//! Invariants: after a crash at any point each sealed file opens under a key that the next start finds: a key is
-//! stored before a file is sealed under it, and removed after none is; with a command, no key is written to disk.
+//! After a crash at any point, the next start can decrypt every file: a KEK is stored before any file uses it, and is
+//! removed only when no file uses it. With `kek.command`, no KEK is written to disk.
 
 mod command;
 #[cfg(test)]
@@ -15,19 +15,19 @@ use palyra_pki::{Kek, Keyring, Purpose, layout};
 use crate::config::Config;
 use crate::files::{self, FilesError, lasting, unusable};
 
-/// The keys, and the only writer of sealed files while the replica runs.
+/// Holds the KEKs. While the replica runs, all encrypted key files are written through this type.
 pub(crate) struct KekStore {
     dir: PathBuf,
     command: Vec<String>,
-    /// The context that this replica's issuing keys are sealed in.
+    /// The encryption context of this replica's intermediate CA keys.
     context: Vec<u8>,
-    held: Mutex<Held>,
+    held: Mutex<Keys>,
 }
 
-struct Held {
-    /// The key that files are sealed under.
+struct Keys {
+    /// The KEK that currently encrypts files.
     own: Kek,
-    /// Every key that files were sealed under since the start, and the others that the start found.
+    /// All KEKs found at startup or used since.
     ring: Keyring,
 }
 
@@ -47,7 +47,7 @@ impl KekStore {
                 tracing::warn!(file = %file.display(), "kek.command is set, so this key file is not read; remove it");
             }
             (
-                command::run(command, dir, command::PATIENCE)?,
+                command::run(command, dir, command::TIMEOUT)?,
                 "the output of kek.command".to_owned(),
             )
         };
@@ -65,7 +65,7 @@ impl KekStore {
             dir: dir.to_owned(),
             command: command.to_vec(),
             context,
-            held: Mutex::new(Held { own, ring }),
+            held: Mutex::new(Keys { own, ring }),
         })
     }
 
@@ -77,11 +77,11 @@ impl KekStore {
         self.lock().ring.clone()
     }
 
-    /// Makes sure that the next start finds this key.
+    /// Ensures that this KEK is available at the next start.
     pub(crate) fn store(&self, kek: &Kek) -> Result<(), FilesError> {
         let id = kek.id();
         if !self.command.is_empty() {
-            let prints = || command::run(&self.command, &self.dir, command::PATIENCE);
+            let prints = || command::run(&self.command, &self.dir, command::TIMEOUT);
             if self.own().id() == id || prints()?.get(&id).is_some() {
                 return Ok(());
             }
@@ -93,13 +93,13 @@ impl KekStore {
         if stored(&self.dir)?.get(&id).is_some() {
             return Ok(());
         }
-        // A switch that was cut off may have sealed files under a key that only this file holds.
+        // Keep the existing keys: an interrupted switch may have encrypted files with one of them.
         let mut next = next_keys(&self.dir)?;
         next.add(kek);
         files::replace(&self.dir.join(layout::KEK_NEXT), next.to_text().as_bytes(), 0o600)
     }
 
-    /// Seals all files under a key that is stored, and removes the other keys from the folder.
+    /// Re-encrypts all key files with `kek`, which must already be stored, and removes the other KEKs from disk.
     pub(crate) fn switch(&self, kek: &Kek) -> Result<(), FilesError> {
         let mut held = self.lock();
         held.ring.add(kek);
@@ -122,19 +122,19 @@ impl KekStore {
         files::remove(&self.dir.join(layout::KEK_NEXT))
     }
 
-    /// Writes an issuing key, which may have been sealed before a switch.
+    /// Writes an intermediate CA key, re-encrypting it with the current KEK in case it predates a switch.
     pub(crate) fn write_sealed(&self, path: &Path, sealed: &[u8]) -> Result<(), FilesError> {
         self.write_with(&self.lock(), path, sealed)
     }
 
-    fn write_with(&self, held: &Held, path: &Path, sealed: &[u8]) -> Result<(), FilesError> {
+    fn write_with(&self, held: &Keys, path: &Path, sealed: &[u8]) -> Result<(), FilesError> {
         let (purpose, rng) = (Purpose::ReplicaKey, &mut palyra_platform::fill_random);
         let key = held.ring.open(purpose, &self.context, sealed);
         let sealed = key.and_then(|key| held.own.seal(purpose, &self.context, &key, rng));
         files::replace(path, &sealed.map_err(|error| unusable(path, &error))?, 0o600)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Held> {
+    fn lock(&self) -> MutexGuard<'_, Keys> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,11 +1,9 @@
-//! `palyrad`: the process around the control plane. Configuration, TLS listeners, gRPC services, health and
-//! metrics.
+//! `palyrad`, the server process of a replica: configuration, listeners, gRPC and HTTP APIs, backups and metrics.
 //!
-//! What lives here: sockets, files of the data folder, the mapping between wire messages and
-//! `palyra-control`. What never does: decisions about the state (those are `control`'s and `state`'s), and
-//! anything about Raft or disks (`replica`'s and `storage`'s). Invariants: who calls is known from the
-//! certificate before a handler runs; each listener serves its own roles and services only; one misbehaving
-//! connection costs the others nothing.
+//! This crate owns the sockets and the data directory's files, and maps wire messages to `palyra-control`. Decisions
+//! are made in `control` and `state`; Raft and the database are in `replica` and `storage`. Callers are identified
+//! before a handler runs, each listener serves only its own roles and services, and one misbehaving connection does not
+//! affect the others.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod api;
@@ -16,14 +14,15 @@ mod convert;
 mod crl;
 mod dial;
 mod exit;
+mod expired_ca;
 mod files;
-mod gate;
 mod grpc;
 mod health;
 mod http;
+mod inbound_limit;
 mod join;
 mod kek;
-mod lapsed;
+mod key_store;
 mod listener;
 mod logging;
 mod metered;
@@ -32,18 +31,17 @@ mod observe;
 mod offline;
 mod open_files;
 mod outbound;
-mod own;
 mod ports;
 mod providers;
 mod quic;
 mod recover;
+mod registration;
 mod search;
 mod serve;
 mod startup;
 mod status;
 mod systemd;
 mod tls;
-mod vault;
 mod watermark;
 
 pub use cli::main;

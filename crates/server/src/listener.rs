@@ -1,10 +1,8 @@
-//! TLS listeners: from a TCP connection to a stream that tonic can serve, with who is at the other end.
+//! [`Listener`] accepts TCP connections, performs the TLS handshake, and yields each [`Connection`] with its [`Peer`].
 //!
-//! What never lives here: gRPC services, and the decision whether a peer is still welcome ([`Admit`] asks
-//! `control`). Invariants: a handshake has a deadline, only so many are under way, no source has all of them, and where
-//! there is no room for more, slow ones of the sources that have most give way; connections are bounded in all and per
-//! source; a connection that is cancelled fails at its next read or write, at once, whoever waits on it; everything
-//! that counts a connection is given back when the connection is dropped.
+//! Handshakes have a timeout. Handshakes and connections are limited in total and per source, and when handshakes are
+//! at the limit, slow ones from the busiest sources are aborted. A cancelled connection fails its pending or next read
+//! or write immediately. Dropping a connection releases its permits. The [`Admit`] callback decides who may connect.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -32,41 +30,41 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use crate::config::Config;
-use crate::gate;
+use crate::inbound_limit;
 
 /// How long an accept loop pauses when the process has no file descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// TCP's own sign of life, behind that of HTTP/2.
+/// The TCP keep-alive time, as a fallback for HTTP/2 pings.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
-/// After this long without room for a handshake, the slow ones of those who have most give way.
+/// After waiting this long for a handshake permit, the listener aborts slow handshakes from the busiest sources.
 const FULL: Duration = Duration::from_millis(100);
-/// A handshake that has taken longer is a slow one.
+/// A handshake that takes longer than this counts as slow.
 const SLOW: Duration = Duration::from_secs(1);
-/// Accepted connections that wait for the server to take them.
+/// The number of accepted connections that can be queued for the server.
 const BACKLOG: usize = 64;
 
-/// Who is at the other end of a connection. Handlers find it as `Arc<Peer>` in a request's extensions.
+/// The remote end of a connection. Handlers find it as `Arc<Peer>` in a request's extensions.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    /// From the verified certificate; nothing on the enrol listener.
+    /// The identity in the verified client certificate. `None` on listeners that do not ask for one.
     pub(crate) identity: Option<PeerIdentity>,
-    /// The address that it came from.
+    /// The peer's socket address.
     pub(crate) source: SocketAddr,
-    /// Unique in this process.
+    /// The connection's id, unique within this process.
     pub(crate) id: u64,
-    /// Its number in `control`'s registry of connections; not set when it was not entered, so that no
-    /// revocation would find it and nothing that lasts may begin on it.
+    /// The connection's id in `control`'s registry. If it is unset, revocation cannot find the connection, so no
+    /// long-lived call may start on it.
     pub(crate) guard: OnceLock<u64>,
-    /// `tls-server-end-point` of the certificate that was shown to it; only on the enrol listener.
+    /// The `tls-server-end-point` channel binding of the server's certificate. Set only on the enrolment listener.
     pub(crate) end_point: Option<[u8; 32]>,
-    /// Ends the connection at once.
+    /// Cancelling this token closes the connection immediately.
     pub(crate) cancel: CancellationToken,
-    /// Places for large messages that it is sending.
+    /// Permits for the large messages that the peer is currently sending.
     pub(crate) large: Arc<Semaphore>,
 }
 
 impl Peer {
-    /// The same connection, for somebody who has shown a token on it.
+    /// Returns a peer on the same connection, with the identity that a token has authenticated.
     pub(crate) fn with_identity(&self, identity: PeerIdentity) -> Peer {
         Peer {
             identity: Some(identity),
@@ -80,32 +78,32 @@ impl Peer {
     }
 }
 
-/// TLS for one connection: the configuration and, on the enrol listener, the hash of the certificate in it.
+/// Returns the TLS configuration for a new connection and, on the enrolment listener, its certificate's hash.
 pub(crate) type Handshake = Arc<dyn Fn() -> (Arc<ServerConfig>, Option<[u8; 32]>) + Send + Sync>;
 
-/// Ends when the connection must be closed, with what has to outlive its socket. Dropped after the socket, too.
-pub(crate) type Closed = BoxFuture<'static, Held>;
+/// Resolves when the connection must be closed. Both the future and its guard are dropped after the socket.
+pub(crate) type Closed = BoxFuture<'static, SocketGuard>;
 
-/// What tells others, by being dropped, that a socket is closed.
-pub(crate) type Held = Box<dyn Send>;
+/// A value whose drop signals that a connection's socket has closed.
+pub(crate) type SocketGuard = Box<dyn Send>;
 
-/// Decides about a connection whose certificate is good, and registers it. The error is logged.
+/// Admits and registers a connection that has a valid certificate, or returns a reason to log.
 pub(crate) type Admit = Arc<dyn Fn(&Arc<Peer>) -> Result<Closed, String> + Send + Sync>;
 
-/// Bounds of a listener.
+/// The connection limits of a listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// Connections in all.
+    /// The maximum number of connections.
     pub(crate) connections: usize,
-    /// Connections from one address.
+    /// The maximum number of connections from one source address.
     pub(crate) per_source: usize,
-    /// Handshakes under way.
+    /// The maximum number of concurrent handshakes.
     pub(crate) handshakes: usize,
-    /// Time for one handshake.
+    /// The handshake timeout.
     pub(crate) handshake: Duration,
 }
 
-/// A listener that is bound and not served yet.
+/// A TLS listener that is bound but not yet accepting connections.
 pub(crate) struct Listener {
     name: &'static str,
     socket: TcpListener,
@@ -113,24 +111,24 @@ pub(crate) struct Listener {
     admit: Admit,
     limits: Limits,
     readmits: Option<Control>,
-    slots: Arc<Slots>,
+    limiter: Arc<ConnectionLimiter>,
     stop: Stop,
 }
 
-/// How a listener ends.
+/// The shutdown signals of a listener.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stop {
-    /// No new connections; what is under way may end.
+    /// Graceful shutdown: stop accepting connections and let running calls finish.
     pub(crate) gently: CancellationToken,
-    /// Every connection fails at once.
+    /// Immediate shutdown: fail every connection.
     pub(crate) now: CancellationToken,
 }
 
-/// Where [`Listener::start`] delivers connections.
+/// The stream of connections returned by [`Listener::start`].
 pub(crate) type Incoming = ReceiverStream<io::Result<Connection>>;
 
 impl Listener {
-    /// Takes a bound socket. `name` is for logs.
+    /// Creates a listener on a bound socket. `name` identifies it in logs.
     pub(crate) fn new(
         name: &'static str,
         socket: TcpListener,
@@ -139,9 +137,9 @@ impl Listener {
         admit: Admit,
         stop: Stop,
     ) -> Listener {
-        let slots = Arc::new(Slots {
+        let limiter = Arc::new(ConnectionLimiter {
             limits: Mutex::new(limits),
-            taken: Mutex::new(Taken::default()),
+            taken: Mutex::new(Usage::default()),
         });
         Listener {
             name,
@@ -149,13 +147,13 @@ impl Listener {
             handshake,
             admit,
             limits,
-            slots,
+            limiter,
             readmits: None,
             stop,
         }
     }
 
-    /// Has `control` record, before their admission, certificates that a restore has lost.
+    /// Makes `control` register certificates that a restore has lost, before their connections are admitted.
     pub(crate) fn readmitting(self, control: Control) -> Listener {
         Listener {
             readmits: Some(control),
@@ -163,15 +161,15 @@ impl Listener {
         }
     }
 
-    /// Takes new bounds from each reload of the configuration. Open connections stay.
+    /// Applies new limits after each configuration reload. Open connections are not affected.
     pub(crate) fn follow(&self, config: &Config, limits: fn(&Config) -> Limits) {
-        let slots = Arc::clone(&self.slots);
+        let limiter = Arc::clone(&self.limiter);
         config.on_reload(move |config| {
-            *slots.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits(config);
+            *limiter.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits(config);
         });
     }
 
-    /// The connections, and the work of accepting them, which goes on until the listener is told to stop.
+    /// Returns the stream of connections, and a future that accepts them until shutdown.
     pub(crate) fn start(self) -> (Incoming, impl Future<Output = ()> + Send) {
         let (deliver, incoming) = mpsc::channel(BACKLOG);
         let stop = self.stop.gently.clone();
@@ -190,7 +188,7 @@ impl Listener {
                 Ok(Ok(permit)) => permit,
                 Ok(Err(_)) => return,
                 Err(_) => {
-                    self.slots.make_room();
+                    self.limiter.make_room();
                     continue;
                 }
             };
@@ -204,8 +202,8 @@ impl Listener {
                     continue;
                 }
             };
-            let slot = match Slots::take(&self.slots, source.ip()) {
-                Ok(slot) => slot,
+            let permit = match ConnectionLimiter::take(&self.limiter, source.ip()) {
+                Ok(permit) => permit,
                 Err(full) => {
                     if refused.now() {
                         tracing::warn!(listener = self.name, %source, full, "connection refused");
@@ -217,7 +215,7 @@ impl Listener {
                 name: self.name,
                 tcp,
                 source,
-                slot,
+                permit,
                 limit: self.limits.handshake,
                 tls: (self.handshake)(),
                 admit: Arc::clone(&self.admit),
@@ -229,7 +227,7 @@ impl Listener {
                 let finished = pending.finish().await;
                 drop(permit);
                 if let Some(connection) = finished {
-                    // The server is gone when nobody takes it: the connection closes with the process.
+                    // The send fails only if the server has stopped, in which case the connection is dropped.
                     let _ = deliver.send(Ok(connection)).await;
                 }
             });
@@ -237,12 +235,12 @@ impl Listener {
     }
 }
 
-/// A connection in its handshake.
+/// A connection whose TLS handshake has not finished.
 struct Pending {
     name: &'static str,
     tcp: TcpStream,
     source: SocketAddr,
-    slot: Slot,
+    permit: ConnectionPermit,
     limit: Duration,
     tls: (Arc<ServerConfig>, Option<[u8; 32]>),
     readmits: Option<Control>,
@@ -256,7 +254,7 @@ impl Pending {
             name,
             tcp,
             source,
-            mut slot,
+            mut permit,
             limit,
             tls: (config, end_point),
             readmits,
@@ -266,8 +264,8 @@ impl Pending {
         if let Err(error) = set_options(&tcp) {
             tracing::debug!(listener = name, %source, %error, "socket options refused");
         }
-        let tls = shake_hands(name, source, tcp, config, limit, &slot.gives_way).await?;
-        slot.shook_hands();
+        let tls = run_handshake(name, source, tcp, config, limit, &permit.gives_way).await?;
+        permit.finish_handshake();
         let shown = tls
             .get_ref()
             .1
@@ -290,7 +288,7 @@ impl Pending {
             guard: OnceLock::new(),
             end_point,
             cancel: cancel.clone(),
-            large: Arc::new(Semaphore::new(gate::LARGE)),
+            large: Arc::new(Semaphore::new(inbound_limit::LARGE)),
         });
         match admit(&peer) {
             Ok(closed) => Some(Connection {
@@ -299,7 +297,7 @@ impl Pending {
                 peer,
                 closed,
                 held: None,
-                _slot: slot,
+                _permit: permit,
             }),
             Err(reason) => {
                 let who = peer
@@ -314,8 +312,8 @@ impl Pending {
     }
 }
 
-/// The handshake; nothing when it failed, took too long or gave way.
-async fn shake_hands(
+/// Performs the TLS handshake. Returns `None` if it fails, times out or is aborted by `gives_way`.
+async fn run_handshake(
     name: &'static str,
     source: SocketAddr,
     tcp: TcpStream,
@@ -350,18 +348,18 @@ fn next_id() -> u64 {
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// A live connection.
+/// An established and admitted TLS connection.
 pub(crate) struct Connection {
     tls: TlsStream<TcpStream>,
     cancelled: Pin<Box<WaitForCancellationFutureOwned>>,
     peer: Arc<Peer>,
     closed: Closed,
-    held: Option<Held>,
-    _slot: Slot,
+    held: Option<SocketGuard>,
+    _permit: ConnectionPermit,
 }
 
 impl Connection {
-    /// An error once the connection is cancelled; else the task is woken when that happens.
+    /// Fails if the connection is cancelled. Otherwise registers the task to be woken on cancellation.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let aborted = || {
             Err(io::Error::new(
@@ -374,7 +372,7 @@ impl Connection {
         }
         if let Poll::Ready(held) = self.closed.as_mut().poll(cx) {
             self.held = Some(held);
-            // It is not polled again: from here on the token answers.
+            // Cancel the token, so that later checks fail before they poll the finished future again.
             self.peer.cancel.cancel();
             return aborted();
         }
@@ -432,37 +430,37 @@ impl AsyncWrite for Connection {
 }
 
 #[derive(Default)]
-struct Taken {
+struct Usage {
     total: usize,
-    by_source: HashMap<IpAddr, Mine>,
-    /// Handshakes under way: whose, since when, and what ends it.
+    by_source: HashMap<IpAddr, SourceUsage>,
+    /// The handshakes in progress: source address, start time and abort token.
     handshakes: BTreeMap<u64, (IpAddr, Instant, CancellationToken)>,
 }
 
-/// What one source has.
+/// The connections and handshakes of one source address.
 #[derive(Default)]
-struct Mine {
+struct SourceUsage {
     connections: usize,
     handshakes: usize,
 }
 
 /// Counts a listener's connections.
-struct Slots {
+struct ConnectionLimiter {
     limits: Mutex<Limits>,
-    taken: Mutex<Taken>,
+    taken: Mutex<Usage>,
 }
 
-impl Slots {
+impl ConnectionLimiter {
     fn limits(&self) -> Limits {
         *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Taken> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Usage> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends slow handshakes of sources that have more than their share: those that say nothing would keep their places
-    /// for as long as a handshake may take, and a few sources all of them.
+    /// Aborts slow handshakes from sources that exceed their share. Otherwise a few silent sources could hold every
+    /// handshake permit until the timeout.
     fn make_room(&self) {
         let taken = self.lock();
         let share = (self.limits().handshakes / 8).max(1);
@@ -474,7 +472,7 @@ impl Slots {
         }
     }
 
-    fn take(self: &Arc<Self>, source: IpAddr) -> Result<Slot, &'static str> {
+    fn take(self: &Arc<Self>, source: IpAddr) -> Result<ConnectionPermit, &'static str> {
         let source = network_of(source);
         let limits = self.limits();
         let mut taken = self.lock();
@@ -486,7 +484,7 @@ impl Slots {
         if connections >= limits.per_source {
             return Err("the source has as many connections as limits.connections_per_source allows");
         }
-        // A quarter is left to others, or one source that never finishes a handshake shuts everybody out.
+        // Reserve a quarter for other sources, so one that never completes handshakes cannot block everyone.
         if handshakes >= limits.handshakes - limits.handshakes / 4 {
             return Err("the source has three quarters of limits.handshakes under way");
         }
@@ -497,33 +495,33 @@ impl Slots {
         let (id, gives_way) = (next_id(), CancellationToken::new());
         let begun = (source, Instant::now(), gives_way.clone());
         taken.handshakes.insert(id, begun);
-        Ok(Slot {
-            slots: Arc::clone(self),
+        Ok(ConnectionPermit {
+            limiter: Arc::clone(self),
             source,
             id,
             gives_way,
-            shaking_hands: true,
+            is_handshaking: true,
         })
     }
 }
 
-/// One connection's place; given back on drop.
-struct Slot {
-    slots: Arc<Slots>,
+/// A permit for one connection, released on drop.
+struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
     source: IpAddr,
     id: u64,
-    /// Cancelled when its handshake has to make room.
+    /// Cancelled when this connection's handshake is aborted to make room for others.
     gives_way: CancellationToken,
-    shaking_hands: bool,
+    is_handshaking: bool,
 }
 
-impl Slot {
-    /// The handshake is done; the connection goes on.
-    fn shook_hands(&mut self) {
-        if !std::mem::take(&mut self.shaking_hands) {
+impl ConnectionPermit {
+    /// Marks the handshake as finished. The permit continues to count as a connection.
+    fn finish_handshake(&mut self) {
+        if !std::mem::take(&mut self.is_handshaking) {
             return;
         }
-        let mut taken = self.slots.lock();
+        let mut taken = self.limiter.lock();
         taken.handshakes.remove(&self.id);
         if let Some(mine) = taken.by_source.get_mut(&self.source) {
             mine.handshakes -= 1;
@@ -531,10 +529,10 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.shook_hands();
-        let mut taken = self.slots.lock();
+        self.finish_handshake();
+        let mut taken = self.limiter.lock();
         taken.total -= 1;
         if let Some(mine) = taken.by_source.get_mut(&self.source) {
             mine.connections -= 1;
@@ -545,12 +543,12 @@ impl Drop for Slot {
     }
 }
 
-/// Lets one message a second pass, so that a flood of refusals is no flood of log lines.
+/// Allows one event per second, so that a flood of rejected connections does not flood the log.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle(AtomicU64);
 
 impl Throttle {
-    /// Whether this one passes.
+    /// Returns true for the first call in each second.
     pub(crate) fn now(&self) -> bool {
         let second = palyra_platform::boot_ms() / 1000 + 1;
         self.0.swap(second, Ordering::Relaxed) != second

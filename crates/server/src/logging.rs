@@ -1,4 +1,4 @@
-//! Logs go to standard error, as text or JSON; panics too.
+//! Sets up logging to standard error, as text or JSON, with a filter that can change at runtime. Also logs panics.
 
 mod recent;
 
@@ -17,11 +17,11 @@ pub(crate) use recent::recent_lines;
 
 static FILTER: OnceLock<Mutex<Filter>> = OnceLock::new();
 
-/// The filter of the process's subscriber.
+/// The reloadable filter of the global `tracing` subscriber.
 struct Filter {
     handle: reload::Handle<EnvFilter, Registry>,
     level: LogLevel,
-    /// Ends the override that is in force.
+    /// The task that expires the current override, if there is one.
     timer: Option<AbortOnDropHandle<()>>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn start(section: &LogSection) {
     let filtered = tracing_subscriber::registry().with(filter);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(recent::Tee::default())
-        // Or a line that can't be written, as on a full disk, would be a panic of whoever logged it.
+        // Otherwise a failed write, as on a full disk, would panic the thread that logged.
         .log_internal_errors(false);
     let started = match section.format {
         LogFormat::Text => filtered.with(lines.with_ansi(false)).try_init(),
@@ -73,8 +73,8 @@ pub(crate) fn start(section: &LogSection) {
     }
 }
 
-/// Replaces the configured filter, such as `info` or `info,palyra_consensus=debug`, while the process runs.
-/// An override ends with that.
+/// Replaces the configured filter, such as `info` or `info,palyra_consensus=debug`, at runtime. Also cancels any
+/// temporary override.
 pub(crate) fn set_filter(filter: &str) -> Result<(), String> {
     EnvFilter::try_new(filter).map_err(|error| error.to_string())?;
     let mut current = Filter::lock()?;
@@ -82,7 +82,7 @@ pub(crate) fn set_filter(filter: &str) -> Result<(), String> {
     current.reset()
 }
 
-/// Puts `filter` in place of the configured one for `ttl`. An empty filter ends the override.
+/// Overrides the configured filter for `ttl`. An empty filter cancels the override.
 pub(crate) fn override_filter(filter: &str, ttl: Duration) -> Result<(), String> {
     if filter.is_empty() {
         let configured = Filter::lock()?.level.configured.clone();
@@ -103,13 +103,13 @@ pub(crate) fn override_filter(filter: &str, ttl: Duration) -> Result<(), String>
     Ok(())
 }
 
-/// The filter in force, and the configured one.
+/// Returns the active filter and the configured filter.
 pub(crate) fn level() -> Option<LogLevel> {
     Some(Filter::lock().ok()?.level.clone())
 }
 
-/// openraft logs each heartbeat that fails, while `own::tell_changes` says once what an operator needs. So it logs
-/// only errors unless the filter names it.
+/// Limits openraft to errors unless the filter names it. It would log every failed heartbeat, whereas
+/// `registration::log_raft_changes` logs each change once.
 fn quiet_raft(filter: &str) -> String {
     if filter.contains("openraft") {
         filter.to_owned()
@@ -118,8 +118,8 @@ fn quiet_raft(filter: &str) -> String {
     }
 }
 
-/// A panic is logged like everything else. One on a thread of the replica's core ends the process: what it
-/// holds in memory may not match what is on disk any more, and the supervisor's restart reads the disk.
+/// Logs panics. A panic on one of the replica's core threads aborts the process, because its memory may no longer match
+/// the disk. The supervisor's restart then reloads the state from disk.
 fn log_panics() {
     std::panic::set_hook(Box::new(|info| {
         let thread = std::thread::current();
@@ -133,5 +133,5 @@ fn log_panics() {
     }));
 }
 
-/// How the threads of the replica's core are named; see `palyra_platform::spawn_io`.
+/// The name prefix of the replica's core threads; see `palyra_platform::spawn_io`.
 const CORE_THREADS: &str = "palyra-log";

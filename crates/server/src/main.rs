@@ -1,8 +1,8 @@
-//! `palyrad`, one replica of a Palyra cluster: the command line only, all else is in the library.
+//! The `palyrad` binary, which runs one replica of a Palyra cluster. The implementation is in the library.
 
 use std::process::ExitCode;
 
-/// Of RocksDB as well: see docs/decisions/allocator.md.
+/// The global allocator, which RocksDB also uses. See docs/decisions/allocator.md.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

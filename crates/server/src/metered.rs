@@ -1,6 +1,6 @@
-//! The disk under the replica, with a meter on what it costs: writes, syncs, and the time that syncs took.
+//! [`Metered`] wraps a storage engine and counts its writes, syncs and sync time in a [`Meter`].
 //!
-//! Invariant: nothing is changed on the way; errors pass through as they are.
+//! Data and errors pass through unchanged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use palyra_storage::{Batch, Engine, Family, Result, Snapshot, Visit};
 
-/// What was counted since the start.
+/// Storage counters since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     writes: AtomicU64,
@@ -17,30 +17,30 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Batches written.
+    /// Returns the number of batches written.
     pub(crate) fn writes(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
     }
 
-    /// Syncs that returned.
+    /// Returns the number of completed syncs.
     pub(crate) fn syncs(&self) -> u64 {
         self.syncs.load(Ordering::Relaxed)
     }
 
-    /// Microseconds spent in them.
+    /// Returns the total time spent in syncs, in microseconds.
     pub(crate) fn sync_us(&self) -> u64 {
         self.sync_us.load(Ordering::Relaxed)
     }
 }
 
-/// An engine with a meter.
+/// A storage engine that records its writes and syncs in a [`Meter`].
 pub(crate) struct Metered<E> {
     engine: E,
     meter: Arc<Meter>,
 }
 
 impl<E> Metered<E> {
-    /// Puts a meter in front of an engine.
+    /// Wraps an engine so that it records into `meter`.
     pub(crate) fn new(engine: E, meter: Arc<Meter>) -> Metered<E> {
         Metered { engine, meter }
     }

@@ -1,6 +1,6 @@
-//! What this process shows of itself: the page `/metrics`, its vital signs for `palyra doctor`, and traces.
+//! Observability of this process: the `/metrics` page, process statistics for `palyra doctor`, and traces.
 //!
-//! Invariant: nothing here waits for a quorum, and no request waits for a collector.
+//! Nothing here waits for a quorum, and no request waits for a trace collector.
 
 mod calls;
 mod histogram;
@@ -33,7 +33,7 @@ pub(crate) use calls::CallMeter;
 pub(crate) use histogram::record_sync;
 pub(crate) use traces::continuing;
 
-/// The replica's process, as metrics and the control plane's reports see it.
+/// Provides this process's metrics, logs and settings to `/metrics` and to the control plane's reports.
 pub(crate) struct Observer {
     config: Config,
     tls: Arc<Tls>,
@@ -67,7 +67,7 @@ impl Observer {
         observer
     }
 
-    /// Serves health, metrics and the lists of revoked certificates, and exports spans, until `stop`.
+    /// Serves health checks, metrics and revocation lists, and exports spans, until shutdown.
     pub(crate) fn serve(
         self: Arc<Self>,
         socket: TcpListener,
@@ -90,7 +90,7 @@ impl Observer {
         }
     }
 
-    /// The first leader after the start is no change; the same replica in a new term is one.
+    /// Counts leader changes. The first leader after startup does not count; a re-election of the same replica does.
     async fn count_leaders(&self) {
         let mut last = None;
         loop {
@@ -100,7 +100,7 @@ impl Observer {
             {
                 self.leader_changes.fetch_add(1, Ordering::Relaxed);
             }
-            // The pause keeps this from spinning once Raft has ended.
+            // Sleep so that this loop does not spin after Raft has stopped.
             tokio::time::sleep(Duration::from_millis(100)).await;
             self.replica.changed(Duration::from_secs(1)).await;
         }
@@ -221,7 +221,7 @@ impl Process for Observer {
         logging::recent_lines()
     }
 
-    /// The sections are named one by one, so that a new section with a credential stays out.
+    /// Lists the configuration for debug bundles. Sections are named explicitly, so a new one cannot leak a credential.
     fn settings(&self) -> String {
         let Config {
             replica,
@@ -271,7 +271,7 @@ impl Page {
     }
 }
 
-/// Counts stay usable after a panic elsewhere.
+/// Locks a mutex and ignores poisoning, so that counters stay usable after a panic.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -1,7 +1,7 @@
-//! What `palyrad` does with a data folder that no replica runs on: `journal-verify`.
+//! `palyrad journal-verify`: checks the journal in the data directory of a stopped replica.
 //!
-//! Nothing here listens, joins or votes. Opening a folder replays its write-ahead log, so a folder under
-//! investigation is best copied first; the folder's lock keeps two processes apart.
+//! It uses no network. Opening the database replays its write-ahead log, so copy a directory before investigating it.
+//! The database lock keeps other processes out.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -14,10 +14,10 @@ use serde_json::json;
 
 use crate::exit::{Code, Failure};
 
-/// Checks the journal of a data folder and prints the verdict, as JSON or as a sentence.
+/// Verifies the journal in a data directory and prints the result as JSON or text.
 ///
-/// # Errors [`Code::Precondition`] when the folder cannot be opened, [`Code::Problems`] when its journal is
-/// not intact.
+/// # Errors
+/// [`Code::Precondition`] if the directory cannot be opened, [`Code::Problems`] if the journal is not intact.
 pub(crate) fn verify_journal(data_dir: &Path, as_json: bool) -> Result<(), Failure> {
     let db = data_dir.join(layout::DB);
     if !db.is_dir() {
@@ -28,17 +28,17 @@ pub(crate) fn verify_journal(data_dir: &Path, as_json: bool) -> Result<(), Failu
         );
         return Err(Failure::new(Code::Precondition, message));
     }
-    let verdict = match examine(&db) {
-        Ok(verdict) => verdict,
+    let verification = match examine(&db) {
+        Ok(verification) => verification,
         Err(error @ EngineError::Corrupt { .. }) => Err((None, error.to_string())),
         Err(error) => return Err(Failure::new(Code::Precondition, error)),
     };
-    report(verdict, as_json)
+    report(verification, as_json)
 }
 
-type Verdict = Result<journal::Summary, (Option<Cursor>, String)>;
+type Verification = Result<journal::Summary, (Option<Cursor>, String)>;
 
-fn examine(db: &Path) -> Result<Verdict, EngineError> {
+fn examine(db: &Path) -> Result<Verification, EngineError> {
     let engine = match RocksEngine::open(db, Options::default()) {
         // The disk may be full or mounted read-only.
         Err(EngineError::Full { .. } | EngineError::Io { .. }) => {
@@ -46,8 +46,8 @@ fn examine(db: &Path) -> Result<Verdict, EngineError> {
         }
         opened => opened,
     }?;
-    // Reads every block with its checksum: from here on nothing can fail halfway. The log too: the same text stands
-    // in it, and a verdict over a folder must not overlook a change anywhere in it.
+    // Verify every block's checksum first, so later reads cannot fail halfway. Include the Raft log: it holds the same
+    // data, and the check must detect a change anywhere in the directory.
     for family in Family::ALL {
         engine.scan(family, &[], &[0xff; 8], &mut |_, _| ControlFlow::Continue(()))?;
     }
@@ -59,12 +59,12 @@ fn examine(db: &Path) -> Result<Verdict, EngineError> {
     Ok(journal::verify_all(&view).map_err(|broken| (Some(broken.cursor), broken.to_string())))
 }
 
-fn report(verdict: Verdict, as_json: bool) -> Result<(), Failure> {
+fn report(verification: Verification, as_json: bool) -> Result<(), Failure> {
     let place = |cursor: Cursor| json!({ "index": cursor.index, "ordinal": cursor.ordinal });
-    let audit_head = verdict
+    let audit_head = verification
         .as_ref()
         .map_or(Digest::ZERO, |summary| summary.audit_head);
-    let (mut value, mut sentence, intact) = match verdict {
+    let (mut value, mut sentence, intact) = match verification {
         Ok(summary) => (
             json!({
                 "intact": true,
@@ -103,20 +103,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_is_none_is_refused() {
+    fn directory_without_database_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let failure = verify_journal(dir.path(), true).unwrap_err();
         assert!(failure.to_string().contains("no data folder"), "{failure}");
     }
 
     #[test]
-    fn an_empty_journal_is_intact_and_a_flipped_byte_is_found() {
+    fn empty_journal_verifies_and_flipped_byte_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join(layout::DB);
         {
             let engine = RocksEngine::open(&db, Options::default()).unwrap();
             let mut batch = palyra_storage::Batch::new();
-            // Under a tag that no table has: bytes that nobody decodes.
+            // Use a tag that belongs to no table, so the bytes are never decoded.
             batch.put(Family::State, vec![0, 0, 0, 0, 0xfe], vec![7; 4096]);
             engine.write(batch).unwrap();
             engine.sync().unwrap();

@@ -1,16 +1,16 @@
-//! How many files this process may have open, and whether that suits its limits: each connection is one.
+//! Raises the open file limit and checks that it covers the configured number of connections.
 //!
-//! Invariant: nothing here fails; a replica with too few serves as many nodes as it can, and says so at its start.
+//! A low limit is not fatal: the replica logs a warning at startup and serves as many nodes as it can.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::config::LimitsSection;
 use crate::ports::ENROL_SHARE;
 
-/// Files beside connections: the database, its logs, listeners, other replicas.
+/// The file descriptors reserved for the database, its logs, the listeners and other replicas.
 const OTHERS: u64 = 1_024;
 
-/// Raises the limit as far as it goes without privileges, and warns when that is less than the connections need.
+/// Raises the soft limit to the hard limit, and warns if that is too low for the configured connections.
 pub(crate) fn provide(limits: &LimitsSection) {
     let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok(limit) => limit,
@@ -28,15 +28,15 @@ pub(crate) fn provide(limits: &LimitsSection) {
     }
 }
 
-/// The open files that these limits may take.
+/// Returns the number of file descriptors that these limits may need.
 pub(crate) fn needed(limits: &LimitsSection) -> u64 {
-    // Each listener counts its own: nodes and operators, other replicas, strangers.
+    // Each listener has its own connection limit, so add the enrolment listener's share.
     let connections = limits.connections.get().max(limits.sessions.get());
     let strangers = limits.connections.get() / ENROL_SHARE as u64;
     connections.saturating_add(strangers).saturating_add(OTHERS)
 }
 
-/// What to say when `has` open files are too few.
+/// Returns a warning if a limit of `has` open files is too low.
 fn shortage(limits: &LimitsSection, has: u64) -> Option<String> {
     let needs = needed(limits);
     (has < needs).then(|| {
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shortage_names_both_numbers() {
+    fn low_file_limit_warning_names_limit_and_fix() {
         let limits = LimitsSection::default();
         let said = shortage(&limits, 1_024).unwrap();
         assert!(

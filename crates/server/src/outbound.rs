@@ -33,7 +33,7 @@ use pool::Pool;
 use proxy::{Proxies, Proxy};
 pub(crate) use tls::{Trust, certificates, read_certificates};
 
-/// The time for one address to accept a connection, after which the next address is tried.
+/// The connect timeout for one address, after which the next address is tried.
 const CONNECT: Duration = Duration::from_secs(5);
 /// A server may close an idle connection while a request is on its way, and the client sees that within one round trip.
 /// A connection that fails later may have carried the request to a server that worked on it, so that is not retried.
@@ -48,11 +48,11 @@ pub(crate) struct Client {
     pool: Arc<Pool>,
 }
 
-/// The server that a URL names.
+/// The scheme, host and port of a URL.
 #[derive(Clone, PartialEq)]
 struct Origin {
     is_https: bool,
-    /// In lower case; an IPv6 address has no brackets.
+    /// The host in lower case. An IPv6 address has no brackets.
     host: String,
     port: u16,
 }
@@ -83,7 +83,7 @@ impl std::fmt::Display for Origin {
     }
 }
 
-/// Where a connection leads. A pooled connection is reused only for an equal route.
+/// The destination and proxy of a connection. A pooled connection is reused only for an equal route.
 #[derive(Clone, PartialEq)]
 struct Route {
     origin: Origin,
@@ -210,7 +210,7 @@ impl Client {
     }
 }
 
-/// The request as it is written to a connection on `route`.
+/// Builds the request to send on `route`, with its `Host`, `User-Agent` and proxy headers.
 fn on_wire(request: &Request<Bytes>, route: &Route) -> Result<Request<Body>> {
     let url = request.uri();
     let mut sent = request.clone().map(Body::from);

@@ -1,8 +1,8 @@
-//! The three TLS listeners of a replica: who gets in where, and what is served there.
+//! Binds a replica's [`Sockets`] and sets up its three gRPC listeners: nodes and operators, enrolment, and peers.
 //!
-//! Invariants: a connection of a node or operator is entered in `control`'s registry before anything is
-//! served on it; one whose certificate the registry refuses stays entered, is told why on each call and closed soon; a
-//! replica that was removed from the cluster is no peer, and hears so whatever it asks.
+//! A node or operator connection is registered with `control` before any call is served. If its certificate is
+//! rejected, each call returns the reason and the connection is closed soon. A removed replica gets a "removed" error
+//! for every request.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -23,42 +23,42 @@ use crate::config::{Config, resolve};
 use crate::exit::{Code, Failure};
 use crate::grpc::Gateway;
 use crate::health::Disk;
-use crate::listener::{Admit, Closed, Held, Limits, Listener, Peer, Stop};
+use crate::listener::{Admit, Closed, Limits, Listener, Peer, SocketGuard, Stop};
 use crate::serve::{self, Http2};
 use crate::tls::Tls;
-use crate::{gate, health};
+use crate::{health, inbound_limit};
 
-/// Bytes that may be under way on one stream of a node or operator.
+/// The HTTP/2 stream window for nodes and operators, in bytes.
 const WINDOW: u32 = 1 << 20;
-/// Bytes that may be under way on one stream between replicas.
+/// The HTTP/2 stream window between replicas, in bytes.
 const PEER_WINDOW: u32 = 8 << 20;
-/// Strangers have few streams.
+/// The maximum number of streams on an enrolment connection, which is unauthenticated.
 const ENROL_STREAMS: u32 = 8;
-/// Of the connections that there may be, in all and from one source, strangers get one in so many.
+/// The enrolment listener's connection limits are the general limits divided by this number.
 pub(crate) const ENROL_SHARE: usize = 16;
-/// How long a stranger may stay connected.
+/// The maximum lifetime of an enrolment connection.
 const ENROL_STAY: Duration = Duration::from_secs(600);
-/// How long a replica that was removed may stay connected: one that does not listen knocks less often.
+/// How long a removed replica may stay connected. Keeping the connection open limits how often it reconnects.
 const REMOVED_STAY: Duration = Duration::from_secs(600);
 
-/// The sockets of a replica, bound.
+/// The bound sockets of a replica.
 pub(crate) struct Sockets {
-    /// Nodes and operators.
+    /// The socket for nodes and operators.
     pub(crate) node: TcpListener,
-    /// Enrolment.
+    /// The socket for enrolment.
     pub(crate) enrol: TcpListener,
-    /// Other replicas.
+    /// The socket for other replicas.
     pub(crate) peers: TcpListener,
-    /// Metrics and health.
+    /// The socket for metrics and health checks.
     pub(crate) metrics: TcpListener,
-    /// Nodes over QUIC, if they are served.
+    /// The QUIC socket for nodes, unless QUIC is off.
     pub(crate) quic: Option<UdpSocket>,
-    /// The HTTP API, if it is served.
+    /// The socket for the HTTP API, unless the API is off.
     pub(crate) http: Option<TcpListener>,
 }
 
 impl Sockets {
-    /// Binds all of them, or says which can't be had.
+    /// Binds all sockets. The error names the address that could not be bound.
     pub(crate) async fn bind(config: &Config) -> Result<Sockets, Failure> {
         let addresses = config.listen_addresses();
         Ok(Sockets {
@@ -71,7 +71,8 @@ impl Sockets {
                 "" => None,
                 address => match bind("http", address).await {
                     Ok(socket) => Some(socket),
-                    // Nobody has asked for it: a replica that was set up before it had the API must not stay down.
+                    // The port was not configured explicitly, so an older setup that uses it otherwise must still
+                    // start.
                     Err(failure) if config.listen.http.is_none() => {
                         tracing::warn!("there is no HTTP API: {failure}");
                         None
@@ -101,7 +102,7 @@ fn bind_udp(name: &str, address: &str) -> Result<Option<UdpSocket>, Failure> {
         .map_err(|error| unbound(name, address, 'u', &error))
 }
 
-/// Why a port can't be had; `protocol` is what `ss` calls it, `t` or `u`.
+/// Builds the error for a failed bind. `protocol` is the flag for `ss`: `t` for TCP or `u` for UDP.
 fn unbound(name: &str, address: &str, protocol: char, error: &std::io::Error) -> Failure {
     let port = address.rsplit_once(':').map_or(address, |(_, port)| port);
     let mut code = Code::Address;
@@ -154,7 +155,7 @@ fn streams(config: &Config) -> u32 {
     u32::try_from(config.limits.streams_per_connection.get()).unwrap_or(u32::MAX)
 }
 
-/// The listener for nodes and operators.
+/// Creates the listener for nodes and operators, and returns the future that serves it.
 pub(crate) fn serve_node(
     config: &Config,
     tls: &Arc<Tls>,
@@ -192,7 +193,7 @@ fn admit_caller(control: Control) -> Admit {
         let identity = peer.identity.as_ref().ok_or("no certificate")?;
         let guard = match control.accept(identity, &peer.source.to_string()) {
             Ok(guard) => {
-                // Set once: a connection is admitted once. One that is refused carries nothing that lasts.
+                // This is set once, and only for admitted connections, so rejected ones cannot start long-lived calls.
                 let _ = peer.guard.set(guard.id());
                 guard
             }
@@ -200,32 +201,32 @@ fn admit_caller(control: Control) -> Admit {
                 let Unwelcome { error, stays } = *unwelcome;
                 let who = &identity.id;
                 tracing::info!(%who, source = %peer.source, %error, "connection will be refused");
-                // It may ask, and hear why; little is kept of what it sends.
-                peer.large.forget_permits(gate::LARGE - 1);
+                // Keep the connection so that its calls can return the reason, but allow only one large message.
+                peer.large.forget_permits(inbound_limit::LARGE - 1);
                 stays.ok_or_else(|| error.to_string())?
             }
         };
         let closed: Closed = Box::pin(async move {
             guard.closed().await;
-            Box::new(guard) as Held
+            Box::new(guard) as SocketGuard
         });
         Ok(closed)
     })
 }
 
-/// Lets anybody in, for [`ENROL_STAY`].
+/// Admits any client and closes its connection after [`ENROL_STAY`].
 ///
-/// Who says nothing would have its place for ever. A machine that waits for its approval comes again.
-fn admit_stranger() -> Admit {
+/// Otherwise an idle client could hold a connection permit forever. A machine that is waiting for approval reconnects.
+fn admit_anonymous() -> Admit {
     Arc::new(|_: &Arc<Peer>| {
         Ok(Box::pin(async {
             tokio::time::sleep(ENROL_STAY).await;
-            Box::new(()) as Held
+            Box::new(()) as SocketGuard
         }) as Closed)
     })
 }
 
-/// The enrolment listener.
+/// Creates the enrolment listener, and returns the future that serves it.
 pub(crate) fn serve_enrol(
     config: &Config,
     tls: &Arc<Tls>,
@@ -240,7 +241,14 @@ pub(crate) fn serve_enrol(
         (enrol.config, Some(enrol.end_point))
     });
     let limits = enrol_limits(config);
-    let listener = Listener::new("enrol", socket, limits, handshake, admit_stranger(), stop.clone());
+    let listener = Listener::new(
+        "enrol",
+        socket,
+        limits,
+        handshake,
+        admit_anonymous(),
+        stop.clone(),
+    );
     listener.follow(config, enrol_limits);
     let http2 = http2(config, ENROL_STREAMS, u32::from(u16::MAX));
     let (id, stop) = (config.replica.id, stop.gently.clone());
@@ -248,7 +256,7 @@ pub(crate) fn serve_enrol(
 }
 
 fn admit_replica(replica: Replica) -> Admit {
-    // Named once each: an old release does not listen, and knocks for ever.
+    // Log each removed replica once: older releases ignore the removal and reconnect forever.
     let named = Mutex::new(BTreeSet::new());
     Arc::new(move |peer: &Arc<Peer>| {
         let identity = peer.identity.as_ref().ok_or("no certificate")?;
@@ -257,8 +265,7 @@ fn admit_replica(replica: Replica) -> Admit {
             .id()
             .parse()
             .map_err(|_| "the certificate names no replica")?;
-        // What this replica has not heard of yet may be new: Raft itself asks for cluster, sender and
-        // addressee.
+        // Admit unknown replicas, which may be new members. Raft checks the cluster, sender and recipient itself.
         match cluster::replica(&replica.view(), id).map(|record| record.status()) {
             Some(ReplicaStatus::Removed) if !replica.has_vote(id) => {
                 if named.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
@@ -266,11 +273,11 @@ fn admit_replica(replica: Replica) -> Admit {
                 }
                 Ok(Box::pin(async {
                     tokio::time::sleep(REMOVED_STAY).await;
-                    Box::new(()) as Held
+                    Box::new(()) as SocketGuard
                 }))
             }
             _ => {
-                // Set once: a connection is admitted once. `name_replica` lets nobody speak without.
+                // This is set once, on admission. `name_replica` rejects requests on connections without it.
                 let _ = peer.guard.set(peer.id);
                 Ok(Box::pin(std::future::pending()))
             }
@@ -278,7 +285,7 @@ fn admit_replica(replica: Replica) -> Admit {
     })
 }
 
-/// The listener for other replicas.
+/// Creates the listener for other replicas, and returns the future that serves it.
 pub(crate) fn serve_peers(
     config: &Config,
     tls: &Arc<Tls>,
@@ -297,7 +304,7 @@ pub(crate) fn serve_peers(
     async move { Ok(serve::serve(listener, Routes::new(service), http2, id, stop).await?) }
 }
 
-/// Says which replica a request comes from, by the certificate of its connection.
+/// Tags a request with the replica id from its connection's certificate. Rejects removed replicas.
 fn name_replica(mut request: Request<()>) -> Result<Request<()>, Status> {
     let peer = request.extensions().get::<Arc<Peer>>();
     let identity = peer.and_then(|peer| peer.identity.as_ref());
@@ -310,7 +317,7 @@ fn name_replica(mut request: Request<()>) -> Result<Request<()>, Status> {
     Ok(request)
 }
 
-/// The connections to other replicas: each must show the certificate of exactly that replica.
+/// Creates the client transport to other replicas. Each peer must present the expected replica's certificate.
 pub(crate) fn transport(tls: &Arc<Tls>, book: &Arc<AddressBook>) -> Arc<dyn PeerTransport> {
     let tls = Arc::clone(tls);
     let tls_for: TlsFor = Arc::new(move |id| tls.client_of(id).map_err(|error| format!("{error:#}")));
@@ -328,7 +335,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stranger_is_sent_away_after_ten_minutes() {
+    async fn enrolment_connection_is_closed_after_ten_minutes() {
         let stranger = Arc::new(Peer {
             identity: None,
             source: "192.0.2.1:1".parse().unwrap(),
@@ -339,7 +346,7 @@ mod tests {
             large: Arc::new(Semaphore::new(1)),
         });
         let came = Instant::now();
-        let closed = admit_stranger()(&stranger).unwrap();
+        let closed = admit_anonymous()(&stranger).unwrap();
         tokio::time::timeout(Duration::from_secs(3600), closed)
             .await
             .expect("it keeps its place");

@@ -1,6 +1,6 @@
-//! The sockets to providers of models.
+//! The HTTP client for model providers.
 //!
-//! Invariant: a name is resolved once, and only addresses that were judged are dialled.
+//! A provider's name is resolved once, and the client connects only to addresses that the egress policy has allowed.
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_listed_name_is_judged_by_its_addresses() {
+    async fn allowed_host_is_checked_by_its_resolved_addresses() {
         let policy = Allowlist {
             allow_private: vec!["10.1.0.0/16".to_owned()],
             ..Allowlist::default()

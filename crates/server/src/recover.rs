@@ -1,8 +1,8 @@
-//! The way back in when no admin can get in, and the warnings before it comes to that.
+//! Admin recovery: creates a new admin when none can sign in, and warns before the last admin certificate expires.
 //!
-//! `palyrad admin-recover` (`ask`) asks the replica that runs on a data folder, over a socket there. Invariants: only
-//! root and the user that the replica runs as are heard, by the kernel's word on who is at the other end; a key is made
-//! where it is used and never travels; the journal has the admin, and who asked, before anybody gets the certificate.
+//! `palyrad admin-recover` ([`mod@ask`]) calls the running replica over a Unix socket in its data directory. Only root
+//! and the replica's own user are accepted, based on the socket's peer credentials. The private key never leaves the
+//! command. The journal records the new admin and the requester before the certificate is returned.
 
 mod ask;
 
@@ -25,34 +25,34 @@ use tokio::net::{UnixListener, UnixStream};
 pub(crate) use ask::{Args, ask};
 
 const SOCKET: &str = "admin.sock";
-/// A name and a signing request have a few hundred bytes.
+/// The maximum request size. A name and a signing request take a few hundred bytes.
 const QUESTION_MAX: u64 = 64 * 1024;
-/// For a question to arrive; what follows has the control plane's own limits.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How often it is asked what became of a request, each time for as long as a write may take.
+/// The timeout for receiving the request. The control plane's own timeouts apply after that.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of attempts to commit the request. Each attempt has the normal write timeout.
 const TRIES: u32 = 3;
-/// After a failure of the socket, such as too many open files.
+/// The delay after a socket error, such as too many open files.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Pause between two looks at how long an admin can get in.
-const LOOK: Duration = Duration::from_secs(600);
-/// Pause between two warnings.
+/// How often the expiry of the last admin certificate is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// The interval between repeated expiry warnings.
 const REMIND: Duration = Duration::from_secs(24 * 3_600);
 
-/// What the command asks.
+/// The request that `palyrad admin-recover` sends.
 #[derive(Debug, Serialize, Deserialize)]
 struct Question {
     name: String,
-    /// The signing request, DER.
+    /// The certificate signing request in DER.
     csr: Vec<u8>,
-    /// Who has logged in, when it is known: with `sudo` everybody is root.
+    /// The requester's login name, if known. It identifies the person behind `sudo`.
     login: Option<String>,
 }
 
-/// What it hears.
+/// The replica's response to `palyrad admin-recover`.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Answer {
-    /// What the credential is made of, besides its key.
+    /// Success. Contains everything for the credential except its private key.
     Admitted {
         cluster_id: String,
         trust_domain: String,
@@ -60,15 +60,15 @@ enum Answer {
         roots: Vec<Vec<u8>>,
         endpoints: Vec<String>,
     },
-    /// Nobody was let in, or that is not known.
+    /// The request failed, or its outcome is unknown.
     Refused {
         why: String,
-        /// The same question may be answered otherwise later.
+        /// Whether the same request may succeed later.
         may_pass: bool,
     },
 }
 
-/// The socket's address, through the open folder: the path of a data folder may be longer than a socket's may be.
+/// Returns the socket's address via the open directory, because the full path may exceed the socket path limit.
 fn address(dir: &Path, folder: &File) -> PathBuf {
     if cfg!(target_os = "linux") {
         PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()))
@@ -77,12 +77,12 @@ fn address(dir: &Path, folder: &File) -> PathBuf {
     }
 }
 
-/// Answers whoever has the data folder, and warns, until it is dropped. Call with the folder's lock held.
+/// Serves recovery requests and logs expiry warnings until dropped. The caller must hold the data directory's lock.
 pub(crate) async fn serve(dir: PathBuf, control: Control, replica: Replica) {
     tokio::join!(answer_all(&dir, &control), warn(&dir, &replica));
 }
 
-/// The socket in the data folder. It goes with the replica: whoever copies the folder later would stumble over it.
+/// The recovery socket. Its file is removed on drop, because it would break later copies of the directory.
 struct Socket {
     path: PathBuf,
     listener: UnixListener,
@@ -90,7 +90,7 @@ struct Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // It may have gone with its folder; the next replica on it makes it anew.
+        // Ignore errors: the directory may be gone, and the next start replaces the socket anyway.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -135,10 +135,10 @@ async fn answer_all(dir: &Path, control: &Control) {
 
 async fn converse(mut stream: UnixStream, control: &Control) -> io::Result<()> {
     let uid = Uid::from_raw(stream.peer_cred()?.uid());
-    // Also of who is refused: an end that closes with something unread takes its answer back.
+    // Read the request even from a rejected user: closing with unread data would discard the response.
     let mut question = Vec::new();
     let mut limited = AsyncReadExt::take(&mut stream, QUESTION_MAX);
-    tokio::time::timeout(PATIENCE, limited.read_to_end(&mut question)).await??;
+    tokio::time::timeout(TIMEOUT, limited.read_to_end(&mut question)).await??;
     let answer = if may_ask(uid, geteuid()) {
         match serde_json::from_slice::<Question>(&question) {
             Ok(question) => admit(&question, uid, control).await,
@@ -150,7 +150,7 @@ async fn converse(mut stream: UnixStream, control: &Control) -> io::Result<()> {
     stream.write_all(&serde_json::to_vec(&answer)?).await
 }
 
-/// Both read the data folder, and with it the keys of the cluster.
+/// Allows root and the replica's own user. Both can already read the cluster's keys in the data directory.
 fn may_ask(asker: Uid, own: Uid) -> bool {
     asker.is_root() || asker == own
 }
@@ -203,7 +203,7 @@ fn told(error: &Error) -> Answer {
     }
 }
 
-/// The name of a user of this machine.
+/// Returns the name of a local user, or `user UID` if it has none.
 fn user(uid: Uid) -> String {
     match User::from_uid(uid) {
         Ok(Some(user)) => user.name,
@@ -211,7 +211,7 @@ fn user(uid: Uid) -> String {
     }
 }
 
-/// Who asked, for the journal.
+/// Describes the requester for the journal.
 fn who(user: &str, host: &str, login: Option<&str>) -> String {
     match login {
         Some(login) if login != user => format!("{user} on {host}, logged in as {login}"),
@@ -219,13 +219,13 @@ fn who(user: &str, host: &str, login: Option<&str>) -> String {
     }
 }
 
-/// Tells the log of the replica that leads, once a day.
+/// On the leader, logs a daily warning if the last admin certificate has expired or will expire soon.
 async fn warn(dir: &Path, replica: &Replica) {
     loop {
         let warning = if replica.leads() {
             let (view, now) = (replica.view(), replica.log_ms());
             let last = access::last_admin_certificate(&view, now);
-            // Before the cluster is born there is nobody to miss.
+            // No admin is expected before the cluster is bootstrapped.
             cluster::cluster(&view).and_then(|_| warning(last.as_ref(), now, dir))
         } else {
             None
@@ -234,14 +234,14 @@ async fn warn(dir: &Path, replica: &Replica) {
             tracing::warn!("{warning}");
             REMIND
         } else {
-            LOOK
+            CHECK_INTERVAL
         };
         tokio::time::sleep(pause).await;
     }
 }
 
-/// What there is to say of the last certificate of an admin: that there is none, or that the last third of its life has
-/// begun. By then one that is used has been renewed.
+/// Returns a warning if no admin certificate is valid, or if the last one is in the final third of its lifetime. A
+/// certificate that is in use would have been renewed by then.
 fn warning(last: Option<&Certificate>, now: u64, dir: &Path) -> Option<String> {
     let Some(last) = last else {
         let command = format!("palyrad admin-recover --data-dir {}", dir.display());

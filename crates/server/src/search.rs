@@ -1,6 +1,6 @@
-//! This replica's full-text index: made at the first search, and following the journal from then on.
+//! Manages this replica's full-text index. It is created by the first search and then follows the journal.
 //!
-//! Invariant: no trouble with the index stops the replica. An index that fails is deleted and built anew.
+//! An index error never stops the replica: the index is deleted and rebuilt.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use crate::config::SearchSection;
 use crate::files;
 
 const FOLDER: &str = "search";
-/// Pause of an index that has caught up.
+/// The polling interval once the index has caught up with the journal.
 const REST: Duration = Duration::from_secs(1);
-/// How long a search waits for the index, before it answers with what is there.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a search waits for the index to catch up before it returns partial results.
+const TIMEOUT: Duration = Duration::from_secs(1);
 
-struct Folder {
+struct IndexDir {
     path: PathBuf,
     max_bytes: u64,
     index: Option<Index>,
 }
 
-impl Folder {
+impl IndexDir {
     fn with<T>(&mut self, work: impl Fn(&mut Index) -> Result<T, palyra_search::Error>) -> anyhow::Result<T> {
         let mut attempt = || {
             let open = || {
@@ -60,7 +60,7 @@ pub(crate) fn size(dir: &Path) -> u64 {
         .sum()
 }
 
-/// Serves searches from now on, and returns the follower.
+/// Enables search requests, and returns the task that keeps the index up to date.
 pub(crate) fn serve(
     dir: &Path,
     config: &SearchSection,
@@ -68,11 +68,11 @@ pub(crate) fn serve(
     replica: Replica,
 ) -> impl Future<Output = ()> + Send + use<> {
     let (path, max_bytes, is_enabled) = (dir.join(FOLDER), config.max_size.get() as u64, config.enabled);
-    // An index of another release, or with another limit, would only take up the disk.
+    // Delete the index if search is off, or if it was built by another release or with another size limit.
     if !is_enabled || !Index::exists(&path, max_bytes) {
         let _ = std::fs::remove_dir_all(&path);
     }
-    let folder = Arc::new(Mutex::new(Folder {
+    let folder = Arc::new(Mutex::new(IndexDir {
         path,
         max_bytes,
         index: None,
@@ -94,14 +94,14 @@ pub(crate) fn serve(
                     tokio::task::spawn_blocking(move || folder.with(|index| index.follow(&replica.view())));
                 matches!(step.await, Ok(Ok(false)))
             };
-            // The follower rests as long as it has worked, so that it takes at most half a core.
+            // While catching up, sleep as long as the last step took, so that indexing uses at most half a core.
             tokio::time::sleep(if is_behind { begun.elapsed() } else { REST }).await;
         }
     }
 }
 
 async fn answer(
-    folder: Arc<Mutex<Folder>>,
+    folder: Arc<Mutex<IndexDir>>,
     replica: Replica,
     search: Search,
 ) -> Result<SearchResponse, Error> {
@@ -114,16 +114,16 @@ async fn answer(
     let begun = Instant::now();
     let mut folder = folder.lock_owned().await;
     let found = tokio::task::spawn_blocking(move || {
-        // The view is taken under the lock: an older one would not know the index's newest row.
+        // Take the view under the lock. An earlier view might lack rows that the index already contains.
         let view = replica.view();
         folder.with(|index| {
             let mut complete = index.follow(&view)?;
-            while !complete && begun.elapsed() < PATIENCE {
+            while !complete && begun.elapsed() < TIMEOUT {
                 complete = index.follow(&view)?;
             }
             let head = index.head(&view)?.unwrap_or_default();
             let hits = index.find(&view, &query, search.is_viewer, search.before, search.limit)?;
-            // A full page of the newest hits lacks nothing.
+            // Report truncation only if the page is not full, since older hits would not fit otherwise.
             let lacks_older = complete && hits.len() < search.limit as usize;
             let truncated = index.truncated_before(&view)?.filter(|_| lacks_older);
             Ok(SearchResponse {

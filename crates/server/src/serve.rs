@@ -1,4 +1,4 @@
-//! The HTTP/2 side of a listener: bounds of streams, frames and headers, signs of life, and the stop.
+//! Runs the gRPC server on a [`Listener`], with HTTP/2 limits, keep-alive pings and graceful shutdown.
 
 use std::time::Duration;
 
@@ -10,32 +10,32 @@ use tonic::transport::Server;
 use tower::util::{MapRequestLayer, MapResponseLayer};
 
 use crate::listener::Listener;
-use crate::{gate, status};
+use crate::{inbound_limit, status};
 
 /// Largest HTTP/2 frame, in bytes.
 const FRAME: u32 = 256 * 1024;
 /// Largest list of headers of a request, in bytes.
 pub(crate) const HEADERS: u32 = 16 * 1024;
-/// Streams that a peer may reset before the server has taken them; more end its connection.
+/// The number of streams that a peer may reset before the server accepts them. More resets close the connection.
 const RESETS: usize = 64;
 
-/// Bounds of the connections of one listener.
+/// The HTTP/2 settings of one listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Http2 {
-    /// Streams that may be open on one connection.
+    /// The maximum number of concurrent streams per connection.
     pub(crate) streams: u32,
-    /// Bytes that may be under way on one stream.
+    /// The flow control window of a stream, in bytes.
     pub(crate) window: u32,
-    /// An idle connection is asked for a sign of life this often.
+    /// The interval between keep-alive pings on an idle connection.
     pub(crate) keepalive: Duration,
-    /// It is closed when no sign comes within this.
+    /// A connection is closed if a ping is not acknowledged within this time.
     pub(crate) keepalive_timeout: Duration,
-    /// Whether the peer is held to few large messages at one time.
+    /// Whether to limit the number of concurrent large messages per connection.
     pub(crate) gated: bool,
 }
 
-/// Serves the connections of a listener until `stop`, which is the listener's own, is cancelled, and then those
-/// that are open until they end. What gRPC itself refuses is said in the words of replica `served_by`.
+/// Accepts connections until `stop`, the listener's own token, is cancelled, then waits for them to close. Errors from
+/// tonic itself are converted to Palyra errors from replica `served_by`.
 pub(crate) async fn serve(
     listener: Listener,
     routes: Routes,
@@ -54,7 +54,7 @@ pub(crate) async fn serve(
         .http2_max_pending_accept_reset_streams(Some(RESETS))
         .max_frame_size(FRAME)
         .layer(MapRequestLayer::new(move |request| match http2.gated {
-            true => gate::hold(request, served_by),
+            true => inbound_limit::hold(request, served_by),
             false => request,
         }))
         .layer(MapResponseLayer::new(move |response| {
@@ -62,7 +62,7 @@ pub(crate) async fn serve(
         }))
         .add_routes(routes)
         .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
-    // In one task: a panic of either is a panic of both, and whoever looks after the task hears of it.
+    // Run both in one task, so that a panic in either reaches the task's supervisor.
     let (served, ()) = tokio::join!(serving, accepting);
     served
 }

@@ -1,9 +1,8 @@
-//! From a configuration to a serving replica, and back to a clean end.
+//! Starts a replica from its configuration, supervises its tasks, and shuts it down.
 //!
-//! The order is what matters here. Up: lock, keys, ports, disk, Raft, peers, genesis, control plane, callers.
-//! Down: the leadership, the sessions, the callers, Raft. Invariants: nothing is written before the folder is
-//! known to be this replica's; a port that is taken is found before the disk is opened; nobody is served
-//! before Raft is up.
+//! Startup order: lock, keys, ports, database, Raft, peer listener, bootstrap, control plane, client listeners.
+//! Shutdown order: leadership, sessions, client listeners, Raft. Nothing is written until the data directory is known
+//! to be this replica's, ports are bound before the database is opened, and no client is served before Raft is up.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -25,57 +24,57 @@ use crate::api;
 use crate::backup;
 use crate::config::Config;
 use crate::exit::{Code, Failure};
-use crate::files::{self, FolderLock, ReplicaFiles};
+use crate::expired_ca;
+use crate::files::{self, DataDirLock, ReplicaFiles};
 use crate::health::{self, Disk};
-use crate::lapsed;
+use crate::key_store::FileKeyStore;
 use crate::listener::Stop;
 use crate::metered::{Meter, Metered};
 use crate::observe::Observer;
 use crate::open_files;
-use crate::own;
 use crate::ports::{self, Sockets};
 use crate::quic;
 use crate::recover;
+use crate::registration;
 use crate::systemd;
 use crate::tls::Tls;
-use crate::vault::FileKeyStore;
 
-/// How long a leader may take to hand over when it is told to stop.
+/// The timeout for transferring leadership during shutdown.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// How long threads that are about to end may hold the database.
-const LET_GO: Duration = Duration::from_secs(2);
-/// Pause between two looks whether they do.
-const LET_GO_LOOK: Duration = Duration::from_millis(2);
-/// How long connections may take to end once everything that used them is over.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+/// How long shutdown waits for other threads to release the database.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often shutdown checks whether the database has been released.
+const RELEASE_POLL: Duration = Duration::from_millis(2);
+/// How long shutdown waits for connections to close after their users have stopped.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The database, held until nobody else uses it. Who lets go last closes it; when another thread does so while the
-/// process exits, RocksDB finds its own statics gone and ends the process with an abort.
+/// Holds a reference to the database so that the main thread closes it. If another thread closed it while the process
+/// was exiting, RocksDB would find its statics destroyed and abort.
 #[derive(Default)]
 pub(crate) struct Database(OnceLock<Arc<dyn Engine>>);
 
 impl Database {
-    /// Closes it, as soon as the threads that are about to end have let go of it.
+    /// Closes the database once all other threads have released it, or gives up after a timeout.
     pub(crate) fn close(self) {
         let Some(engine) = self.0.into_inner() else {
             return;
         };
         let waited = palyra_platform::Stopwatch::start();
         while Arc::strong_count(&engine) > 1 {
-            if waited.elapsed() > LET_GO {
+            if waited.elapsed() > RELEASE_TIMEOUT {
                 tracing::warn!("the database is in use still; it is left as after a crash");
                 return;
             }
-            std::thread::sleep(LET_GO_LOOK);
+            std::thread::sleep(RELEASE_POLL);
         }
     }
 }
 
-/// `palyrad run`: serves until it is told to stop.
+/// Runs `palyrad run`: serves until a stop signal or a fatal error.
 pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Result<(), Failure> {
     open_files::provide(&config.limits);
     let mut signals = Signals::new()?;
-    // A SIGHUP during the start waits until the replica serves.
+    // Register early, so that a SIGHUP during startup is queued until the replica is serving.
     let hangup = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
     let mut running = tokio::select! {
         started = start(&config, database) => started?,
@@ -84,7 +83,7 @@ pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Res
             return Ok(());
         }
     };
-    // Whoever started this process may not listen any more; that is no reason to end.
+    // Ignore write errors: the parent process may have closed our standard output.
     let _ = writeln!(std::io::stdout(), "{}", running.ready_line(&config));
     let beside = [
         tokio::spawn(config.clone().follow(path.to_owned(), hangup)),
@@ -104,29 +103,29 @@ pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Res
     ended
 }
 
-/// A replica that serves.
+/// A running replica and the handles needed to stop it.
 struct Running {
     /// Whether the HTTP API is served.
     has_api: bool,
     control: Control,
     replica: Replica,
-    /// Ends what callers use.
+    /// Stops the listeners for clients.
     stop: Stop,
-    /// Ends what other replicas and health checks use, last.
+    /// Stops the listeners for other replicas and health checks, which are stopped last.
     stop_peers: Stop,
     tasks: TaskTracker,
-    /// The first thing that went wrong for good.
+    /// The first fatal error, if any.
     failed: watch::Receiver<Option<Failure>>,
     _watch: health::Watch,
-    _lock: FolderLock,
+    _lock: DataDirLock,
 }
 
 async fn start(config: &Config, database: &Database) -> Result<Running, Failure> {
     let dir = &config.replica.data_dir;
-    let lock = FolderLock::claim(dir)?;
+    let lock = DataDirLock::claim(dir)?;
     backup::refuse_fenced(dir)?;
     let mut files = ReplicaFiles::load(config)?;
-    lapsed::sign_anew(config, &mut files)?;
+    expired_ca::renew_if_expired(config, &mut files)?;
     let tls = Arc::new(tls_of(config, &files)?);
     let sockets = Sockets::bind(config).await?;
     let book = AddressBook::cached(dir.join(layout::PEERS));
@@ -144,11 +143,11 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
         ports::serve_peers(config, &tls, sockets.peers, &replica, &stop_peers),
     );
     replica.start();
-    serving.look_after(
+    serving.supervise(
         "the look at what others remember",
-        own::stay_fit(replica.clone(), control.clone(), stop.clone()),
+        registration::watch_stop_reason(replica.clone(), control.clone(), stop.clone()),
     );
-    birth(dir, &replica).await?;
+    bootstrap(dir, &replica).await?;
 
     serving.run(
         "the listener for nodes and operators",
@@ -173,13 +172,13 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     let source = health::source(control.clone(), replica.clone(), meter, quic_meter, disk);
     let told = Observer::new(config, &tls, &control, &replica, source).serve(sockets.metrics, &stop_peers);
     serving.run("the metrics listener", &stop_peers, told);
-    serving.look_after(
+    serving.supervise(
         "the care for addresses",
-        own::look_after(config, has_api, replica.clone(), book, stop.gently.clone()),
+        registration::maintain_addresses(config, has_api, replica.clone(), book, stop.gently.clone()),
     );
-    serving.look_after(
+    serving.supervise(
         "the renewal of certificates",
-        chores(config, replica.clone(), control.clone(), tls, stop.gently.clone()),
+        background_tasks(config, replica.clone(), control.clone(), tls, stop.gently.clone()),
     );
     Ok(Running {
         has_api,
@@ -194,9 +193,9 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     })
 }
 
-/// What goes on beside the listeners until the replica stops: telling what changes, certificates, backups,
-/// schedules, model calls, tasks, the search index, and the way back in for admins.
-fn chores(
+/// Runs the background tasks until shutdown: Raft status logging, certificates, backups, schedules, model calls, tasks,
+/// the search index and admin recovery.
+fn background_tasks(
     config: &Config,
     replica: Replica,
     control: Control,
@@ -206,24 +205,20 @@ fn chores(
     let dir = &config.replica.data_dir;
     let recovering = recover::serve(dir.to_path_buf(), control.clone(), replica.clone());
     let backing_up = Box::pin(backup::serve(config, &control, &replica));
-    let scheduling = Box::pin(control.clone().run_schedules());
     control.call_providers_with(crate::providers::client());
-    let accounting = Box::pin(control.clone().keep_model_calls());
-    let driving = Box::pin(control.clone().run_tasks());
+    let extras = Box::pin(control.clone().run_extras());
     let indexing = crate::search::serve(dir, &config.search, &control, replica.clone());
-    let telling = own::tell_changes(replica);
-    let announcing = own::announce_certificate(control, Arc::clone(&tls));
+    let telling = registration::log_raft_changes(replica);
+    let announcing = registration::announce_certificate(control, Arc::clone(&tls));
     let all = async move {
         tokio::join!(
             telling,
             announcing,
             recovering,
             backing_up,
-            scheduling,
             indexing,
-            accounting,
-            driving,
-            tls.keep_fresh()
+            extras,
+            tls.renew_forever()
         )
     };
     async move {
@@ -240,16 +235,16 @@ fn start_control(
 ) -> Result<Control, Failure> {
     let settings = control_config(config)?;
     let keys = keys_of(&files)?;
-    let vault = FileKeyStore::new(config, settings.trust_domain.clone(), Arc::clone(tls), files.keks);
+    let key_store = FileKeyStore::new(config, settings.trust_domain.clone(), Arc::clone(tls), files.keks);
     Ok(Control::start_with(
         settings,
         replica.clone(),
         keys,
-        Arc::new(vault),
+        Arc::new(key_store),
     ))
 }
 
-/// Opens the database, and the replica on it; from then on the disk is watched.
+/// Opens the database and the replica, and starts the disk monitor.
 async fn open_replica(
     config: &Config,
     database: &Database,
@@ -260,9 +255,9 @@ async fn open_replica(
     let (meter, disk) = (Arc::new(Meter::default()), Arc::new(Disk::default()));
     let opened = open_engine(dir, &meter).await?;
     let engine = Arc::clone(&opened.engine);
-    // Set once: a process opens one.
+    // This cannot fail, because a process opens only one database.
     let _ = database.0.set(Arc::clone(&engine));
-    let watch = health::watch_over(opened, dir, &disk, fail, config.timers.shutdown.get())?;
+    let watch = health::start_monitor(opened, dir, &disk, fail, config.timers.shutdown.get())?;
     let replica = Replica::open(replica_config(config)?, engine, transport).await;
     let replica = replica.map_err(|error| open_failure(&error))?;
     files::mark_started(dir)?;
@@ -277,7 +272,7 @@ fn keys_of(files: &ReplicaFiles) -> Result<Keys, Failure> {
     })
 }
 
-/// Tasks without which the replica can't go on.
+/// Supervises the tasks whose failure is fatal to the replica.
 struct Serving {
     tasks: TaskTracker,
     fail: watch::Sender<Option<Failure>>,
@@ -289,7 +284,7 @@ impl Serving {
         Serving { tasks, fail }
     }
 
-    /// Runs a listener; when it ends before it is told to, the process ends too.
+    /// Spawns a listener. If it exits before shutdown, the process exits with an error.
     fn run(
         &self,
         what: &'static str,
@@ -297,7 +292,7 @@ impl Serving {
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         let stop = stop.gently.clone();
-        self.look_after(what, async move {
+        self.supervise(what, async move {
             let why = match task.await {
                 Err(error) => format!("{error:#}"),
                 Ok(()) if stop.is_cancelled() => return Ok(()),
@@ -310,8 +305,8 @@ impl Serving {
         });
     }
 
-    /// Runs a task; when it fails or panics, the process ends with that failure, unless another was first.
-    fn look_after(
+    /// Spawns a task. If it fails or panics, the process exits with the first such failure.
+    fn supervise(
         &self,
         what: &'static str,
         task: impl Future<Output = Result<(), Failure>> + Send + 'static,
@@ -353,7 +348,7 @@ impl Running {
         )
     }
 
-    /// Serves until it is told to stop, or can't go on.
+    /// Waits for a stop signal or a fatal error.
     async fn wait(&mut self, signals: &mut Signals) -> Result<(), Failure> {
         tokio::select! {
             name = signals.next() => {
@@ -367,7 +362,7 @@ impl Running {
         }
     }
 
-    /// Leaves in good order: others take over before anything is closed here.
+    /// Shuts down gracefully, transferring leadership and sessions before closing the listeners.
     async fn stop(self, dir: &Path) {
         if self.replica.leads() {
             match tokio::time::timeout(HAND_OVER, self.replica.transfer_leader(None)).await {
@@ -387,7 +382,10 @@ impl Running {
         self.stop.now.cancel();
         self.stop_peers.now.cancel();
         self.tasks.close();
-        if tokio::time::timeout(LAST_WORDS, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.tasks.wait())
+            .await
+            .is_err()
+        {
             tracing::debug!("some connections end with the process");
         }
     }
@@ -397,7 +395,7 @@ fn or_off(address: &str) -> &str {
     if address.is_empty() { "off" } else { address }
 }
 
-/// What the process is told from outside.
+/// The signals that stop the process: SIGTERM and SIGINT.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -442,7 +440,7 @@ pub(crate) fn tls_of(config: &Config, files: &ReplicaFiles) -> Result<Tls, Failu
     })
 }
 
-/// The issuing key has two users, TLS and the control plane, and is no value to be copied by accident.
+/// Copies the intermediate CA for its two users, TLS and the control plane. It is deliberately not `Clone`.
 fn copy(authority: &Authority) -> Result<Authority, Failure> {
     let key = KeyPair::from_pkcs8(authority.key().to_pkcs8()).map_err(anyhow::Error::from)?;
     Ok(Authority::new(authority.der().to_vec(), key).map_err(anyhow::Error::from)?)
@@ -452,7 +450,7 @@ async fn open_engine(dir: &Path, meter: &Arc<Meter>) -> Result<health::OpenDatab
     files::refuse_lost_database(dir)?;
     let path = dir.join(layout::DB);
     files::make_private_dir(&path)?;
-    // It replays its log, which may take seconds.
+    // Opening replays the write-ahead log, which can take seconds.
     let opened = tokio::task::spawn_blocking(move || RocksEngine::open(&path, Options::default())).await;
     match opened.map_err(anyhow::Error::from)? {
         Ok(engine) => Ok(health::OpenDatabase {
@@ -480,7 +478,7 @@ pub(crate) fn open_failure(error: &OpenError) -> Failure {
         OpenError::FromTheFuture { .. } => Code::Unsupported,
         OpenError::Config(_) => Code::Usage,
         OpenError::NotOurs { .. } => Code::Foreign,
-        // Of an engine that could be opened, and has then failed to read or write: a text, in the engine's own words.
+        // The engine opened, then failed to read or write. Only its error text distinguishes damage.
         OpenError::Storage(cause) if !cause.contains("the data is damaged") => Code::Disk,
         OpenError::Damaged(_) | OpenError::Storage(_) => Code::Damaged,
     };
@@ -503,7 +501,7 @@ pub(crate) fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> 
     replica.timing.election_max = config.raft.election_max.get();
     replica.compaction.snapshot_every = config.raft.snapshot_entries.get();
     replica.compaction.keep = config.raft.log_entries.get();
-    // A batch that is larger than what is kept would wait for more than that to be purgeable.
+    // A purge batch larger than `keep` would delay purging until more than `keep` entries could be purged.
     replica.compaction.purge_batch = replica.compaction.purge_batch.min(replica.compaction.keep);
     Ok(replica)
 }
@@ -540,7 +538,7 @@ fn control_limits(config: &Config) -> ControlLimits {
     let sessions = config.limits.sessions.len();
     ControlLimits {
         sessions,
-        // A node that comes back may do so before its old connection is known to be dead; operators need some, too.
+        // A node may reconnect before its old connection times out, and operators need connections too.
         connections: defaults.connections.max(2 * sessions + 1_024),
         attaches: config.limits.attaches.len(),
         attach_queue: config.limits.attach_queue.len(),
@@ -548,8 +546,8 @@ fn control_limits(config: &Config) -> ControlLimits {
     }
 }
 
-/// Founds the cluster when the folder still holds its first entry.
-async fn birth(dir: &Path, replica: &Replica) -> Result<(), Failure> {
+/// Bootstraps the cluster if the data directory still contains the genesis file.
+async fn bootstrap(dir: &Path, replica: &Replica) -> Result<(), Failure> {
     let path = dir.join(layout::GENESIS);
     if !path.exists() {
         return Ok(());

@@ -1,8 +1,7 @@
-//! The one mapping from the control plane's errors to gRPC.
+//! Converts the control plane's errors to gRPC statuses.
 //!
-//! Invariants: every class has one gRPC code; the message is `E0403: thing and cause; next step`; the
-//! machine-readable detail travels in the trailer `palyra-error-bin`; the source of an internal error goes to
-//! the log only.
+//! Each error class has one gRPC code. The message has the form `E0403: cause; next step`, and the trailer
+//! `palyra-error-bin` carries the machine-readable detail. The source of an internal error is only logged.
 
 use bytes::Bytes;
 use palyra_control::convert::cut;
@@ -12,10 +11,10 @@ use prost::Message as _;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-/// Where the encoded `ErrorDetail` travels.
+/// The gRPC trailer that carries the encoded `ErrorDetail`.
 pub(crate) const TRAILER: &str = "palyra-error-bin";
 
-/// The status for an error, as replica `served_by` answers it.
+/// Converts an error to a gRPC status that names `served_by` as the responding replica.
 pub(crate) fn status(error: &Error, served_by: u64) -> Status {
     if let Error::Internal(source) = error {
         tracing::error!(source, "internal error");
@@ -31,8 +30,8 @@ pub(crate) fn status(error: &Error, served_by: u64) -> Status {
     Status::with_details_and_metadata(code(error.class()), cut(&text), Bytes::new(), metadata)
 }
 
-/// What gRPC itself refuses before a handler sees it, as the error that it is for the caller; nothing when
-/// the status is one of ours already, or about the connection.
+/// Converts tonic's own errors for oversized or undecodable messages to Palyra errors. Returns `None` for any other
+/// status.
 pub(crate) fn framing(status: &Status) -> Option<Error> {
     if status.metadata().contains_key(TRAILER) {
         return None;
@@ -53,7 +52,7 @@ pub(crate) fn framing(status: &Status) -> Option<Error> {
     }
 }
 
-/// The error for a request that is no message of its call.
+/// Builds the error for a request that cannot be decoded.
 pub(crate) fn malformed(cause: &str) -> Error {
     Error::invalid(
         "request",
@@ -150,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn every_class_has_its_code_and_word() {
+    fn every_error_class_maps_to_grpc_code_and_name() {
         let mut classes: Vec<Class> = Vec::new();
         for (error, expected, word) in one_of_each() {
             let status = status(&error, 2);
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_and_unknown_outcomes_are_marked() {
+    fn detail_flags_retryable_errors_and_unknown_outcomes() {
         for (error, _, word) in one_of_each() {
             let detail = decoded(&status(&error, 1));
             assert_eq!(
@@ -189,13 +188,13 @@ mod tests {
     }
 
     #[test]
-    fn the_source_of_an_internal_error_stays_inside() {
+    fn internal_error_source_is_not_sent_to_client() {
         let status = status(&Error::Internal("the secret source".into()), 1);
         assert!(!status.message().contains("secret") && !decoded(&status).message.contains("secret"));
     }
 
     #[test]
-    fn what_grpc_refuses_by_itself_gets_a_code_too() {
+    fn tonic_decoding_errors_get_palyra_error_code() {
         let large =
             Status::out_of_range("Error, decoded message length too large: found 9 bytes, the limit is: 8");
         let broken = Status::internal("failed to decode Protobuf message: invalid wire type value: 7");
@@ -214,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn long_messages_are_cut_between_characters() {
+    fn long_message_is_truncated_at_character_boundary() {
         let error = Error::not_found("node", "ä".repeat(5000));
         assert!(decoded(&status(&error, 1)).message.len() <= MESSAGE_MAX);
     }

@@ -1,7 +1,7 @@
-//! The notifications of sd_notify(3): ready, alive, stopping. Without `NOTIFY_SOCKET` nothing is sent.
+//! Sends readiness, watchdog and stop notifications to systemd (sd_notify(3)), if `NOTIFY_SOCKET` is set.
 //!
-//! Invariant: none of them depends on a quorum. A restart brings no majority back, and the first replica to boot must
-//! not wait for the others.
+//! No notification depends on a quorum: a restart cannot restore a majority, and the first replica to boot must not
+//! wait for the others.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -11,7 +11,7 @@ use std::{env, io};
 use palyra_replica::Replica;
 use socket2::{Domain, SockAddr, Socket, Type};
 
-/// The line in `systemctl status` is at most this old.
+/// The maximum interval between updates of the line in `systemctl status`.
 const STATUS: Duration = Duration::from_secs(2);
 
 /// Sends lines such as `READY=1`.
@@ -36,7 +36,7 @@ fn send(address: &OsStr, state: &str) -> io::Result<()> {
         .map(drop)
 }
 
-/// Reports readiness, and feeds the watchdog for as long as the runtime runs tasks and the replica tells its status.
+/// Reports readiness, and pings the watchdog as long as the runtime and the replica stay responsive.
 pub(crate) async fn report(replica: Replica) {
     if env::var_os("NOTIFY_SOCKET").is_none() {
         return;

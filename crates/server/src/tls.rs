@@ -1,9 +1,8 @@
-//! The replica's own certificate and the TLS of its listeners.
+//! [`Tls`] issues and renews the replica's own certificate, and holds the TLS configuration of its listeners.
 //!
-//! What never lives here: the check of a peer's certificate (`palyra_pki`) and of its revocation (`control`).
-//! Invariants: the key of the certificate is made at each start and never written; a certificate is renewed
-//! at half its life and handshakes that begin after that show the new one; no DNS name or address decides who
-//! anybody is.
+//! The certificate's key is generated at startup and never written to disk. The certificate is renewed at half its
+//! lifetime, and new handshakes then use it. Identity never depends on a DNS name or address. `palyra_pki` verifies
+//! peer certificates, and `control` checks revocation.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -19,68 +18,67 @@ use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
-/// How long the replica's certificate lives unless its configuration says otherwise: 30 days.
+/// The default lifetime of the replica's certificate: 30 days.
 const VALIDITY: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// The longest and the shortest pause between two looks at the certificate.
-const LOOK_MAX: Duration = Duration::from_secs(24 * 3600);
-const LOOK_MIN: Duration = Duration::from_millis(500);
-/// The longest pause after a renewal that failed.
+/// The maximum interval between checks for renewal. `CHECK_MIN` is the minimum.
+const CHECK_MAX: Duration = Duration::from_secs(24 * 3600);
+const CHECK_MIN: Duration = Duration::from_millis(500);
+/// The maximum delay before a failed renewal is retried.
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
-/// Everything that the listeners, and the connections to other replicas, show and check.
+/// The certificates and TLS configurations for the listeners and for connections to other replicas.
 pub(crate) struct Tls {
     issuer: RwLock<Issuer>,
     id: SpiffeId,
     names: HostNames,
     clock: Clock,
-    /// What this replica shows, as a server and as a client.
+    /// The certificate and key that this replica presents, both as a server and as a client.
     pub(crate) identity: Arc<SharedIdentity>,
     trust: Arc<SharedTrust>,
-    /// The listener for nodes and operators.
+    /// The TLS configuration of the listener for nodes and operators.
     pub(crate) node: Arc<ServerConfig>,
-    /// The QUIC listener: the same checks, another protocol.
+    /// The TLS configuration of the QUIC listener. It differs from `node` only in its ALPN protocol.
     pub(crate) quic: Arc<ServerConfig>,
-    /// The listener for replicas.
+    /// The TLS configuration of the listener for other replicas.
     pub(crate) peers: Arc<ServerConfig>,
     enrol: RwLock<EnrolTls>,
     validity: Duration,
     issued: watch::Sender<IssuedCert>,
 }
 
-/// Who issues this replica's certificate, and what stands behind it in a chain.
+/// The intermediate CA that issues this replica's certificate, and the rest of the chain.
 struct Issuer {
     authority: Arc<Authority>,
-    /// The authority's certificates, one for each root that trusts it.
+    /// The intermediate CA's certificates, one for each root CA that signed it.
     own: Vec<Vec<u8>>,
     roots: Vec<Vec<u8>>,
 }
 
 impl Issuer {
-    /// What this replica shows to those who trust a root.
+    /// Returns the chain to present: the leaf, followed by the intermediate CA's certificates.
     fn chain(&self, leaf: &[u8]) -> Vec<Vec<u8>> {
         let mut chain = vec![leaf.to_vec()];
         chain.extend(self.own.iter().cloned());
         chain
     }
 
-    fn enrol(&self, fresh: &Fresh, clock: &Clock) -> anyhow::Result<EnrolTls> {
-        // Who enrols knows one of the roots by its pin only, and looks for it in the chain.
+    fn enrol(&self, fresh: &IssuedCertificate, clock: &Clock) -> anyhow::Result<EnrolTls> {
+        // Include the root CAs: an enrolling client knows only a root's pin, and looks for it in the chain.
         let mut chain = self.chain(&fresh.leaf);
         chain.extend(self.roots.iter().cloned());
         Ok(server_enrol(chain, &fresh.key, clock, &[ALPN_H2])?)
     }
 }
 
-/// A fresh certificate with its key.
-struct Fresh {
+/// A newly issued certificate and its key.
+struct IssuedCertificate {
     key: KeyPair,
     leaf: Vec<u8>,
     issued: IssuedCert,
 }
 
 impl Tls {
-    /// Issues the first certificate; refuses an authority that is not of this cluster, over, or for another
-    /// id.
+    /// Issues the first certificate. Fails if the intermediate CA has expired or belongs to another cluster or replica.
     pub(crate) fn new(
         authority: Arc<Authority>,
         trust: TrustBundle,
@@ -91,7 +89,7 @@ impl Tls {
         Tls::with_certificates(authority, own, trust, replica_id, names, VALIDITY)
     }
 
-    /// [`Tls::new`], for an authority with several certificates, with certificates of its own that live so long.
+    /// Like [`Tls::new`], with several certificates for the intermediate CA and a custom certificate lifetime.
     pub(crate) fn with_certificates(
         authority: Arc<Authority>,
         own: Vec<Vec<u8>>,
@@ -136,22 +134,22 @@ impl Tls {
         })
     }
 
-    /// Configuration and certificate hash for one connection of the enrol listener.
+    /// Returns the TLS configuration and certificate hash for a connection to the enrolment listener.
     pub(crate) fn enrol(&self) -> EnrolTls {
         self.enrol.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// When the certificate that is shown now ends, in milliseconds since the Unix epoch.
+    /// Returns the current certificate's expiry time in milliseconds since the Unix epoch.
     pub(crate) fn not_after_ms(&self) -> u64 {
         self.issued.borrow().not_after_ms
     }
 
-    /// The certificate that is shown now, and each that follows.
+    /// Subscribes to the current certificate and its renewals.
     pub(crate) fn shown(&self) -> watch::Receiver<IssuedCert> {
         self.issued.subscribe()
     }
 
-    /// For a connection to another replica, which must be exactly that one.
+    /// Returns a client configuration that accepts only the certificate of replica `replica_id`.
     pub(crate) fn client_of(&self, replica_id: u64) -> anyhow::Result<Arc<ClientConfig>> {
         let expected = SpiffeId::replica(self.id.trust_domain().clone(), replica_id)?;
         let (trust, identity) = (Arc::clone(&self.trust), Arc::clone(&self.identity));
@@ -164,7 +162,7 @@ impl Tls {
         )?)
     }
 
-    /// Puts a fresh certificate in place. On an error the old one stays.
+    /// Issues and installs a new certificate. On error, the old certificate stays in use.
     pub(crate) fn renew(&self) -> anyhow::Result<()> {
         let issuer = self.issuer.read().unwrap_or_else(PoisonError::into_inner);
         self.renew_by(&issuer)
@@ -179,8 +177,7 @@ impl Tls {
         Ok(())
     }
 
-    /// Trusts another bundle, and shows a certificate of this authority, from the next handshake on. On an error
-    /// everything stays as it was.
+    /// Switches to a new trust bundle and intermediate CA, starting with the next handshake. Changes nothing on error.
     pub(crate) fn install(
         &self,
         authority: Arc<Authority>,
@@ -207,9 +204,9 @@ impl Tls {
         Ok(())
     }
 
-    /// The SHA-256 that a machine names when its PIN does not fit: whoever compares the two finds out whether
-    /// somebody sits in between.
-    fn tell_certificate(&self) {
+    /// Logs the certificate's SHA-256. A machine prints the hash that it saw when its PIN is rejected, so comparing the
+    /// two reveals a man in the middle.
+    fn log_certificate(&self) {
         let sha256: String = self
             .enrol()
             .end_point
@@ -225,20 +222,20 @@ impl Tls {
         Duration::from_millis(self.not_after_ms().saturating_sub(now))
     }
 
-    /// Renews at half the certificate's life, forever. A failure is logged and tried again an hour later, sooner when
-    /// the end is near.
-    pub(crate) async fn keep_fresh(&self) {
-        self.tell_certificate();
+    /// Renews the certificate at half its lifetime, forever. A failure is logged and retried after an hour, or sooner
+    /// if expiry is near.
+    pub(crate) async fn renew_forever(&self) {
+        self.log_certificate();
         loop {
-            // Short pauses: the machine may sleep, or its clock be set, in between.
-            tokio::time::sleep((self.left() / 8).clamp(LOOK_MIN, LOOK_MAX)).await;
+            // Check repeatedly instead of sleeping once, because the machine may suspend or its clock may change.
+            tokio::time::sleep((self.left() / 8).clamp(CHECK_MIN, CHECK_MAX)).await;
             if self.left() > self.validity / 2 {
                 continue;
             }
             match self.renew() {
-                Ok(()) => self.tell_certificate(),
+                Ok(()) => self.log_certificate(),
                 Err(error) => {
-                    let pause = (self.left() / 8).clamp(LOOK_MIN, RETRY_MAX);
+                    let pause = (self.left() / 8).clamp(CHECK_MIN, RETRY_MAX);
                     tracing::error!(%error, ?pause, "the certificate could not be renewed; it is tried again");
                     tokio::time::sleep(pause).await;
                 }
@@ -252,13 +249,13 @@ fn issue(
     id: &SpiffeId,
     names: &HostNames,
     validity: Duration,
-) -> anyhow::Result<Fresh> {
+) -> anyhow::Result<IssuedCertificate> {
     let rng = &mut palyra_platform::fill_random;
     let key = KeyPair::generate(rng)?;
     let now = palyra_platform::wall_ms();
     let life = u64::try_from(validity.as_millis())?;
     let issued = authority.issue_from_csr(&key.make_csr()?, id, life, names, now, rng)?;
-    Ok(Fresh {
+    Ok(IssuedCertificate {
         key,
         leaf: issued.der.clone(),
         issued,
@@ -269,7 +266,7 @@ fn roots_of(trust: &TrustBundle) -> Vec<Vec<u8>> {
     trust.roots().iter().map(|root| root.to_vec()).collect()
 }
 
-/// What this replica is about to show must be good by its own rules.
+/// Verifies this replica's own chain against the trust bundle before it is used.
 fn check(chain: &[Vec<u8>], trust: &TrustBundle) -> anyhow::Result<()> {
     let chain: Vec<CertificateDer<'_>> = chain
         .iter()

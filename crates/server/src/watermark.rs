@@ -1,7 +1,7 @@
-//! The log index at the last orderly stop, kept beside the database. It shows that `db/` was put back from a copy,
-//! also to a replica that has nobody to ask.
+//! Stores the log index of the last clean shutdown outside the database. This detects that `db/` was replaced by an
+//! older copy, even if no other replica is reachable.
 //!
-//! Invariant: the index is durable in the database before it is written here.
+//! The index is durable in the database before it is written here.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +10,10 @@ use palyra_pki::layout;
 use crate::exit::{Code, Failure};
 use crate::files;
 
-/// Refuses a database that has applied less than at the last stop. With `restored` the watermark is forgotten instead.
+/// Fails if the database is behind the watermark. If `restored` is set, clears the watermark instead.
 pub(crate) fn check(dir: &Path, applied: u64, restored: bool) -> Result<(), Failure> {
     let path = dir.join(layout::STARTED);
-    // The file is empty before the first stop, and in folders of the first release.
+    // The file is empty before the first shutdown, and in data directories from the first release.
     let had: u64 = String::from_utf8_lossy(&files::read(&path)?)
         .trim()
         .parse()
@@ -32,7 +32,7 @@ pub(crate) fn check(dir: &Path, applied: u64, restored: bool) -> Result<(), Fail
     Err(Failure::new(Code::Outdated, message))
 }
 
-/// Raises the watermark. When that fails the older one stays, which is still true.
+/// Writes the new watermark. On failure the older value remains, which is still a valid lower bound.
 pub(crate) async fn raise(dir: PathBuf, applied: u64) {
     let write = move || {
         files::replace(
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_database_behind_the_last_stop_is_refused_unless_it_was_restored() {
+    async fn database_behind_watermark_is_rejected_unless_restored() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path();
         files::mark_started(dir).unwrap();

@@ -1,4 +1,4 @@
-//! What is shown when an action was carried out.
+//! Builds the page or redirect that follows a successful action, as selected by [`Then`].
 
 use bytes::Bytes;
 use palyra_proto::access::v1::{CreateTokenResponse, RemoveOperatorResponse, StoppedRecord};
@@ -15,15 +15,15 @@ use crate::words::{count, grouped, quoted, short, spaced};
 
 pub(super) enum Then {
     Back,
-    /// As `Back`, for an action that lets somebody in, whose button stands out.
+    /// Like `Back`, for an action that grants access. Its button is highlighted.
     Admitted,
     Job,
     Pin,
     Ticket,
     Token,
-    /// The work that a removal or revocation has stopped; as `Back` if there was none.
+    /// Lists the work that a removal or revocation stopped. Like `Back` if there was none.
     Stopped,
-    /// The outcome for each target of a selection.
+    /// Lists the outcome for each target of a bulk action.
     Results,
 }
 
@@ -122,7 +122,7 @@ fn pairing(secret: Section, code: &CodeInfo, command: &str) -> Vec<Section> {
     ]
 }
 
-/// Each target of a selection with what became, or would become, of it.
+/// Builds a table of a bulk action's targets and their outcomes (predicted outcomes in a dry run).
 pub(super) fn outcomes(action: &Action, answer: &BulkResponse) -> Section {
     let word = |outcome: &str| {
         if answer.dry_run && outcome == "changed" {

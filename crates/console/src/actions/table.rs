@@ -1,4 +1,4 @@
-//! Every action of the console, one row each.
+//! The definitions of all console actions, one [`Action`] constant each.
 
 use super::results::Then;
 use super::targets::Target;

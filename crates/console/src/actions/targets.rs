@@ -1,4 +1,4 @@
-//! What an action is done to: looked up, named, and shown before anybody confirms.
+//! Looks up the [`Target`] of an action, so that the form can show it before the user confirms.
 
 use palyra_proto::approval::v1::GetApprovalResponse;
 use palyra_proto::bulk::v1::BulkResponse;
@@ -13,7 +13,7 @@ use crate::view::{Section, Span, actor, mono, quiet, row, state, text, time};
 use crate::visit::{Result, Visit, refusal};
 use crate::words::{count, duration, short};
 
-/// A name that is longer is confirmed by the short id.
+/// If a target's name is longer than this, the user confirms by typing its short id.
 const TYPED_MAX: usize = 40;
 
 pub(super) enum Target {
@@ -25,9 +25,9 @@ pub(super) enum Target {
     Capability,
     Pairing,
     Approval,
-    /// A replica, whose id is in this field.
+    /// A replica. The string names the request field that holds its id.
     Replica(&'static str),
-    /// Ticked rows of a list, or all that match its filters; with the noun for one.
+    /// The selected rows of a list, or all rows that match its filters. The string is the singular noun for a row.
     Selection(&'static str),
 }
 
@@ -35,15 +35,15 @@ pub(super) enum Target {
 pub(super) struct Found {
     pub(super) name: String,
     pub(super) to_type: String,
-    /// The form's values, with the target by its id.
+    /// The form's values, with the target identified by id.
     pub(super) given: Params,
     pub(super) sections: Vec<Section>,
-    /// Why the cluster would refuse; empty when nothing is known against it.
+    /// The reason why the cluster would reject the action, or empty if none is known.
     pub(super) obstacle: String,
 }
 
 impl Found {
-    /// For a target that cannot be looked up now.
+    /// Returns a placeholder for a target that cannot be looked up at the moment.
     pub(super) fn unseen(given: &Params) -> Found {
         Found {
             to_type: "its name".to_owned(),
@@ -74,7 +74,7 @@ impl Found {
 }
 
 impl Target {
-    /// The field of the request that holds the target.
+    /// Returns the name of the request field that identifies the target.
     pub(super) fn field(&self) -> &'static str {
         match self {
             Target::None => "",
@@ -181,7 +181,7 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         .unless(!verdict.allowed, &verdict.reason))
 }
 
-/// The JSON object that a description holds as an example; an empty one when there is none.
+/// Extracts the example JSON object from a description. Returns `{}` if there is none.
 fn example(description: &str) -> &str {
     let between = description
         .find('{')
@@ -192,7 +192,7 @@ fn example(description: &str) -> &str {
         .unwrap_or("{}")
 }
 
-/// The check digits are not shown, so that they have to be read off the machine.
+/// Describes a pairing request. The check digits are hidden, so the approver must read them from the machine.
 async fn pairing(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     let found: GetRequestResponse = visit
         .ask("PairingService/GetRequest", given.only(&["id"]))

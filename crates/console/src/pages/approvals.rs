@@ -1,4 +1,4 @@
-//! Pairing and approvals: what waits for a decision, open codes, and what was decided.
+//! The approvals page: pending requests, open pairing codes and past decisions.
 
 use palyra_proto::approval::v1::{ApprovalInfo, GetApprovalPolicyResponse, ListApprovalsResponse};
 use palyra_proto::pairing::v1::ListCodesResponse;
@@ -86,7 +86,7 @@ fn approval_row(approval: &ApprovalInfo) -> Row {
     ]
 }
 
-/// The oldest requests that wait, each with its two answers.
+/// Returns the oldest pending requests, each with buttons to approve and reject it.
 pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
     let found: ListApprovalsResponse = visit.ask(APPROVALS.call, Params::of("limit", most)).await?;
     let rules: GetApprovalPolicyResponse = visit.get("ApprovalService/GetPolicy").await?;

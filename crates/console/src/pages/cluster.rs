@@ -1,4 +1,4 @@
-//! The replicas. This page needs no quorum.
+//! The cluster page, which shows the status of each replica. It works without a quorum.
 
 use palyra_proto::cluster::v1::{ReplicaStatus, StatusResponse};
 
@@ -120,7 +120,7 @@ pub(super) fn picture(status: &StatusResponse) -> Section {
         .half()
 }
 
-/// What is wrong with the cluster itself.
+/// Returns a warning for each problem with the cluster's replicas.
 pub(super) fn troubles(status: &StatusResponse) -> Vec<Note> {
     let mut notes = Vec::new();
     for replica in &status.replicas {

@@ -1,4 +1,4 @@
-//! Jobs: the list, and one with its lines as they come.
+//! The job list, and the page of a single job with its live output.
 
 use palyra_proto::dispatch::v1::{
     DispatchInfo, GetResponse, ListResponse, LogLine, LogsResponse, ProgressInfo,
@@ -64,7 +64,7 @@ fn job_row(job: &DispatchInfo) -> Row {
     ]
 }
 
-/// The state of a job or run, with the beginning of its cause.
+/// Formats the state of a job or run, followed by what it waits for and the start of its error.
 pub(super) fn why(word: &str, waits_for: &str, error: &str) -> Line {
     let error: String = error.chars().take(100).collect();
     vec![
@@ -163,7 +163,7 @@ fn facts(job: &DispatchInfo) -> Section {
         .half()
 }
 
-/// What a program wrote: the lines that a replica holds, or else the last ones, which came with the result.
+/// Shows a program's output: the lines that a replica stores, or else the tail that came with the result.
 pub(super) fn output(
     lines: &[LogLine],
     tail: &[u8],
@@ -182,7 +182,7 @@ pub(super) fn output(
         all += &format!("{}\n", line.text);
         last = (line.attempt, line.line);
     }
-    // The tail has the program's very last lines, which may not have been sent by themselves.
+    // The tail contains the program's final lines, which may not have been streamed.
     let tail = String::from_utf8_lossy(tail);
     if !all.trim_end().ends_with(tail.trim_end()) {
         all = tail.into_owned();

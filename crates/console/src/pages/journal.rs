@@ -1,4 +1,4 @@
-//! The journal: who did what and why, the check of its chain, and the proof of one row.
+//! The journal pages: the list of rows, hash chain verification, and the proof of a single row.
 
 use palyra_proto::journal::v1::{Cursor, ListRowsResponse, Row as Entry, VerifyResponse};
 use palyra_state::{Digest, Id};
@@ -65,7 +65,7 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     })
 }
 
-/// The newest rows about a subject, or about anything, as sentences.
+/// Lists the newest journal rows about a subject, or about all subjects if `about` is empty.
 pub(super) async fn latest(visit: &Visit<'_>, title: &'static str, about: &str) -> Result<Section> {
     let found: ListRowsResponse = visit.ask(JOURNAL.call, newest(8).and("subject", about)).await?;
     let note = |entry: &Entry| {
@@ -171,7 +171,7 @@ pub(super) async fn verify(visit: &Visit<'_>) -> Result<Page> {
     .still())
 }
 
-/// One row whole, its hash computed anew, and its ties to the rows before and after it.
+/// Shows one journal row in full, recomputes its hash, and checks its links to the previous and next rows.
 pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
     let earlier: ListRowsResponse = visit.ask(JOURNAL.call, newest(1).and("after", cursor)).await?;
     let before = earlier.rows.first();
@@ -209,7 +209,7 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
         vec![text("The hash is the SHA-256 of this row's fields")],
     )];
     let neighbour = |other: &Entry| link(format!("journal/{}", place(other.cursor)), &place(other.cursor));
-    // A row before the gap may have lost its neighbours, and is proved by the chain of its class.
+    // A row older than the trim gap may have lost its neighbours. The hash chain of its class proves it instead.
     let order = |cursor: Option<Cursor>| cursor.map(|cursor| (cursor.index, cursor.ordinal));
     let complete_from = order(earlier.gap_first).max(order(found.gap_first));
     let has_next = |row: &Entry| order(row.cursor) >= complete_from;
@@ -236,7 +236,7 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
     Ok(Page::new("journal", &format!("Row {cursor}"), Vec::new(), sections).still())
 }
 
-/// A row that is shown in part has no hashes, and proves nothing.
+/// Compares two hashes. A redacted row has no hashes, so it cannot be checked.
 fn check(one: &[u8], other: &[u8], claim: Line) -> Note {
     let (tone, verdict) = match (one.is_empty() || other.is_empty(), one == other) {
         (true, _) => ("idle", "hidden from a viewer"),

@@ -1,4 +1,4 @@
-//! One machine: why it is in its state and what to do, its identity, what it offers, and what it did.
+//! The page of a single machine: its status with advice, identity, capabilities and recent activity.
 
 use palyra_proto::node::v1::{
     DeviceInfo, GetDeviceResponse, GetNodeResponse, NodeInfo, WatchRevocationResponse,
@@ -67,7 +67,7 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
     ))
 }
 
-/// What a node's status means, and the command that helps.
+/// Returns an explanation of a node status and the command to run next.
 fn advice(status: &str) -> (&'static str, &'static str) {
     match status {
         "online" => ("It is connected and answers.", ""),
@@ -152,7 +152,7 @@ fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section 
     Section::new("State", Body::Notes(notes))
 }
 
-/// Who revoked the device, and which replicas have carried that out.
+/// Shows who revoked the device and which replicas have enforced the revocation.
 async fn revocation(visit: &Visit<'_>, device: &DeviceInfo) -> Result<Section> {
     let request = Params::of("device_id", &device.id).and("wait_ms", 300);
     let progress: WatchRevocationResponse = visit.ask("FleetService/WatchRevocation", request).await?;

@@ -1,4 +1,4 @@
-//! The lists of machines: nodes by their presence, devices by their identity.
+//! The node list (connection status) and the device list (identity and trust).
 
 use palyra_proto::node::v1::{DeviceInfo, ListDevicesResponse, ListNodesResponse, NodeInfo};
 
@@ -50,7 +50,7 @@ static DEVICES: List = List {
     actions: &[&action::ROTATE],
 };
 
-/// A row shows this many labels; the node's page has all.
+/// The maximum number of labels shown in a row. The node's page shows all labels.
 const LABELS: usize = 6;
 
 pub(super) async fn nodes(visit: &Visit<'_>, view: &Params) -> Result<Page> {
@@ -110,7 +110,7 @@ fn device_row(device: &DeviceInfo) -> Row {
     ]
 }
 
-/// Labels, each a link to the nodes that have it.
+/// Formats a node's labels, each as a link to the nodes that have that label.
 pub(super) fn labels(node: &NodeInfo, most: usize) -> Line {
     let tag = |(key, value): (&String, &String)| {
         let escaped: String = value

@@ -1,4 +1,4 @@
-//! The first page: what needs a person, then figures, then the cluster and what changed.
+//! The overview page: items that need attention, key figures, the cluster and recent changes.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use crate::view::{Body, Figure, Note, Page, Section, because, item, link, strong
 use crate::visit::{Result, Visit};
 use crate::words::{absence, count, grouped};
 
-/// Of one kind of trouble, this many are named; the list has the rest.
+/// The maximum number of items shown for each kind of problem. The list pages show the rest.
 const NAMED: u32 = 4;
 const HOUR_MS: u64 = 3_600_000;
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     if !visit.has_quorum {
-        // Only the replicas' own status can be read then.
+        // Without a quorum, only the replicas' own status can be read.
         return Ok(Page {
             area: "",
             title: "Overview".to_owned(),
@@ -84,7 +84,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     ))
 }
 
-/// The nodes that went away last. A revoked one is meant to be away.
+/// Lists the most recently disconnected nodes, except revoked and cordoned nodes.
 async fn absent(visit: &Visit<'_>) -> Result<Vec<Note>> {
     let request = newest(NAMED * 4)
         .and("states", "suspect,offline")

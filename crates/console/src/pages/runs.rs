@@ -1,4 +1,4 @@
-//! Runs: the list, and one with its lines and files.
+//! The run list, and the page of a single run with its output and files.
 
 use palyra_proto::run::v1::{GetRunResponse, ListRunsResponse, RunInfo, RunLogsResponse};
 

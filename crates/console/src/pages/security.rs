@@ -1,4 +1,4 @@
-//! Who gets in: operators, their tokens and sessions, and the authorities behind all certificates.
+//! The security page: operators, their tokens and sessions, secrets, and certificate authorities.
 
 use palyra_proto::access::v1::{
     ListOperatorsResponse, ListSessionsResponse, ListTokensResponse, SessionInfo, WhoAmIResponse,

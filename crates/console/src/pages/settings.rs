@@ -1,4 +1,4 @@
-//! The preferences of this browser, and the keys.
+//! The settings page: this browser's preferences and the keyboard shortcuts.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Workers and their leases.
+//! The pages that show workers and their leases.
 
 use palyra_proto::run::v1::{LeaseInfo, ListLeasesResponse};
 use palyra_proto::worker::v1::{GetWorkerResponse, HoldInfo, ListWorkersResponse, WorkerInfo};

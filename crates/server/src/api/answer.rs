@@ -1,7 +1,7 @@
-//! Answers: one JSON value, or a stream of them as lines or as Server-Sent Events.
+//! Writes HTTP API responses: a single JSON value, or a stream of JSON lines or Server-Sent Events.
 //!
-//! Invariants: a call that fails before its first message is answered with that failure, never with a 200; a stream
-//! ends when its token does; an event's id is the cursor after which any replica goes on.
+//! A call that fails before its first message returns an error status, never 200. A stream closes when its token
+//! becomes invalid. An event's id is a cursor from which any replica can resume the stream.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -29,16 +29,16 @@ use super::json::MessageJson;
 use super::problem::Problem;
 use super::{Api, rpc, text_of};
 
-/// Shorter answers are not worth packing.
+/// Responses shorter than this many bytes are not compressed.
 const SMALL: usize = 1_024;
-/// Field that says how fresh an answer is. It changes when nothing else does.
+/// The response field that reports read freshness. It changes even when the data does not.
 const READ: &str = "read";
-/// A followed journal may have no row for hours. Its call has been accepted, so the headers wait only this long.
+/// How long the headers wait for the first row of a followed journal, which may stay idle for hours.
 const FIRST_ROW: Duration = Duration::from_millis(250);
 /// An idle event stream sends a comment this often: proxies commonly close one after a minute of silence.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// A JSON document that never changes. It is compressed once, because anybody may ask for it.
+/// A static JSON document. It is compressed only once, because unauthenticated clients may request it.
 #[derive(Clone)]
 pub(super) struct Fixed {
     plain: Bytes,
@@ -60,7 +60,7 @@ impl Fixed {
 }
 
 impl Api {
-    /// Answers a call that has one answer.
+    /// Handles a unary call.
     pub(super) async fn once(
         &self,
         call: &Call,
@@ -105,7 +105,7 @@ impl Api {
         Ok(json_response(headers, text.into(), packed.flatten()))
     }
 
-    /// Answers a call that has many.
+    /// Handles a server-streaming call.
     pub(super) async fn stream(
         self: &Arc<Self>,
         call: &Arc<Call>,
@@ -133,7 +133,7 @@ impl Api {
             None if wants_events => Form::Events,
             None => Form::Lines,
         };
-        let told = Told {
+        let told = EventStream {
             api: Arc::clone(self),
             call: Arc::clone(call),
             form,
@@ -144,14 +144,14 @@ impl Api {
         let headers = [
             (header::CONTENT_TYPE, form.content_type()),
             (header::CACHE_CONTROL, "no-store"),
-            // A proxy that gathers what it passes on would keep events back.
+            // Turn off proxy buffering, which would delay events.
             (header::HeaderName::from_static("x-accel-buffering"), "no"),
         ];
-        let body = Body::from_stream(stream::unfold(Some(told), Told::next));
+        let body = Body::from_stream(stream::unfold(Some(told), EventStream::next));
         Ok((headers, body).into_response())
     }
 
-    /// The problem for a call that was refused before its first answer.
+    /// Builds the error response for a call that failed before its first message.
     fn refused(&self, status: &Status, request: &DynamicMessage) -> Problem {
         let read = request.get_field_by_name(READ);
         let min_index = read.and_then(|read| read.as_message()?.get_field_by_name("min_index")?.as_u64());
@@ -171,19 +171,19 @@ impl Api {
             forms: &self.forms,
             without,
         };
-        // Only maps with odd keys could fail, and keys are texts.
+        // Serialisation fails only for maps with non-string keys, and all keys here are strings.
         serde_json::to_vec(&shown).unwrap_or_default()
     }
 }
 
-/// How a stream is written.
+/// The encoding of a streamed response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
-    /// A JSON value a line.
+    /// One JSON value per line.
     Lines,
     /// Server-Sent Events.
     Events,
-    /// A file.
+    /// Raw bytes, for a file download.
     Bytes,
 }
 
@@ -197,8 +197,8 @@ impl Form {
     }
 }
 
-/// A stream that is being written.
-struct Told {
+/// The state of a streamed response in progress.
+struct EventStream {
     api: Arc<Api>,
     call: Arc<Call>,
     form: Form,
@@ -207,8 +207,8 @@ struct Told {
     ended: BoxFuture<'static, Error>,
 }
 
-impl Told {
-    async fn next(told: Option<Told>) -> Option<(Result<Bytes, std::io::Error>, Option<Told>)> {
+impl EventStream {
+    async fn next(told: Option<EventStream>) -> Option<(Result<Bytes, std::io::Error>, Option<EventStream>)> {
         let mut told = told?;
         let answer = match told.first.take() {
             Some(first) => Ok(first),
@@ -235,7 +235,7 @@ impl Told {
                 if let Some((index, ordinal)) = cursor_of(message) {
                     let _ = writeln!(event, "id: {index}.{ordinal}");
                 }
-                // A named event reaches a page's watchdog, and not its `onmessage`.
+                // A named event reaches the page's heartbeat listener but not its `onmessage` handler.
                 if message.has_field_by_name("heartbeat") {
                     event.push_str("event: heartbeat\n");
                 }
@@ -252,7 +252,7 @@ impl Told {
         }
     }
 
-    /// Says why a stream ends before its time. A file can't say it: it breaks off.
+    /// Encodes the error that ends a stream early. A file download cannot carry an error, so it is aborted.
     fn end(&self, problem: &Problem) -> Result<Bytes, std::io::Error> {
         let problem = problem.to_json();
         match self.form {
@@ -263,7 +263,7 @@ impl Told {
     }
 }
 
-/// The cursor after which a reader goes on: the message's own, or that of its last row.
+/// Returns the cursor to resume from: the message's own cursor, or the cursor of its last row.
 fn cursor_of(message: &DynamicMessage) -> Option<(u64, u32)> {
     for (_, value) in message.fields() {
         let part = match value {
@@ -284,7 +284,7 @@ fn cursor_of(message: &DynamicMessage) -> Option<(u64, u32)> {
     None
 }
 
-/// The `ETag` of an answer. A node's heartbeat age is left out, or no two lists of nodes would ever match.
+/// Computes a response's `ETag`. Ignores heartbeat ages, since otherwise no two node lists would match.
 pub(super) fn weak_tag(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
     let parts = text.split("\"last_seen_age_ms\":");

@@ -1,7 +1,7 @@
-//! Authentication of requests, by a bearer token or a session cookie.
+//! Authenticates HTTP requests by bearer token or session cookie, producing a [`Principal`].
 //!
-//! Invariants: a valid secret is never paced, whatever else comes from its address; a secret is called unknown only
-//! after this replica has caught up with the leader; a stream lasts no longer than its secret.
+//! A valid secret is never rate-limited, whatever else its address sends. A secret is reported as unknown only after
+//! this replica has caught up with the leader. A stream closes when its secret becomes invalid.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::problem::Problem;
 use super::{Api, browser, text_of};
 use crate::listener::Peer;
 
-/// An open stream checks this often for what no journal row announces: expiry, and a lost quorum.
+/// How often an open stream checks for token expiry and quorum loss, which produce no journal row.
 const RECHECK: Duration = Duration::from_secs(1);
 
 /// The authenticated sender of one request.
@@ -38,7 +38,7 @@ pub(super) fn bearer(parts: &Parts) -> Result<TokenSecret, Error> {
 }
 
 impl Api {
-    /// Authenticates an HTTP request. A bearer token wins over a cookie.
+    /// Authenticates an HTTP request. A bearer token takes precedence over a cookie.
     pub(super) async fn principal(&self, parts: &Parts) -> Result<Principal, Problem> {
         let secret = match (bearer(parts), browser::session(&parts.headers)) {
             (Ok(token), _) => token,
@@ -53,7 +53,7 @@ impl Api {
             .map_err(|error| self.fail(&error))
     }
 
-    /// Looks a secret up. A source with many wrong ones gets no more round trips to the leader or lines in the log.
+    /// Looks up a secret. After many invalid secrets, a source causes no more leader round trips or log lines.
     pub(super) async fn authenticate(&self, parts: &Parts, secret: TokenSecret) -> Result<Principal, Error> {
         let connection = parts.extensions.get::<Arc<Peer>>();
         let connection =
@@ -89,7 +89,7 @@ impl Api {
         })
     }
 
-    /// Registers a stream where revocations find it. The future resolves with the reason when the stream must end.
+    /// Registers a stream so that revocation can close it. The future resolves with the reason for closing.
     pub(super) fn watch(&self, principal: &Principal) -> Result<BoxFuture<'static, Error>, Error> {
         let (control, secret) = (self.control.clone(), principal.secret);
         let guard = control.accept(&principal.identity, &principal.peer.source.to_string());

@@ -1,6 +1,6 @@
-//! Browser sessions over HTTP: signing in and out, the cookie, and the refusal of cross-site writes.
+//! Browser sessions: sign-in, sign-out, the session cookie, and protection against cross-site writes (CSRF).
 //!
-//! Invariant: a session's secret travels in the cookie, where no script reads it, or sealed in a hand-over ticket.
+//! A session's secret travels only in an `HttpOnly` cookie or encrypted in a hand-over ticket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use palyra_control::{Error, TokenSecret};
 use palyra_state::access::TokenKind;
 use serde::Deserialize;
 
-use super::json::Wrong;
+use super::json::BadRequest;
 use super::problem::Problem;
 use super::request::json_text;
 use super::{Api, text_of};
@@ -22,7 +22,7 @@ pub(super) const SIGN_IN: &str = "/v1/auth/sign-in";
 pub(super) const SIGN_OUT: &str = "/v1/auth/sign-out";
 /// The prefix makes browsers refuse this cookie from plain HTTP and from sibling hosts.
 pub(super) const COOKIE: &str = "__Host-palyra-session";
-/// A sign-in is read before its sender is known, so its body is kept small.
+/// The maximum size of a sign-in body. It is small because the body is read before authentication.
 const SIGN_IN_BODY: usize = 1_024;
 
 #[derive(Deserialize)]
@@ -31,14 +31,14 @@ struct SignIn {
     secret: String,
 }
 
-/// Trades a sign-in secret for a session cookie.
+/// Exchanges a sign-in secret for a session cookie.
 pub(super) async fn sign_in(State(api): State<Arc<Api>>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    // Another site could otherwise sign its visitor in to a session of its own.
+    // Prevent login CSRF: another site could sign its visitor in to a session that the site controls.
     api.check_origin(&parts)?;
     let body = api.body(body, SIGN_IN_BODY).await?;
     let asked: SignIn = serde_json::from_slice(json_text(&body))
-        .map_err(|_| api.refuse(&Wrong::new("", r#"its body is not {"secret": "..."}"#)))?;
+        .map_err(|_| api.refuse(&BadRequest::new("", r#"its body is not {"secret": "..."}"#)))?;
     let (cookie, life) = api
         .open_session(&parts, &asked.secret)
         .await
@@ -46,7 +46,7 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, request: Request) -> Re
     Ok(set_cookie(&cookie, life.as_secs().max(1)))
 }
 
-/// Ends the cookie's session and removes the cookie. A session that has ended already is no error.
+/// Ends the session and clears its cookie. Succeeds even if the session has already ended.
 pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Result<Response, Problem> {
     api.check_origin(&parts)?;
     if let Some(secret) = session(&parts.headers) {
@@ -62,7 +62,7 @@ pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Resul
     Ok(set_cookie("", 0))
 }
 
-/// `Lax` lets a link from a chat or an alert open signed in; reads change nothing.
+/// Builds the cookie headers. `SameSite=Lax` keeps links from other sites signed in, which is safe for reads.
 pub(super) fn session_cookie(value: &str, seconds: u64) -> [(HeaderName, String); 2] {
     let cookie = format!("{COOKIE}={value}; Path=/; Max-Age={seconds}; Secure; HttpOnly; SameSite=Lax");
     [
@@ -80,7 +80,7 @@ pub(super) fn session(headers: &HeaderMap) -> Option<TokenSecret> {
     cookie(headers, COOKIE).map(|value| TokenSecret::parse(TokenKind::Session, value))
 }
 
-/// The value of a cookie. Other cookies of the host may hold any bytes, and come in several headers.
+/// Returns a cookie's value. Tolerates several `Cookie` headers, and other cookies that are not UTF-8.
 pub(super) fn cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
     let lines = headers.get_all(header::COOKIE).iter();
     lines
@@ -98,7 +98,7 @@ pub(super) fn host(parts: &Parts) -> Option<&str> {
 }
 
 impl Api {
-    /// Spends a sign-in secret, and returns the session's secret and how long it lasts.
+    /// Redeems a single-use sign-in secret. Returns the session's secret and lifetime.
     pub(super) async fn open_session(
         &self,
         parts: &Parts,
@@ -111,7 +111,7 @@ impl Api {
             .await
     }
 
-    /// Refuses a write that a page of another origin had the browser send.
+    /// Rejects a write that a browser sent on behalf of an untrusted origin.
     pub(super) fn check_origin(&self, parts: &Parts) -> Result<(), Problem> {
         let origin = parts.headers.get(header::ORIGIN);
         let is_from = |other: &String| {
@@ -119,7 +119,7 @@ impl Api {
         };
         let is_own = match parts.headers.get("sec-fetch-site") {
             Some(site) => site == "same-origin" || site == "none",
-            // Browsers send at least one of the two headers with a write, so this is a program.
+            // Browsers send at least one of the two headers with a write, so this client is not a browser.
             None if origin.is_none() => true,
             None => host(parts).is_some_and(|host| is_from(&format!("https://{host}"))),
         };

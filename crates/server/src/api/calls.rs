@@ -1,44 +1,44 @@
-//! The calls that there are over HTTP, read from the options of the `.proto` files.
+//! Builds the list of HTTP routes ([`Call`]) from the `google.api.http` options in the `.proto` files.
 //!
-//! What never lives here: what a call does. Invariant: a call has one path, and two calls never share one.
+//! Each call has exactly one route, and no two calls share a route.
 
 use http::Method;
 use http::uri::PathAndQuery;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, MessageDescriptor, MethodDescriptor};
 
-/// One call.
+/// A gRPC method and its HTTP route.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) method: Method,
-    /// With the names of fields in braces.
+    /// The path template, with field names in braces.
     pub(super) path: String,
-    pub(super) body: Takes,
-    /// A field whose bytes are the answer's body.
+    pub(super) body: BodyKind,
+    /// If set, the response body is the raw bytes of this field.
     pub(super) answers_with: Option<FieldDescriptor>,
     pub(super) input: MessageDescriptor,
     pub(super) output: MessageDescriptor,
-    /// The path that gRPC has for it.
+    /// The gRPC path of the method.
     pub(super) rpc: PathAndQuery,
-    /// The answer is a stream.
+    /// Whether the response is a stream.
     pub(super) streams: bool,
     pub(super) descriptor: MethodDescriptor,
 }
 
 impl Call {
-    /// The names of the fields that the path holds.
+    /// Returns the names of the fields in the path template.
     pub(super) fn in_path(&self) -> impl Iterator<Item = &str> {
         self.path.split(['{', '}']).skip(1).step_by(2)
     }
 
-    /// The field after which a feed resumes.
+    /// Returns the request field that holds a stream's resume cursor.
     pub(super) fn cursor(&self) -> Option<FieldDescriptor> {
         self.input.get_field_by_name("after").filter(|_| self.streams)
     }
 }
 
-/// What a call's body is.
+/// The kind of request body that a call accepts.
 #[derive(Debug)]
-pub(super) enum Takes {
+pub(super) enum BodyKind {
     Nothing,
     /// A JSON object with the request's fields.
     Object,
@@ -46,7 +46,7 @@ pub(super) enum Takes {
     Bytes(FieldDescriptor),
 }
 
-/// All calls, in the order of the files.
+/// Returns all calls that have an HTTP route, in the order of the `.proto` files.
 pub(super) fn all(pool: &DescriptorPool) -> anyhow::Result<Vec<Call>> {
     let option = pool
         .get_extension_by_name("google.api.http")
@@ -88,9 +88,9 @@ fn call(descriptor: MethodDescriptor, rule: &DynamicMessage) -> anyhow::Result<C
         found.ok_or_else(|| anyhow::anyhow!("{name}: {} has no field {field}", of.full_name()))
     };
     let body = match text("body").as_deref() {
-        None => Takes::Nothing,
-        Some("*") => Takes::Object,
-        Some(named) => Takes::Bytes(field(&input, named)?),
+        None => BodyKind::Nothing,
+        Some("*") => BodyKind::Object,
+        Some(named) => BodyKind::Bytes(field(&input, named)?),
     };
     let answers_with = text("response_body")
         .map(|named| field(&output, &named))
@@ -115,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    /// What has no path, and why.
+    /// The calls that have no HTTP route, each with the reason.
     const WITHOUT: &[(&str, &str)] = &[
         (
             "palyra.access.v1.AccessService.RenewCertificate",
@@ -135,7 +135,7 @@ mod tests {
             "has the paths of the OpenAI API",
         ),
     ];
-    /// Services of nodes, strangers and replicas.
+    /// Services used by nodes, unauthenticated clients and replicas, not by operators.
     const OF_MACHINES: &[&str] = &[
         "palyra.egress.v1.ProxyService",
         "palyra.node.v1.NodeService",
@@ -146,7 +146,7 @@ mod tests {
     ];
 
     #[test]
-    fn every_call_of_operators_has_a_path_of_its_own() {
+    fn every_operator_call_has_unique_http_route() {
         let pool = DescriptorPool::decode(palyra_proto::DESCRIPTORS).unwrap();
         let calls = all(&pool).unwrap();
         let found: BTreeSet<&str> = calls.iter().map(|call| call.descriptor.full_name()).collect();
@@ -163,7 +163,7 @@ mod tests {
         let places: BTreeSet<String> = calls
             .iter()
             .map(|call| {
-                // `{id}` and `{name}` are the same place.
+                // Paths that differ only in a placeholder's name, such as `{id}` and `{name}`, conflict.
                 let shape = call
                     .path
                     .split('/')

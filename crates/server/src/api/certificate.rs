@@ -1,8 +1,7 @@
-//! What the API shows to those who connect: the operator's own certificate, or the replica's.
+//! Selects the HTTP API's TLS certificate: one named in the configuration, or else the replica's certificate.
 //!
-//! Programs that trust the cluster's root need neither files nor care. A browser wants a name and an authority that it
-//! knows, so the files of one may be named in the configuration. Invariants: files that were replaced are shown from
-//! the next second on; ones that can't be read or don't belong together change nothing, and are logged once.
+//! Clients that trust the cluster's root CA need no extra certificate, but browsers need one from a CA they know.
+//! Replaced files take effect within a second. Unreadable or mismatched files are ignored and logged once.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -18,22 +17,22 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::listener::Throttle;
 
-/// Protocols that the API speaks, best first.
+/// The API's ALPN protocols, in order of preference.
 const ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// Where an own certificate is.
+/// The paths of a configured certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Files {
-    /// The certificate, followed by those of its authorities; PEM.
+    /// A PEM file with the certificate, followed by its CA chain.
     pub(crate) certificate: PathBuf,
-    /// Its key; PEM.
+    /// A PEM file with the private key.
     pub(crate) key: PathBuf,
 }
 
-/// TLS of the API, which asks nobody for a certificate.
+/// Builds the API's TLS configuration, which does not request client certificates.
 pub(crate) fn config(replica: &Arc<SharedIdentity>, own: Option<Files>) -> anyhow::Result<Arc<ServerConfig>> {
     let resolver: Arc<dyn ResolvesServerCert> = match own {
-        Some(files) => Arc::new(Own::load(files)?),
+        Some(files) => Arc::new(ConfiguredCertificate::load(files)?),
         None => Arc::clone(replica) as Arc<dyn ResolvesServerCert>,
     };
     let builder = ServerConfig::builder_with_provider(provider());
@@ -48,18 +47,18 @@ pub(crate) fn config(replica: &Arc<SharedIdentity>, own: Option<Files>) -> anyho
 /// Inode and change time of the files. The modification time would miss a `chmod` and a copy that keeps times.
 type Written = [Option<(u64, i64, i64)>; 2];
 
-/// An own certificate that is read again when its files change.
+/// A configured certificate that is reloaded when its files change.
 #[derive(Debug)]
-struct Own {
+struct ConfiguredCertificate {
     files: Files,
     shown: Mutex<(Written, Arc<CertifiedKey>)>,
     looks: Throttle,
 }
 
-impl Own {
-    fn load(files: Files) -> anyhow::Result<Own> {
+impl ConfiguredCertificate {
+    fn load(files: Files) -> anyhow::Result<ConfiguredCertificate> {
         let shown = Mutex::new((files.written(), Arc::new(files.read()?)));
-        Ok(Own {
+        Ok(ConfiguredCertificate {
             files,
             shown,
             looks: Throttle::default(),
@@ -67,7 +66,7 @@ impl Own {
     }
 }
 
-impl ResolvesServerCert for Own {
+impl ResolvesServerCert for ConfiguredCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         if self.looks.now() {
@@ -137,7 +136,7 @@ mod tests {
             &mut palyra_platform::fill_random,
         )
         .unwrap();
-        // As a text editor on Windows leaves them.
+        // Add a byte order mark and CRLF line endings, as a Windows editor does.
         let saved = |pem: String| format!("\u{feff}{}", pem.replace('\n', "\r\n"));
         std::fs::write(
             &files.certificate,
@@ -149,11 +148,11 @@ mod tests {
     }
 
     #[test]
-    fn files_of_editors_are_read_and_wrong_pairs_refused() {
+    fn windows_pem_files_load_and_mismatched_key_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let files = files(folder.path());
         assert!(
-            Own::load(files.clone())
+            ConfiguredCertificate::load(files.clone())
                 .unwrap_err()
                 .to_string()
                 .contains("cannot read")

@@ -1,7 +1,7 @@
-//! The console over HTTP: its routes, headers and cookies. The pages are `palyra-console`'s.
+//! Serves the web console: routes, headers and cookies. The `palyra-console` crate builds the pages.
 //!
-//! Invariants: every page carries the Content-Security-Policy; a form is taken only from the console's own origin; a
-//! redirect leaves the console only for the identity provider.
+//! Every page has a Content-Security-Policy. Forms are accepted only from the console's own origin. The only redirect
+//! that leaves the console goes to the identity provider.
 
 mod company;
 mod live;
@@ -28,18 +28,18 @@ use super::{Api, browser, text_of};
 use visitor::Visitor;
 
 const SETTINGS_COOKIE: &str = "__Host-palyra-settings";
-/// A form of somebody who is not signed in is read up to this size.
+/// The maximum size in bytes of a form from an unauthenticated client.
 const SMALL_FORM: usize = 64 * 1024;
-/// A page waits this long for the leader's word that it is current, and then shows what this replica has.
+/// How long a page waits to catch up with the leader before it shows this replica's local state.
 const CATCH_UP: Duration = Duration::from_millis(500);
 
-/// What the console keeps on a replica.
+/// The console's state on one replica.
 pub(super) struct Console {
-    /// Its path as browsers see it, without a last slash.
+    /// The console's root path as browsers see it, without a trailing slash.
     root: String,
     spent: sign_in::SpentTickets,
     provider: Option<Provider>,
-    /// Failed company sign-ins that were logged lately.
+    /// Rate-limits the log lines about failed single sign-on attempts.
     logged: Guesses,
 }
 
@@ -85,7 +85,7 @@ pub(super) fn routes() -> Router<Arc<Api>> {
     router
 }
 
-/// The path below the console's root, and the query.
+/// Returns the request's path relative to the console's root, and its query.
 fn address(parts: &Parts) -> (&str, Params) {
     let path = parts.uri.path().strip_prefix("/console/").unwrap_or_default();
     (
@@ -141,7 +141,7 @@ async fn submit(State(api): State<Arc<Api>>, request: Request) -> Result<Respons
     );
     let visitor = match visitor {
         Ok(visitor) => visitor,
-        // The sign-in leads back to the form, with what was typed.
+        // After sign-in, return to the form with the values that the user typed.
         Err(error) => return Ok(api.signed_out(&parts, &error, &given.at(path))),
     };
     let visit = visitor.visit();
@@ -164,7 +164,7 @@ async fn save_settings(State(api): State<Arc<Api>>, request: Request) -> Result<
 }
 
 impl Api {
-    /// Leads to an address below the console's root; to the first page when it is none.
+    /// Redirects to a path relative to the console's root, or to the overview if the path is unsafe.
     fn redirect(&self, to: &str) -> Response {
         let path = to.split('?').next().unwrap_or_default();
         let is_below = to.bytes().all(|byte| byte.is_ascii_graphic())
@@ -183,7 +183,7 @@ impl Api {
             "internal" => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::UNPROCESSABLE_ENTITY,
         };
-        // The script asks the other replicas whether they are ready, and nothing else.
+        // Allow the script to call only the readiness endpoints of the other replicas.
         let others = self.control.standing().others;
         let probes: Vec<String> = others
             .iter()
@@ -192,7 +192,7 @@ impl Api {
         html(parts, status, visit.render(page), &probes.concat())
     }
 
-    /// The console of the replica that has this address.
+    /// Returns the console URL of the replica at `address`.
     fn console_at(&self, address: &str) -> String {
         format!("https://{address}{}", self.console.root)
     }
@@ -209,7 +209,7 @@ fn html(parts: &Parts, status: StatusCode, text: String, also_connect: &str) -> 
         (header::CACHE_CONTROL, "no-store"),
         (header::REFERRER_POLICY, "same-origin"),
     ];
-    // Only the answer to a form holds a secret, which its compressed size could betray.
+    // Compress only `GET` responses. A form's response may contain a secret that its compressed size could leak.
     match (parts.method == Method::GET && takes_gzip(&parts.headers))
         .then(|| gzip(text.as_bytes()))
         .flatten()

@@ -1,4 +1,4 @@
-//! Wrong tokens are counted per source, so that nobody fills the log, or the processor, by guessing.
+//! [`Guesses`] counts invalid tokens per source address, so that guessing cannot flood the log or use up CPU time.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -8,19 +8,19 @@ use std::time::Duration;
 use palyra_control::network_of;
 use tokio::time::Instant;
 
-/// Wrong tokens that one source may show in [`SPAN`].
+/// The number of invalid tokens that one source may present within [`SPAN`].
 const ALLOWED: u32 = 30;
-/// How long they count.
+/// The length of the rate-limit window.
 const SPAN: Duration = Duration::from_secs(60);
-/// Sources that are remembered.
+/// The maximum number of sources to track.
 const SOURCES: usize = 4_096;
 
-/// Who has shown wrong tokens lately, how many, and since when.
+/// For each source, the number of recent invalid tokens and the start of its window.
 #[derive(Debug, Default)]
 pub(super) struct Guesses(Mutex<HashMap<IpAddr, (u32, Instant)>>);
 
 impl Guesses {
-    /// Whether this source has shown too many.
+    /// Returns whether the source has reached its limit.
     pub(super) fn is_over(&self, source: IpAddr) -> bool {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known
@@ -28,7 +28,7 @@ impl Guesses {
             .is_some_and(|(count, since)| *count >= ALLOWED && since.elapsed() < SPAN)
     }
 
-    /// It has shown another one.
+    /// Records an invalid token from the source.
     pub(super) fn note(&self, source: IpAddr) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= SOURCES {
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn one_source_is_stopped_for_a_while_and_others_are_not() {
+    async fn rate_limit_is_per_source_and_expires() {
         let (guesses, source) = (Guesses::default(), IpAddr::from([192, 0, 2, 1]));
         for _ in 0..ALLOWED {
             assert!(!guesses.is_over(source));

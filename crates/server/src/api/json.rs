@@ -13,21 +13,21 @@ use prost_reflect::{
 use serde_json::Value as Json;
 use serde_json::value::RawValue;
 
-/// Names a query or a message may nest.
+/// The maximum nesting depth of a query parameter or message.
 const DEPTH: usize = 16;
 
-/// What is wrong with a part of a request.
+/// A validation error in an HTTP request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Wrong {
-    /// Which part, with dots between names; empty: all of it.
+pub(super) struct BadRequest {
+    /// The dotted path of the invalid field, or empty for the whole request.
     pub(super) at: String,
-    /// What is wrong with it.
+    /// The reason why the field is invalid.
     pub(super) cause: String,
 }
 
-impl Wrong {
-    pub(super) fn new(at: &str, cause: impl Into<String>) -> Wrong {
-        Wrong {
+impl BadRequest {
+    pub(super) fn new(at: &str, cause: impl Into<String>) -> BadRequest {
+        BadRequest {
             at: at.to_owned(),
             cause: cause.into(),
         }
@@ -40,12 +40,12 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Takes a request's body over. Fields that hold JSON keep their text, digit for digit.
-    pub(super) fn read_body(&self, into: &mut DynamicMessage, text: &[u8]) -> Result<(), Wrong> {
+    /// Parses a request body into the message. Fields that hold JSON keep their exact text.
+    pub(super) fn read_body(&self, into: &mut DynamicMessage, text: &[u8]) -> Result<(), BadRequest> {
         if text.is_empty() {
             return Ok(());
         }
-        let wrong = |error| Wrong::new("", format!("its body is no JSON object: {error}"));
+        let wrong = |error| BadRequest::new("", format!("its body is no JSON object: {error}"));
         let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(text).map_err(wrong)?;
         let mut others = serde_json::Map::new();
         for (name, raw) in fields {
@@ -61,10 +61,13 @@ impl Reader<'_> {
         self.read_object(into, &Json::Object(others), "")
     }
 
-    /// Takes the fields of a JSON object over into a message.
-    fn read_object(&self, into: &mut DynamicMessage, json: &Json, at: &str) -> Result<(), Wrong> {
+    /// Copies the fields of a JSON object into a message.
+    fn read_object(&self, into: &mut DynamicMessage, json: &Json, at: &str) -> Result<(), BadRequest> {
         let Some(object) = json.as_object() else {
-            return Err(Wrong::new(at, format!("it is {}, not an object", kind_of(json))));
+            return Err(BadRequest::new(
+                at,
+                format!("it is {}, not an object", kind_of(json)),
+            ));
         };
         for (name, value) in object {
             let at = join(at, name);
@@ -79,13 +82,16 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn read(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, Wrong> {
+    fn read(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, BadRequest> {
         if field.is_map() {
             return self.read_map(field, json, at);
         }
         if field.is_list() {
             let Some(items) = json.as_array() else {
-                return Err(Wrong::new(at, format!("it is {}, not a list", kind_of(json))));
+                return Err(BadRequest::new(
+                    at,
+                    format!("it is {}, not a list", kind_of(json)),
+                ));
             };
             let items = items.iter().enumerate();
             let items =
@@ -95,10 +101,13 @@ impl Reader<'_> {
         self.read_one(field, json, at)
     }
 
-    fn read_map(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, Wrong> {
+    fn read_map(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, BadRequest> {
         let kind = field.kind();
         let (Some(entry), Some(object)) = (kind.as_message(), json.as_object()) else {
-            return Err(Wrong::new(at, format!("it is {}, not an object", kind_of(json))));
+            return Err(BadRequest::new(
+                at,
+                format!("it is {}, not an object", kind_of(json)),
+            ));
         };
         let value_field = entry.map_entry_value_field();
         let pairs = object.iter().map(|(key, value)| {
@@ -108,11 +117,11 @@ impl Reader<'_> {
         Ok(Value::Map(pairs.collect::<Result<_, _>>()?))
     }
 
-    fn read_one(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, Wrong> {
+    fn read_one(&self, field: &FieldDescriptor, json: &Json, at: &str) -> Result<Value, BadRequest> {
         match (field.kind(), json) {
             (Kind::Message(kind), json) if !json.is_string() => {
                 if at.matches('.').count() > DEPTH {
-                    return Err(Wrong::new(at, "it is nested too deep"));
+                    return Err(BadRequest::new(at, "it is nested too deep"));
                 }
                 let mut message = DynamicMessage::new(kind);
                 self.read_object(&mut message, json, at)?;
@@ -129,16 +138,27 @@ impl Reader<'_> {
                 } else {
                     "a text"
                 };
-                Err(Wrong::new(at, format!("it is {}, not {wanted}", kind_of(json))))
+                Err(BadRequest::new(
+                    at,
+                    format!("it is {}, not {wanted}", kind_of(json)),
+                ))
             }
             (_, Json::Number(number)) => self.read_text(field, &whole(number), at),
-            (_, json) => Err(Wrong::new(at, format!("it is {}, not a number", kind_of(json)))),
+            (_, json) => Err(BadRequest::new(
+                at,
+                format!("it is {}, not a number", kind_of(json)),
+            )),
         }
     }
 
-    /// One value as a query, a path or a JSON text has it.
-    pub(super) fn read_text(&self, field: &FieldDescriptor, text: &str, at: &str) -> Result<Value, Wrong> {
-        let no_number = |_| Wrong::new(at, format!("{:?} is no number that fits", short(text)));
+    /// Parses one value from a query parameter, a path segment or a JSON string.
+    pub(super) fn read_text(
+        &self,
+        field: &FieldDescriptor,
+        text: &str,
+        at: &str,
+    ) -> Result<Value, BadRequest> {
+        let no_number = |_| BadRequest::new(at, format!("{:?} is no number that fits", short(text)));
         Ok(match field.kind() {
             Kind::String => Value::String(text.to_owned()),
             Kind::Bytes => Value::Bytes(read_bytes(self.forms.format_of(field), text, at)?.into()),
@@ -146,7 +166,7 @@ impl Reader<'_> {
                 "true" | "1" | "yes" | "" => Value::Bool(true),
                 "false" | "0" | "no" => Value::Bool(false),
                 _ => {
-                    return Err(Wrong::new(
+                    return Err(BadRequest::new(
                         at,
                         format!("{:?} is neither true nor false", short(text)),
                     ));
@@ -160,7 +180,7 @@ impl Reader<'_> {
             }
             Kind::Uint32 | Kind::Fixed32 => Value::U32(text.trim().parse().map_err(no_number)?),
             Kind::Uint64 | Kind::Fixed64 => Value::U64(text.trim().parse().map_err(no_number)?),
-            Kind::Float | Kind::Double => return Err(Wrong::new(at, "fractions are not taken")),
+            Kind::Float | Kind::Double => return Err(BadRequest::new(at, "fractions are not taken")),
             Kind::Enum(kind) => {
                 let wanted = text.trim().to_ascii_uppercase();
                 let mut values = kind.values();
@@ -170,7 +190,7 @@ impl Reader<'_> {
                 });
                 let found = found.ok_or_else(|| {
                     let names: Vec<String> = kind.values().map(|value| value.name().to_owned()).collect();
-                    Wrong::new(at, format!("{:?} is none of {}", short(text), names.join(", ")))
+                    BadRequest::new(at, format!("{:?} is none of {}", short(text), names.join(", ")))
                 })?;
                 Value::EnumNumber(found.number())
             }
@@ -178,14 +198,14 @@ impl Reader<'_> {
         })
     }
 
-    /// A cursor of the journal as people copy it: `4711.0`.
-    fn read_cursor(&self, kind: MessageDescriptor, text: &str, at: &str) -> Result<Value, Wrong> {
+    /// Parses a journal cursor in its text form, such as `4711.0`.
+    fn read_cursor(&self, kind: MessageDescriptor, text: &str, at: &str) -> Result<Value, BadRequest> {
         let parts = text.trim().split_once('.');
         let fields = (kind.get_field_by_name("index"), kind.get_field_by_name("ordinal"));
         let ((index, ordinal), (Some(index_field), Some(ordinal_field))) =
             (parts.unwrap_or((text, "0")), fields)
         else {
-            return Err(Wrong::new(at, "it is a text, not an object"));
+            return Err(BadRequest::new(at, "it is a text, not an object"));
         };
         let mut message = DynamicMessage::new(kind.clone());
         message.set_field(&index_field, self.read_text(&index_field, index, at)?);
@@ -193,14 +213,14 @@ impl Reader<'_> {
         Ok(Value::Message(message))
     }
 
-    /// Takes one `name=value` of a query over. A name is a field, or fields with dots between; one that the message
-    /// does not have is looked for in the messages that it holds, so that `limit=10` does for `page.limit=10`.
+    /// Sets one `name=value` query parameter. `name` is a field or a dotted path. An unknown name is also looked up in
+    /// nested messages, so `limit=10` is short for `page.limit=10`.
     pub(super) fn read_parameter(
         &self,
         into: &mut DynamicMessage,
         name: &str,
         text: &str,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), BadRequest> {
         let kind = into.descriptor();
         let (first, rest) = name
             .split_once('.')
@@ -220,11 +240,11 @@ impl Reader<'_> {
         match rest {
             Some(key) if field.is_map() => self.read_pair(into, &field, key, text, name),
             Some(rest) if field.kind().as_message().is_some() => self.read_into(into, &field, rest, text),
-            Some(_) => Err(Wrong::new(name, format!("{first} has no parts"))),
+            Some(_) => Err(BadRequest::new(name, format!("{first} has no parts"))),
             None if field.is_map() => {
                 let (key, value) = text
                     .split_once('=')
-                    .ok_or_else(|| Wrong::new(name, format!("write {first}.KEY=VALUE")))?;
+                    .ok_or_else(|| BadRequest::new(name, format!("write {first}.KEY=VALUE")))?;
                 self.read_pair(into, &field, key, value, name)
             }
             None => {
@@ -234,7 +254,7 @@ impl Reader<'_> {
                         list.push(value);
                     }
                 } else if into.has_field(&field) && *into.get_field(&field) != value {
-                    return Err(Wrong::new(name, "it is given twice, and takes one value"));
+                    return Err(BadRequest::new(name, "it is given twice, and takes one value"));
                 } else {
                     into.set_field(&field, value);
                 }
@@ -249,10 +269,10 @@ impl Reader<'_> {
         holder: &FieldDescriptor,
         name: &str,
         text: &str,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), BadRequest> {
         match into.get_field_mut(holder).as_message_mut() {
             Some(inner) => self.read_parameter(inner, name, text),
-            None => Err(Wrong::new(name, "it has no parts")),
+            None => Err(BadRequest::new(name, "it has no parts")),
         }
     }
 
@@ -263,10 +283,10 @@ impl Reader<'_> {
         key: &str,
         text: &str,
         at: &str,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), BadRequest> {
         let kind = field.kind();
         let Some(entry) = kind.as_message() else {
-            return Err(Wrong::new(at, "it holds no pairs"));
+            return Err(BadRequest::new(at, "it holds no pairs"));
         };
         let value = self.read_text(&entry.map_entry_value_field(), text, at)?;
         if let Some(map) = into.get_field_mut(field).as_map_mut()
@@ -274,7 +294,7 @@ impl Reader<'_> {
                 .insert(MapKey::String(key.to_owned()), value.clone())
                 .is_some_and(|old| old != value)
         {
-            return Err(Wrong::new(at, "it is given twice, and takes one value"));
+            return Err(BadRequest::new(at, "it is given twice, and takes one value"));
         }
         Ok(())
     }
@@ -285,21 +305,21 @@ fn field_of(kind: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
         .or_else(|| kind.get_field_by_json_name(name))
 }
 
-fn unknown(kind: &MessageDescriptor, at: &str) -> Wrong {
+fn unknown(kind: &MessageDescriptor, at: &str) -> BadRequest {
     let names: Vec<String> = kind.fields().map(|field| field.name().to_owned()).collect();
     let there = match names.as_slice() {
         [] => "nothing is taken here".to_owned(),
         names => format!("there are {}", names.join(", ")),
     };
-    Wrong::new(at, format!("there is no such field; {there}"))
+    BadRequest::new(at, format!("there is no such field; {there}"))
 }
 
-fn read_bytes(holds: BytesFormat, text: &str, at: &str) -> Result<Vec<u8>, Wrong> {
-    let wrong = |what: &str| Wrong::new(at, format!("it is no {what}"));
+fn read_bytes(holds: BytesFormat, text: &str, at: &str) -> Result<Vec<u8>, BadRequest> {
+    let wrong = |what: &str| BadRequest::new(at, format!("it is no {what}"));
     match holds {
         BytesFormat::Json => serde_json::from_str::<&RawValue>(text)
             .map(|value| value.get().as_bytes().to_vec())
-            .map_err(|error| Wrong::new(at, format!("it is no JSON: {error}"))),
+            .map_err(|error| BadRequest::new(at, format!("it is no JSON: {error}"))),
         BytesFormat::Text => Ok(text.as_bytes().to_vec()),
         BytesFormat::Hash => {
             let digits = text.trim().as_bytes();
@@ -341,7 +361,7 @@ fn read_bytes(holds: BytesFormat, text: &str, at: &str) -> Result<Vec<u8>, Wrong
     }
 }
 
-/// A number as digits: `1e3` and `5.0` are whole ones too.
+/// Formats a JSON number, writing whole numbers such as `1e3` and `5.0` as integers.
 fn whole(number: &serde_json::Number) -> String {
     match number.as_f64() {
         Some(value) if !number.is_u64() && !number.is_i64() && value.fract() == 0.0 => format!("{value:.0}"),

@@ -1,6 +1,6 @@
-//! The one gRPC call that needs no credential: `palyra login` asks whether its secret was approved.
+//! The only gRPC call that needs no credential: `palyra login` polls whether its secret has been approved.
 //!
-//! Invariant: a secret that waits is no wrong token. It is not counted or logged, and the leader is not asked.
+//! A pending secret is not treated as an invalid token: it is not counted or logged, and the leader is not contacted.
 
 use palyra_control::{Control, TokenSecret};
 use palyra_proto::access::v1::login_service_server::{LoginService, LoginServiceServer};
@@ -12,7 +12,7 @@ use super::text_of;
 use crate::status::status;
 
 pub(super) const POLL: &str = "/palyra.access.v1.LoginService/PollLogin";
-/// The request is empty, and its sender unknown.
+/// The maximum request size. It is small because the request is empty and unauthenticated.
 const REQUEST_MAX: usize = 1_024;
 
 pub(super) struct Logins(Control);

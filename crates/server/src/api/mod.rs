@@ -1,8 +1,7 @@
-//! The HTTP API: every call of operators as JSON, for scripts, browsers and whatever speaks no gRPC.
+//! The HTTP API, which offers the operator calls as JSON to scripts, browsers and other clients without gRPC.
 //!
-//! What never lives here: what a call does, and who may do it. A request becomes the call's message and goes through
-//! the gRPC services of this process. Invariants: who calls is authenticated before the request is looked at; a call
-//! has the same limits, errors and effects over both protocols.
+//! [`Api`] authenticates each request before parsing it, converts it to a protobuf message, and passes it to this
+//! process's gRPC services. A call therefore has the same permissions, limits, errors and effects over both protocols.
 
 mod answer;
 mod auth;
@@ -36,12 +35,12 @@ use tonic::service::Routes;
 use crate::grpc::Gateway;
 use calls::Call;
 use guesses::Guesses;
-use json::{BytesFormats, Wrong};
+use json::{BadRequest, BytesFormats};
 use problem::Problem;
 
 pub(crate) use serve::{check, listen};
 
-/// What all calls share.
+/// The state shared by all HTTP handlers.
 struct Api {
     control: Control,
     routes: Routes,
@@ -50,15 +49,15 @@ struct Api {
     forms: BytesFormats,
     guesses: Guesses,
     console: console::Console,
-    /// The path under which a proxy shows this listener; may be empty.
+    /// The path prefix under which a reverse proxy exposes this listener. May be empty.
     path_prefix: String,
     /// Origins besides the listener's own whose pages may write with a session cookie.
     trusted_origins: Vec<String>,
-    /// Largest body, in bytes.
+    /// The maximum request body size in bytes.
     largest: usize,
 }
 
-/// The paths of the API. Requests have at most `largest` bytes.
+/// Builds the API's router. `largest` is the maximum request size in bytes.
 fn router(
     control: Control,
     largest: usize,
@@ -105,7 +104,7 @@ fn router(
         .fallback(grpc_or_missing)
         .layer(axum::middleware::map_response(never_sniffed))
         .with_state(Arc::new(api));
-    // A proxy may pass its prefix on, or take it off.
+    // Accept both forms, because a proxy may keep or strip the prefix.
     Ok(match path_prefix {
         "" => router,
         prefix => Router::new()
@@ -114,7 +113,7 @@ fn router(
     })
 }
 
-/// Answers hold users' files and texts, which a browser with a session must not take for a page.
+/// Disables MIME sniffing, so that a signed-in browser never treats users' files or text as a web page.
 async fn never_sniffed(mut response: Response) -> Response {
     response.headers_mut().insert(
         header::X_CONTENT_TYPE_OPTIONS,
@@ -124,24 +123,24 @@ async fn never_sniffed(mut response: Response) -> Response {
 }
 
 async fn wrong_method(State(api): State<Arc<Api>>) -> Problem {
-    let wrong = Wrong::new("", "this path takes another method");
+    let wrong = BadRequest::new("", "this path takes another method");
     api.refuse(&wrong).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
-/// A path that the API lacks may be one of gRPC, which `palyra` speaks here when it has a token.
+/// Handles an unknown path: serves it as gRPC (which `palyra` sends here when it uses a token), or returns 404.
 async fn grpc_or_missing(State(api): State<Arc<Api>>, request: Request) -> Response {
     if text_of(request.headers(), "content-type").is_some_and(|kind| kind.starts_with("application/grpc")) {
         return api.pass_on(request).await;
     }
     let path: String = request.uri().path().chars().take(200).collect();
-    let wrong = Wrong::new("", format!("there is no path {path:?}"));
+    let wrong = BadRequest::new("", format!("there is no path {path:?}"));
     api.refuse(&wrong)
         .with_status(StatusCode::NOT_FOUND)
         .into_response()
 }
 
 impl Api {
-    fn refuse(&self, wrong: &Wrong) -> Problem {
+    fn refuse(&self, wrong: &BadRequest) -> Problem {
         Problem::wrong(wrong, self.control.replica_id())
     }
 
@@ -168,7 +167,7 @@ impl Api {
     }
 }
 
-/// A header's value, unless it is empty or no ASCII.
+/// Returns a header's value, unless it is empty or not ASCII.
 fn text_of<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     Some(headers.get(name)?.to_str().ok()?.trim()).filter(|value| !value.is_empty())
 }

@@ -1,4 +1,4 @@
-//! The paths of the OpenAI API. They take an API token and no cookie, and have that API's errors.
+//! The OpenAI-compatible routes. They accept API tokens but not cookies, and return errors in OpenAI's format.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! The client of the company's identity provider: OpenID Connect's code flow with PKCE.
+//! [`Provider`] is the OpenID Connect client for single sign-on. It uses the authorisation code flow with PKCE.
 //!
-//! What never lives here: cookies and sessions (the console's). Invariants: a replica starts and serves without its
-//! provider; any failure means no sign-in; keys are read anew for each token, so a rotation holds at once.
+//! A replica starts and serves even if the provider is down. Any failure denies the sign-in. The provider's keys are
+//! fetched for each token, so key rotation takes effect immediately. The console handles cookies and sessions.
 
 mod client_key;
 mod https;
@@ -27,15 +27,15 @@ use crate::config::{ClientAuthMethod, OidcSection, https_url};
 use client_key::ClientKey;
 use https::Https;
 
-/// A browser waits this long for the provider.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// The discovery document is kept this long, because anybody can begin a sign-in.
+/// The timeout for requests to the provider.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the discovery document is cached. Without a cache, anonymous sign-in attempts would each fetch it.
 const DISCOVERY_LIFE: Duration = Duration::from_secs(300);
-/// A failed discovery is kept too, so that those who waited for it do not each try in turn.
+/// How long a failed discovery is cached, so that queued requests do not each retry it.
 const FAILURE_LIFE: Duration = Duration::from_secs(1);
-/// Codes that a replica redeems at a time.
+/// The maximum number of concurrent code exchanges per replica.
 const EXCHANGES: usize = 16;
-/// Groups that a refusal lists: enough to show how the provider spells them.
+/// The maximum number of groups listed in an error, enough to show how the provider names them.
 const GROUPS_SHOWN: usize = 20;
 
 /// The reason why a sign-in opened no session.
@@ -87,14 +87,14 @@ impl SignInError {
     }
 }
 
-/// One sign-in between its two redirects. It travels sealed, as the parameter `state`.
+/// The state of a sign-in between its two redirects. It travels encrypted in the `state` parameter.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Flow {
-    /// The secret of PKCE.
+    /// The PKCE code verifier.
     pub(super) verifier: String,
     pub(super) nonce: String,
     pub(super) redirect_uri: String,
-    /// The page to return to, below the console's root.
+    /// The page to return to, relative to the console's root.
     pub(super) next: String,
 }
 
@@ -128,7 +128,7 @@ pub(super) struct Provider {
 }
 
 impl Provider {
-    /// Checks the files that the section names, and asks nobody.
+    /// Creates the client and validates the configured files, without contacting the provider.
     pub(super) fn new(config: OidcSection) -> anyhow::Result<Provider> {
         client_secret(&config)?;
         ClientKey::read(&config)?;
@@ -140,7 +140,7 @@ impl Provider {
         })
     }
 
-    /// The provider's page at which the person signs in.
+    /// Returns the URL of the provider's sign-in page.
     pub(super) async fn authorization_url(&self, flow: &Flow, state: &str) -> Result<String, SignInError> {
         let endpoint = &self.discovery().await?.authorization_endpoint;
         let scopes = self.config.scopes.iter().filter(|scope| *scope != "openid");
@@ -164,7 +164,7 @@ impl Provider {
         ))
     }
 
-    /// The person whom the callback's query stands for, and their groups.
+    /// Redeems the code in the callback's query. Returns the user's identity and groups.
     pub(super) async fn redeem(
         &self,
         flow: &Flow,
@@ -180,7 +180,7 @@ impl Provider {
         if !["", &discovery.issuer].contains(&query.get("iss")) {
             return Err(SignInError::Refused(anyhow!("the code is of another issuer")));
         }
-        let identified = timeout(PATIENCE, self.identify(&discovery, flow, query.get("code"))).await;
+        let identified = timeout(TIMEOUT, self.identify(&discovery, flow, query.get("code"))).await;
         identified
             .context("it does not answer")
             .map_err(SignInError::Provider)?
@@ -232,7 +232,7 @@ impl Provider {
             }
         }
         let holder = |name| if lacks(name) { &user_info } else { &claims };
-        // Unknown groups must not count as no groups, which would end the person's sessions.
+        // Do not treat withheld groups as an empty list, which would end the user's sessions.
         if id_token::claim(holder(groups), groups).is_null()
             && (id_token::is_withheld(&claims, groups) || id_token::is_withheld(&user_info, groups))
         {
@@ -283,7 +283,7 @@ impl Provider {
         let tokens = self
             .https
             .json(&discovery.token_endpoint, authorization, Some(form.to_string()));
-        // The visitor sees the provider's description of an error, which may quote the request.
+        // Redact the secret: the user sees the provider's error description, which may quote the request.
         tokens.await.map_err(|error| match &secret {
             Some(secret) => anyhow!(palyra_openai::redact(&format!("{error:#}"), &[secret])),
             None => error,
@@ -314,7 +314,7 @@ impl Provider {
     async fn discover(&self) -> anyhow::Result<Discovery> {
         let issuer = self.config.issuer.trim_end_matches('/');
         let url = format!("{issuer}/.well-known/openid-configuration");
-        let found: Discovery = timeout(PATIENCE, self.https.json(&url, None, None))
+        let found: Discovery = timeout(TIMEOUT, self.https.json(&url, None, None))
             .await
             .context("it does not answer")??;
         ensure!(
@@ -330,7 +330,7 @@ impl Provider {
     }
 }
 
-/// The file is read at each use, so that a new secret needs no restart.
+/// Reads `client_secret_file`, if it is set. The file is read at each use, so a new secret needs no restart.
 fn client_secret(config: &OidcSection) -> anyhow::Result<Option<String>> {
     let Some(path) = &config.client_secret_file else {
         return Ok(None);
@@ -345,7 +345,7 @@ fn client_secret(config: &OidcSection) -> anyhow::Result<Option<String>> {
     Ok(Some(text.trim().to_owned()))
 }
 
-/// Base64 as URLs and tokens have it.
+/// Encodes bytes as URL-safe Base64 without padding.
 pub(super) fn encode(bytes: impl AsRef<[u8]>) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(bytes)
 }

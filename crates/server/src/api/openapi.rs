@@ -1,7 +1,7 @@
-//! The description of the API as OpenAPI 3.1, made from the same descriptors as the API itself.
+//! Generates the OpenAPI 3.1 document from the same protobuf descriptors that define the API.
 //!
-//! Comments of the `.proto` files are its texts. `docs/openapi.json` is a copy, so that a change of the API is seen in
-//! review.
+//! Descriptions come from the comments in the `.proto` files. A copy is committed as `docs/openapi.json`, so that API
+//! changes show up in review.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +9,10 @@ use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value as Json, json};
 
 use super::browser;
-use super::calls::{Call, Takes};
+use super::calls::{BodyKind, Call};
 use super::json::{BytesFormat, BytesFormats};
 
-/// The statuses of refusals. A 500 is a defect, and so it is not among them.
+/// The documented error statuses. 500 is omitted because it indicates a bug.
 const REFUSALS: &[(&str, &str)] = &[
     ("400", "The request is malformed, or a value is out of range"),
     (
@@ -34,10 +34,10 @@ const REFUSALS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Describes all calls.
+/// Builds the OpenAPI document for all calls.
 pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
     let mut texts = Texts::default();
-    let with_body = calls.iter().filter(|call| matches!(call.body, Takes::Object));
+    let with_body = calls.iter().filter(|call| matches!(call.body, BodyKind::Object));
     let asked = reachable(with_body.map(|call| call.input.clone()));
     let answered = reachable(calls.iter().map(|call| call.output.clone()));
     let mut schemas = Map::new();
@@ -64,7 +64,7 @@ pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
     };
     let refusals: Map<String, Json> = REFUSALS.iter().map(refusal).collect();
     for call in calls {
-        // A generated client would ask for these fields twice.
+        // Omit fields that are sent in the path or a header, or a generated client would ask for them twice.
         if let Some(body) = schemas
             .get_mut(&short(&call.input))
             .and_then(|schema| schema["properties"].as_object_mut())
@@ -121,7 +121,7 @@ fn sign_in() -> Json {
     operation
 }
 
-/// One answer for success, and the refusals.
+/// Builds an operation's responses: one for success, plus the error statuses.
 fn responses(status: &str, done: Json) -> Json {
     let mut responses = json!({});
     responses[status] = done;
@@ -135,7 +135,7 @@ fn file() -> Json {
     json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } })
 }
 
-/// These messages with all that they hold, by full name.
+/// Returns the given messages and all messages nested in them, keyed by full name.
 fn reachable(from: impl Iterator<Item = MessageDescriptor>) -> BTreeMap<String, MessageDescriptor> {
     let mut found = BTreeMap::new();
     let mut open: Vec<MessageDescriptor> = from.collect();
@@ -160,7 +160,7 @@ fn reachable(from: impl Iterator<Item = MessageDescriptor>) -> BTreeMap<String, 
     found
 }
 
-/// `node.NodeInfo` of `palyra.node.v1.NodeInfo`.
+/// Shortens a message name: `palyra.node.v1.NodeInfo` becomes `node.NodeInfo`.
 fn short(message: &MessageDescriptor) -> String {
     let name = message.full_name();
     let name = name.strip_prefix("palyra.").unwrap_or(name);
@@ -192,7 +192,7 @@ fn schema_of(message: &MessageDescriptor, forms: &BytesFormats, texts: &mut Text
     schema
 }
 
-/// Whether it is one of several fields of which one is there.
+/// Returns whether the field is part of a `oneof`.
 fn is_choice(field: &FieldDescriptor) -> bool {
     field
         .containing_oneof()
@@ -257,13 +257,13 @@ fn operation(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Json {
         operation["description"] = text.into();
     }
     let body = match &call.body {
-        Takes::Nothing => return operation,
-        Takes::Object => json!({
+        BodyKind::Nothing => return operation,
+        BodyKind::Object => json!({
             "application/json": {
                 "schema": { "$ref": format!("#/components/schemas/{}", short(&call.input)) },
             },
         }),
-        Takes::Bytes(_) => file(),
+        BodyKind::Bytes(_) => file(),
     };
     operation["requestBody"] = json!({ "content": body });
     operation
@@ -274,7 +274,7 @@ fn content(call: &Call) -> Json {
     if call.answers_with.is_some() {
         file()
     } else if call.streams {
-        // OpenAPI 3.1 has no word for the schema of one line, or of one event's data.
+        // OpenAPI 3.1 has no keyword for the schema of a stream item, so use an extension.
         let items = json!({ "schema": { "type": "string" }, "x-item-schema": schema });
         json!({ "application/x-ndjson": items, "text/event-stream": items })
     } else {
@@ -300,7 +300,7 @@ fn parameters(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Vec<Json>
                 "description": "A unique text, such as a UUID. A repeated request is answered and not done again.",
                 "schema": { "type": "string", "minLength": 1 },
             }));
-        } else if !matches!(call.body, Takes::Object) {
+        } else if !matches!(call.body, BodyKind::Object) {
             in_query(&field, name, forms, texts, &mut parameters);
         }
     }
@@ -319,7 +319,7 @@ fn cursor() -> Json {
     json!({ "type": "string", "pattern": "^[0-9]{1,15}(\\.[0-9]{1,9})?$" })
 }
 
-/// Calls `page.limit` just `limit`, where the reader of queries finds it by that name.
+/// Shortens parameter names such as `page.limit` to `limit` where the short name is unambiguous.
 fn shorten(parameters: &mut [Json], input: &MessageDescriptor) {
     for parameter in parameters {
         let Some((_, rest)) = parameter["name"].as_str().and_then(|name| name.split_once('.')) else {
@@ -338,7 +338,7 @@ fn shorten(parameters: &mut [Json], input: &MessageDescriptor) {
     }
 }
 
-/// A field as it is written in a query; a message stands there as its fields, with dots between the names.
+/// Appends the query parameters for a field. A nested message is flattened into dotted names.
 fn in_query(
     field: &FieldDescriptor,
     name: &str,
@@ -358,7 +358,7 @@ fn in_query(
             }
             return;
         }
-        // The body.
+        // This field is sent as the request body.
         Kind::Bytes if forms.format_of(field) == BytesFormat::Anything => return,
         _ => type_of(field, forms, false),
     };
@@ -387,7 +387,7 @@ fn problem() -> Json {
     })
 }
 
-/// Comments by file and place.
+/// A cache of `.proto` comments, keyed by file name and source location path.
 #[derive(Default)]
 struct Texts(BTreeMap<String, BTreeMap<Vec<i32>, String>>);
 

@@ -1,6 +1,6 @@
-//! Refusals over HTTP: problem details (RFC 9457), with our code and the next step beside them.
+//! [`Problem`] is an HTTP error response: RFC 9457 problem details plus Palyra's error code and next step.
 //!
-//! What never lives here: words of a refusal. They are those that gRPC carries.
+//! The messages are the same as in the gRPC errors.
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
@@ -11,10 +11,10 @@ use prost::Message as _;
 use serde_json::{Value as Json, json};
 use tonic::{Code, Status};
 
-use super::json::Wrong;
+use super::json::BadRequest;
 use crate::status;
 
-/// These refusals say that the credential is no good, where the others of their class say that it is not enough.
+/// The errors that mean the credential is invalid (401). Others in their class mean insufficient permission.
 const UNAUTHENTICATED: [Refused; 5] = [
     Refused::OperatorRemoved,
     Refused::TokenUnknown,
@@ -23,7 +23,7 @@ const UNAUTHENTICATED: [Refused; 5] = [
     Refused::SignInUnknown,
 ];
 
-/// A refusal.
+/// An HTTP error response.
 #[derive(Debug)]
 pub(super) struct Problem {
     status: StatusCode,
@@ -39,12 +39,12 @@ impl Problem {
         self.detail
     }
 
-    /// With another status than the error's class has.
+    /// Overrides the HTTP status that was derived from the error's class.
     pub(super) fn with_status(self, status: StatusCode) -> Problem {
         Problem { status, ..self }
     }
 
-    pub(super) fn wrong(wrong: &Wrong, served_by: u64) -> Problem {
+    pub(super) fn wrong(wrong: &BadRequest, served_by: u64) -> Problem {
         let cause = match wrong.at.as_str() {
             "" => wrong.cause.clone(),
             at => format!("{at}: {}", wrong.cause),
@@ -67,7 +67,8 @@ impl Problem {
         }
     }
 
-    /// A replica in contact with its quorum is stale only for a `min_index` ahead of it, which is no outage.
+    /// Turns a stale-read error into 412. If the replica has a quorum, the cause is a future `min_index`, not an
+    /// outage.
     pub(super) fn on_fresh_replica(mut self, min_index: u64) -> Problem {
         if self.detail.class == "stale" && min_index > 0 {
             self.status = StatusCode::PRECONDITION_FAILED;
@@ -82,7 +83,7 @@ impl Problem {
         let told = told.and_then(|bytes| ErrorDetail::decode(bytes.to_bytes().ok()?).ok());
         let detail = told.or_else(|| status::framing(found).map(|error| status::detail(&error, served_by)));
         let detail = detail.unwrap_or_else(|| {
-            // What gRPC says by itself begins with a code where it is ours.
+            // A status without details starts with an error code if Palyra produced it.
             let (code, message) = found
                 .message()
                 .split_once(": ")
@@ -137,7 +138,7 @@ fn status_of(code: Code, detail: &ErrorDetail) -> StatusCode {
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        // It may have been done.
+        // The outcome is unknown: the request may have taken effect.
         Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => StatusCode::GATEWAY_TIMEOUT,
         Code::Ok | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
     }

@@ -1,6 +1,6 @@
-//! An HTTP request as the message of its call: body, query, path and two headers.
+//! Builds a call's protobuf request from the body, query, path and two headers of an HTTP request.
 //!
-//! Invariant: a parameter is used or refused, never dropped; only the path and `Last-Event-ID` override another value.
+//! Every parameter is used or rejected, never ignored. Only the path and `Last-Event-ID` override another value.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use http::request::Parts;
 use palyra_state::Id;
 use prost_reflect::{DynamicMessage, ReflectMessage as _, Value};
 
-use super::calls::{Call, Takes};
-use super::json::{BytesFormat, Reader, Wrong};
+use super::calls::{BodyKind, Call};
+use super::json::{BadRequest, BytesFormat, Reader};
 use super::problem::Problem;
 use super::{Api, text_of};
 
-/// A body that never ends would hold its memory for as long as the connection lives.
+/// The timeout for reading a body. Without it, an unfinished body would hold memory until the connection closes.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Api {
-    /// The whole body, of at most `largest` bytes.
+    /// Reads the whole request body. Fails if it exceeds `largest` bytes.
     pub(super) async fn body(&self, body: Body, largest: usize) -> Result<Bytes, Problem> {
         let (cause, status) =
             match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, largest)).await {
@@ -35,32 +35,32 @@ impl Api {
                     StatusCode::REQUEST_TIMEOUT,
                 ),
             };
-        Err(self.refuse(&Wrong::new("", cause)).with_status(status))
+        Err(self.refuse(&BadRequest::new("", cause)).with_status(status))
     }
 
-    /// The call's message.
+    /// Builds the call's request message.
     pub(super) async fn message(
         &self,
         call: &Call,
         parts: &mut Parts,
         body: Bytes,
-    ) -> Result<DynamicMessage, Wrong> {
+    ) -> Result<DynamicMessage, BadRequest> {
         let in_path = RawPathParams::from_request_parts(parts, &()).await;
-        let in_path = in_path.map_err(|_| Wrong::new("", "its path is no UTF-8"))?;
+        let in_path = in_path.map_err(|_| BadRequest::new("", "its path is no UTF-8"))?;
         let mut message = DynamicMessage::new(call.input.clone());
         let reader = Reader { forms: &self.forms };
         match &call.body {
-            Takes::Bytes(field) => message.set_field(field, Value::Bytes(body)),
-            Takes::Nothing | Takes::Object => reader.read_body(&mut message, json_text(&body))?,
+            BodyKind::Bytes(field) => message.set_field(field, Value::Bytes(body)),
+            BodyKind::Nothing | BodyKind::Object => reader.read_body(&mut message, json_text(&body))?,
         }
         let query = parts.uri.query().unwrap_or_default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-            // The parser replaces bytes that are no UTF-8, which would change a user's text.
+            // The parser silently replaces invalid UTF-8, which would alter the user's text.
             let replaced = [&name, &value]
                 .iter()
                 .any(|text| text.contains(char::REPLACEMENT_CHARACTER));
             if replaced && !query.to_ascii_uppercase().contains("%EF%BF%BD") {
-                return Err(Wrong::new("", "its query is no UTF-8"));
+                return Err(BadRequest::new("", "its query is no UTF-8"));
             }
             reader.read_parameter(&mut message, &name, &value)?;
         }
@@ -78,14 +78,14 @@ impl Api {
                 &request_id(key.as_bytes())?.to_string(),
             )?;
         }
-        // A browser reconnects with the URL of its first request, whose `after` is behind by then.
+        // A browser reconnects with its original URL, whose `after` cursor is out of date.
         if let (Some(seen), Some(after)) = (text_of(&parts.headers, "last-event-id"), call.cursor()) {
             message.set_field(&after, reader.read_text(&after, seen, "Last-Event-ID")?);
         }
         Ok(message)
     }
 
-    /// A payload that is left out is an empty object, as it is for `palyra`, also in nested objects and lists.
+    /// Sets omitted JSON payloads to `{}`, as `palyra` does, including those in nested messages and lists.
     fn default_payloads(&self, message: &mut DynamicMessage) {
         for field in message.descriptor().fields() {
             if message.has_field(&field) {
@@ -106,19 +106,19 @@ impl Api {
     }
 }
 
-/// A body without the byte order mark and the white space that editors put around JSON.
+/// Strips the byte order mark and surrounding whitespace that editors add to JSON.
 pub(super) fn json_text(body: &[u8]) -> &[u8] {
     body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii()
 }
 
-/// The request id for an `Idempotency-Key`, bare or quoted. A ULID stays itself, so `--request-id` can repeat it.
-fn request_id(key: &[u8]) -> Result<Id, Wrong> {
+/// Derives a request id from an `Idempotency-Key`, quoted or not. A ULID is used as is, to match `--request-id`.
+fn request_id(key: &[u8]) -> Result<Id, BadRequest> {
     let key = match key.trim_ascii() {
         [b'"', inner @ .., b'"'] => inner,
         bare => bare,
     };
     if key.is_empty() {
-        return Err(Wrong::new("Idempotency-Key", "it is empty"));
+        return Err(BadRequest::new("Idempotency-Key", "it is empty"));
     }
     let ulid = str::from_utf8(key).ok().and_then(Id::parse);
     Ok(ulid.unwrap_or_else(|| Id::from_key(key)))

@@ -1,4 +1,4 @@
-//! A call as gRPC makes it, within this process: encoded messages in, encoded messages out.
+//! Makes in-process gRPC calls on behalf of HTTP requests, passing encoded messages in both directions.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ use super::auth::{self, Principal};
 use super::calls::Call;
 use crate::grpc::Encoded;
 use crate::listener::Peer;
-use crate::{gate, status};
+use crate::{inbound_limit, status};
 
-/// Answers of lists may be large.
+/// The maximum response size. List responses can be large.
 const ANSWER: usize = 16 << 20;
 
 impl Api {
-    /// One answer.
+    /// Makes a unary call.
     pub(super) async fn ask(
         &self,
         call: &Call,
@@ -43,7 +43,7 @@ impl Api {
         decoded(call, answer.into_inner())
     }
 
-    /// Many answers.
+    /// Makes a server-streaming call.
     pub(super) async fn follow(
         &self,
         call: &Call,
@@ -74,7 +74,7 @@ impl Api {
         let unary = self.calls.get(parts.uri.path()).filter(|call| !call.streams);
         let ended = unary.is_none().then(|| self.watch(&principal)).transpose()?;
         parts.extensions.insert(Arc::clone(&principal.peer));
-        let request = gate::hold(Request::from_parts(parts, Body::new(body)), served_by);
+        let request = inbound_limit::hold(Request::from_parts(parts, Body::new(body)), served_by);
         let Ok(response) = self.routes.clone().oneshot(request).await;
         let response = crate::serve::explained(response, served_by);
         if let Some(call) = unary {
@@ -89,8 +89,8 @@ impl Api {
         }))
     }
 
-    /// A read has caught up with the leader or has waited, so it may know of a revocation that its beginning did not.
-    /// A write is checked by `apply`.
+    /// Checks the token again after a read, which may have seen a revocation while it waited or caught up with the
+    /// leader. Writes are checked by `apply`.
     pub(super) fn confirm_read(&self, call: &Call, principal: &Principal) -> Result<(), Error> {
         if call.method.is_safe() {
             self.control.identify(principal.secret)?;
@@ -99,7 +99,7 @@ impl Api {
     }
 }
 
-/// A gRPC answer that is cut short with a status when `ended` resolves.
+/// A gRPC response body that is terminated with an error status when `ended` resolves.
 struct Watched {
     inner: Body,
     ended: Option<BoxFuture<'static, Error>>,

@@ -1,4 +1,4 @@
-//! The connections of the API: TLS without a client's certificate, HTTP/1.1 and HTTP/2.
+//! The HTTP API's listener. Serves HTTP/1.1 and HTTP/2 over TLS, without client certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,11 +24,11 @@ use crate::listener::{Closed, Connection, Listener, Peer, Stop};
 use crate::ports;
 use crate::tls::Tls;
 
-/// How long a client may take for the headers of a request, and how long a connection may lie idle before one.
+/// The timeout for receiving request headers, and for an idle connection before a request.
 const HEADERS: Duration = Duration::from_secs(60);
-/// An idle connection of HTTP/2 is asked for a sign of life this often.
+/// The interval between keep-alive pings on an idle HTTP/2 connection.
 const KEEPALIVE: Duration = Duration::from_secs(20);
-/// Streams that one connection may have open: a page holds a few.
+/// The maximum number of concurrent streams per connection. A console page uses a few.
 const STREAMS: u32 = 128;
 
 /// Checks the files that `[http]` and `[oidc]` name.
@@ -53,7 +53,7 @@ fn read_files(
     Ok((shown, provider))
 }
 
-/// The listener of the API, which lets anybody in: a request says who sends it.
+/// Creates the API listener. It accepts any connection, because each request is authenticated separately.
 pub(crate) fn listen(
     config: &Config,
     tls: &Tls,
@@ -81,8 +81,8 @@ pub(crate) fn listen(
     })
 }
 
-/// Serves the connections of a listener until `stop`, which is the listener's own, is cancelled, and then those that
-/// are open until they end.
+/// Accepts connections until `stop`, the listener's own token, is cancelled. Then waits for the open connections to
+/// close.
 async fn serve(listener: Listener, router: Router, stop: CancellationToken) {
     let (mut incoming, accepting) = listener.start();
     let connections = TaskTracker::new();
@@ -119,7 +119,7 @@ async fn converse(connection: Connection, router: Router, stop: CancellationToke
     let mut conversation = std::pin::pin!(builder.serve_connection(TokioIo::new(connection), service));
     let ended = tokio::select! {
         ended = conversation.as_mut() => ended,
-        // The timeouts of hyper begin only when the first bytes have told the protocol.
+        // hyper's timeouts start only after the first bytes have identified the protocol.
         Err(_) = unused => return,
         () = stop.cancelled() => {
             conversation.as_mut().graceful_shutdown();

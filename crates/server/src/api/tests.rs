@@ -1,4 +1,4 @@
-//! The API as programs use it, over the services of a cluster of one.
+//! Tests of the HTTP API against a single-replica cluster.
 
 mod access;
 mod console;
@@ -17,17 +17,17 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::gate;
 use crate::grpc::tests::{Fixture, removal};
+use crate::inbound_limit;
 use crate::listener::Peer;
 
-/// A cluster whose replicas all know tokens, and the API in front of it.
+/// A test cluster that supports API tokens, and its HTTP router.
 struct Served {
     fixture: Fixture,
     router: Router,
 }
 
-/// An answer, read to its end.
+/// A response whose body has been read completely.
 struct Answer {
     status: StatusCode,
     headers: HeaderMap,
@@ -79,7 +79,7 @@ impl Served {
         Served { fixture, router }
     }
 
-    /// A token of an operator, made as `palyra token create` does it. The leader raises the level in its own time.
+    /// Creates a token as `palyra token create` does. Retries until the leader has raised the feature level.
     async fn token(&self, who: &palyra_pki::PeerIdentity, role: &str) -> String {
         let caller = self.fixture.control.admit_operator_local(who).unwrap();
         loop {
@@ -108,7 +108,7 @@ impl Served {
             guard: OnceLock::new(),
             end_point: None,
             cancel: CancellationToken::new(),
-            large: Arc::new(Semaphore::new(gate::LARGE)),
+            large: Arc::new(Semaphore::new(inbound_limit::LARGE)),
         });
         let request = request.extension(peer).body(body.into()).unwrap();
         self.router.clone().oneshot(request).await.unwrap()
@@ -131,14 +131,14 @@ async fn read(response: Response) -> Answer {
     }
 }
 
-/// A call's path, with a value for each field that is a number, a hash and a name at once.
+/// Fills each placeholder in a call's path with a value that is valid as a number, hash or name.
 fn path_of(call: &Call) -> String {
     let fill = |path: String, name: &str| path.replace(&format!("{{{name}}}"), "77");
     call.in_path().fold(call.path.clone(), fill)
 }
 
 #[test]
-fn json_within_json_keeps_its_digits_and_its_order() {
+fn embedded_json_keeps_number_precision_and_key_order() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let forms = &BytesFormats::of(&pool);
     let kind = pool
@@ -160,7 +160,7 @@ fn json_within_json_keeps_its_digits_and_its_order() {
 }
 
 #[test]
-fn the_description_is_the_committed_one() {
+fn openapi_document_matches_committed_copy() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let found = openapi::document(&calls::all(&pool).unwrap(), &BytesFormats::of(&pool));
     let found = serde_json::to_string_pretty(&found).unwrap() + "\n";
@@ -177,7 +177,7 @@ fn the_description_is_the_committed_one() {
 }
 
 #[tokio::test]
-async fn a_call_has_the_same_answer_as_over_grpc() {
+async fn http_call_returns_same_response_as_grpc() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
 
@@ -207,7 +207,7 @@ async fn a_call_has_the_same_answer_as_over_grpc() {
 }
 
 #[tokio::test]
-async fn refusals_are_problems_with_their_code() {
+async fn errors_are_problem_details_with_error_code() {
     let served = Served::new().await;
     let viewer = served.fixture.operator("vera", "viewer").await;
     let token = served.token(&viewer, "viewer").await;
@@ -253,12 +253,12 @@ async fn refusals_are_problems_with_their_code() {
 }
 
 #[tokio::test]
-async fn no_call_fails_for_what_it_is_sent() {
+async fn no_request_body_causes_internal_error() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     for call in calls::all(&pool).unwrap() {
-        // Streams are opened below; the replica must stay.
+        // Streaming calls are tested separately.
         if call.streams {
             continue;
         }
@@ -272,7 +272,7 @@ async fn no_call_fails_for_what_it_is_sent() {
 }
 
 #[tokio::test]
-async fn a_repeated_request_is_not_done_again() {
+async fn request_with_same_idempotency_key_is_not_repeated() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let mint = async |key: &str| {
@@ -295,7 +295,7 @@ async fn a_repeated_request_is_not_done_again() {
 }
 
 #[tokio::test]
-async fn the_journal_is_told_as_events_from_where_the_reader_was() {
+async fn journal_event_stream_resumes_from_last_event_id() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let ask = |seen: &str| {
@@ -321,7 +321,7 @@ async fn the_journal_is_told_as_events_from_where_the_reader_was() {
 }
 
 #[tokio::test]
-async fn a_stream_ends_with_its_token() {
+async fn stream_closes_when_its_operator_is_removed() {
     let served = Served::new().await;
     let viewer = served.fixture.operator("vera", "viewer").await;
     let token = served.token(&viewer, "viewer").await;
@@ -349,7 +349,7 @@ async fn a_stream_ends_with_its_token() {
 }
 
 #[tokio::test]
-async fn long_answers_are_packed_for_who_takes_it() {
+async fn large_response_is_gzipped_if_client_accepts_it() {
     let served = Served::new().await;
     let request = HttpRequest::get("/v1/operators").header("accept-encoding", "br, gzip");
     let mut last = None;
@@ -377,7 +377,7 @@ async fn long_answers_are_packed_for_who_takes_it() {
 }
 
 #[tokio::test]
-async fn programs_speak_grpc_with_a_token_too() {
+async fn grpc_call_with_bearer_token_works_on_http_listener() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let ask = |token: String| {

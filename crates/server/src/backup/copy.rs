@@ -1,4 +1,4 @@
-//! A database on which no replica runs: a checkpoint, an unpacked backup, or a surviving folder.
+//! [`Database`] opens a database without a running replica: a checkpoint, an unpacked backup or a surviving directory.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -17,7 +17,7 @@ use crate::exit::{Code, Failure};
 use crate::startup::{engine_failure, open_failure};
 use crate::{files, health};
 
-/// A private folder that is removed when it is dropped.
+/// A private temporary directory that is removed on drop.
 pub(super) struct Scratch(pub(super) PathBuf);
 
 impl Scratch {
@@ -37,7 +37,7 @@ impl Drop for Scratch {
     }
 }
 
-/// Refuses to fill the disk of `dir`, which need not exist yet, with `size` bytes.
+/// Fails if the disk of `dir` lacks room for `size` bytes plus a reserve. `dir` need not exist yet.
 pub(super) fn check_room(dir: &Path, size: u64) -> Result<(), Failure> {
     dir.ancestors()
         .find_map(health::room_of)
@@ -58,7 +58,7 @@ pub(super) fn fits(dir: &Path, disk: DiskReport, size: u64) -> Result<(), Failur
     Err(Failure::new(Code::Disk, message))
 }
 
-/// The failure for a backup that cannot be read.
+/// Converts an error from reading a backup into a [`Failure`].
 pub(super) fn refused(file: &Path, error: &palyra_backup::Error) -> Failure {
     let code = match error {
         palyra_backup::Error::Future(_) => Code::Unsupported,
@@ -72,7 +72,7 @@ pub(super) fn refused(file: &Path, error: &palyra_backup::Error) -> Failure {
 /// An open database.
 pub(super) struct Database(pub(super) RocksEngine);
 
-/// The keys of the cluster whose state a database holds.
+/// The KEK and root CA of the cluster whose state is in a database.
 pub(super) struct Keys {
     pub(super) kek: Kek,
     pub(super) root: Root,
@@ -85,14 +85,14 @@ impl Database {
             .map_err(engine_failure)
     }
 
-    /// Opens a copy, and deletes its Raft log, which holds recent requests as they were sent.
+    /// Opens a copy and deletes its Raft log, which contains recent requests verbatim.
     pub(super) fn open_without_log(db: &Path) -> Result<Database, Failure> {
         RocksEngine::open_without(db, Options::default(), Family::Log)
             .map(Database)
             .map_err(engine_failure)
     }
 
-    /// Unpacks the backup named `file` into the new folder `db`, and compares its state with its manifest.
+    /// Unpacks the backup `file` into the new directory `db`, and checks the state against the manifest.
     pub(super) fn unpack(
         file: &Path,
         reader: Reader<'_>,
@@ -121,7 +121,7 @@ impl Database {
         View::of(&self.0).map_err(|error| open_failure(&error))
     }
 
-    /// Reads every block of the state with its checksum, and follows the journal's chain.
+    /// Verifies the checksum of every state block, and the journal's hash chain.
     pub(super) fn verify(&self) -> Result<(), Failure> {
         self.0
             .scan(Family::State, &[], &[u8::MAX; 8], &mut |_, _| {
@@ -134,7 +134,7 @@ impl Database {
     }
 }
 
-/// The cluster's record, if this release understands its state.
+/// Returns the cluster's record. Fails if this release does not support its feature level.
 pub(super) fn cluster_of(view: &View) -> Result<Cluster, Failure> {
     let born = cluster::cluster(view).ok_or_else(|| Failure::new(Code::Absent, "it holds no state yet"))?;
     let (level, known) = (born.feature_level, limits::FEATURE_LEVEL);
@@ -146,7 +146,7 @@ pub(super) fn cluster_of(view: &View) -> Result<Cluster, Failure> {
     Ok(born)
 }
 
-/// Finds the KEK that seals, and opens the root that signs.
+/// Finds the current KEK and decrypts the root CA's key.
 pub(super) fn keys_of(view: &View, ring: &Keyring) -> Result<Keys, Failure> {
     let (born, keks, mut ring) = (cluster_of(view)?, vault::keks(view), ring.clone());
     ring.add_predecessors(&keks.predecessors);

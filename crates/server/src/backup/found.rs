@@ -1,7 +1,6 @@
-//! A new cluster on a copy of a lost one's database: its replica's keys and configuration, and an admin.
+//! Creates a new cluster from a copy of a lost cluster's database, with replica keys, configuration and an admin.
 //!
-//! Invariants: `palyrad.toml` is written last, so a folder that has it is complete; a failure leaves no folder's
-//! content behind.
+//! `palyrad.toml` is written last, so a directory that contains it is complete. A failure leaves no files behind.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,12 +22,12 @@ use toml::{Table, Value};
 use super::copy::{self, Database};
 use crate::config::Config;
 use crate::exit::{Code, Failure};
-use crate::files::{self, FolderLock};
+use crate::files::{self, DataDirLock};
 use crate::startup::open_failure;
 
-/// Life of the certificates that a restore issues; both holders renew theirs.
+/// The lifetime of the replica and admin certificates that a restore issues. Both are renewed later.
 const VALIDITY_MS: u64 = 30 * limits::DAY;
-/// Keys of the configuration whose paths are relative to its file.
+/// The configuration keys whose values are paths relative to the configuration file.
 const PATHS: [(&str, &str); 5] = [
     ("http", "certificate"),
     ("http", "key"),
@@ -37,11 +36,11 @@ const PATHS: [(&str, &str); 5] = [
     ("oidc", "ca_file"),
 ];
 
-/// A cluster whose database is ready.
+/// A restored cluster whose database is ready but whose other files are not yet written.
 pub(super) struct Founded {
     pub(super) report: Restored,
     config: String,
-    /// None when a command prints it.
+    /// The KEK to write to disk, or `None` if `kek.command` supplies it.
     kek: Option<Kek>,
     authority: Vec<u8>,
     authority_key_sealed: Vec<u8>,
@@ -49,7 +48,7 @@ pub(super) struct Founded {
 }
 
 impl Founded {
-    /// `former` is the data folder whose configuration is taken over.
+    /// Creates the new cluster in `database`. `former` is the data directory whose configuration is reused.
     pub(super) fn on(
         database: Database,
         ring: &Keyring,
@@ -170,7 +169,7 @@ fn ended(rows: &[Row]) -> BTreeMap<String, usize> {
         .into()
 }
 
-/// The former configuration, or that of `cluster init`, with the new identity and what was asked for.
+/// Builds the new configuration from the former one, or the `cluster init` default, plus the new identity and options.
 fn config_text(
     born: &Cluster,
     identity: Identity,
@@ -242,7 +241,7 @@ fn config_text(
     ))
 }
 
-/// The new replica's authority, and what it has issued.
+/// The new replica's intermediate CA and the certificates issued for the new cluster.
 struct Issued {
     authority: Vec<u8>,
     authority_key_sealed: Vec<u8>,
@@ -268,7 +267,7 @@ impl Issued {
                 .seal(Purpose::ReplicaKey, &context, key.to_pkcs8(), &mut fill_random)?;
         let authority = Authority::new(signed.der.clone(), key)?;
         let (now, rng) = (wall_ms(), &mut fill_random);
-        // The replica's certificate is for the record: it makes itself a new one at each start.
+        // This certificate is only recorded in the state. The replica issues itself a new one at each start.
         let (holder, csr) = (
             SpiffeId::replica(domain.clone(), id)?,
             KeyPair::generate(rng)?.make_csr()?,
@@ -302,15 +301,15 @@ impl Issued {
     }
 }
 
-/// A data folder that was empty, and is emptied again unless it is completed.
-pub(super) struct NewFolder {
+/// An initially empty data directory. Its contents are removed on drop unless it was completed.
+pub(super) struct NewDataDir {
     dir: PathBuf,
     is_new: bool,
-    _lock: FolderLock,
+    _lock: DataDirLock,
 }
 
-impl NewFolder {
-    pub(super) fn make(dir: &Path) -> Result<NewFolder, Failure> {
+impl NewDataDir {
+    pub(super) fn make(dir: &Path) -> Result<NewDataDir, Failure> {
         let refuse_content = || match files::is_vacant(dir) {
             true => Ok(()),
             false => Err(Failure::new(
@@ -321,10 +320,10 @@ impl NewFolder {
         refuse_content()?;
         let is_new = !dir.exists();
         files::make_private_dir(dir)?;
-        let lock = FolderLock::take(dir)?;
-        // Another restore may have had the lock in between.
+        let lock = DataDirLock::take(dir)?;
+        // Check again: another restore may have run before we took the lock.
         refuse_content()?;
-        Ok(NewFolder {
+        Ok(NewDataDir {
             dir: dir.to_owned(),
             is_new,
             _lock: lock,
@@ -355,7 +354,7 @@ impl NewFolder {
     }
 }
 
-impl Drop for NewFolder {
+impl Drop for NewDataDir {
     fn drop(&mut self) {
         if self.dir.join(layout::CONFIG).exists() {
             return;

@@ -10,11 +10,11 @@ use palyra_pki::{Keyring, layout};
 use serde_json::{Value, json};
 
 use super::copy::{self, Database, Scratch};
-use super::found::{Founded, NewFolder};
+use super::found::{Founded, NewDataDir};
 use super::recovery;
 use crate::exit::{Code, Failure};
 
-/// Reads a request from standard input, and prints its answer or refusal.
+/// Reads a request from standard input, and prints the response or error as JSON.
 pub(crate) fn answer() -> Result<(), Failure> {
     let mut line = zeroize::Zeroizing::new(String::new());
     let _ = io::stdin().lock().read_line(&mut line);
@@ -37,8 +37,8 @@ fn carry_out(request: Request) -> Result<Value, Failure> {
         }
         Request::Restore { file, kek, target } => {
             let ring = ring_of(&kek)?;
-            // A signal ends `palyra`, which cuts off the backup on standard input. This process then fails and removes
-            // what it has unpacked, which it could not do if the signal killed it too.
+            // A signal kills `palyra`, which closes our standard input. Block the signals here, so that this process
+            // fails on the truncated backup and can still remove the files that it unpacked.
             let _ = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]).thread_block();
             let reader = Reader::new(io::stdin().lock()).map_err(|error| copy::refused(&file, &error))?;
             let mut progress = Progress::new(reader.size());
@@ -67,7 +67,7 @@ fn restore(
     dir: &Path,
     read: &mut dyn FnMut(usize),
 ) -> Result<Restored, Failure> {
-    let (folder, size) = (NewFolder::make(dir)?, reader.size());
+    let (folder, size) = (NewDataDir::make(dir)?, reader.size());
     let (database, manifest) = Database::unpack(file, reader, ring, &dir.join(layout::DB), read)?;
     let restored = palyra_state::backup::Backup {
         index: manifest.index,
@@ -82,7 +82,7 @@ fn restore(
     })
 }
 
-/// Restores a backup below `scratch`, reads all of it, and removes it again.
+/// Tests a backup: restores it under `scratch`, verifies all its data, and removes the copy.
 pub(super) fn trial(
     file: &Path,
     reader: Reader<'_>,

@@ -1,7 +1,7 @@
-//! A new cluster from the folders that are left of one which has lost its majority.
+//! Creates a new cluster from the surviving data directories of a cluster that has lost its majority.
 //!
-//! Invariants: the folders stay locked from the survey to the fence; they are fenced before the new folder can start;
-//! their logs and states are not changed.
+//! The old directories stay locked from inspection until they are fenced, and are fenced before the new replica can
+//! start. Their logs and states are not changed.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,17 +14,17 @@ use palyra_replica::offline::{self, Reach};
 use palyra_state::cluster;
 
 use super::copy::{self, Database};
-use super::found::{Founded, NewFolder};
+use super::found::{Founded, NewDataDir};
 use crate::config::Config;
 use crate::exit::{Code, Failure};
-use crate::files::{self, FolderLock};
+use crate::files::{self, DataDirLock};
 use crate::kek::KekStore;
 use crate::startup::{engine_failure, open_failure};
 
-/// The file in a folder that a recovery has replaced. It holds the new cluster's id.
+/// The marker file that fences a data directory after a recovery. It contains the new cluster's id.
 const FENCED: &str = "fenced";
 
-/// Refuses the folder of a cluster that was recovered.
+/// Fails if a recovery has fenced this data directory.
 pub(crate) fn refuse_fenced(dir: &Path) -> Result<(), Failure> {
     let path = dir.join(FENCED);
     if !path.exists() {
@@ -40,12 +40,12 @@ pub(crate) fn refuse_fenced(dir: &Path) -> Result<(), Failure> {
     Err(Failure::new(Code::Fenced, message))
 }
 
-/// A locked folder.
+/// A locked data directory of the lost cluster.
 struct Survivor {
     shown: Folder,
     config: Config,
     usable: Option<Usable>,
-    _lock: FolderLock,
+    _lock: DataDirLock,
 }
 
 struct Usable {
@@ -106,7 +106,7 @@ impl Usable {
     }
 }
 
-/// Locks and reads the folders; the best comes first.
+/// Locks and opens the data directories. The best one to recover from is returned first.
 fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
     let mut all: Vec<Survivor> = Vec::new();
     for path in paths.iter().collect::<BTreeSet<_>>() {
@@ -119,7 +119,7 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
             return Err(Failure::new(Code::Precondition, message));
         }
         let mut config = Config::load(&path.join(layout::CONFIG))?;
-        // The configuration of a copy may name the place of its original.
+        // In a copied directory, the configuration may still point to the original's path.
         if path.join(layout::TLS_DIR).exists() {
             config.replica.data_dir.clone_from(path);
         }
@@ -133,7 +133,7 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
                 format!("{one} and {other} are of different clusters; name those of one"),
             ));
         }
-        let lock = FolderLock::claim(&config.replica.data_dir).map_err(|error| match error.code() {
+        let lock = DataDirLock::claim(&config.replica.data_dir).map_err(|error| match error.code() {
             Code::InUse | Code::Absent => error.into(),
             _ => unexamined(path, &error.into()),
         })?;
@@ -170,7 +170,7 @@ fn is_unusable(failure: &Failure) -> bool {
         || failure.cause().contains("No such file or directory")
 }
 
-/// The failure for a directory that may be sound.
+/// Builds the error for a directory that could not be examined but may be intact.
 fn unexamined(path: &Path, failure: &Failure) -> Failure {
     if matches!(failure.code(), Code::Unsupported | Code::InUse) {
         return failure.clone();
@@ -184,7 +184,7 @@ fn unexamined(path: &Path, failure: &Failure) -> Failure {
     Failure::new(failure.code(), message)
 }
 
-/// The next step of a failure is for a cluster that still has its majority.
+/// Returns a failure's cause without its advice, which assumes that the cluster still has a majority.
 fn cause_of(failure: &Failure) -> String {
     failure
         .to_string()
@@ -210,7 +210,7 @@ fn best(all: &[Survivor]) -> Result<&Usable, Failure> {
         })
 }
 
-/// An acknowledged write is on a majority. Unless the missing voters are one, a survivor has it, and so has the best.
+/// Assesses possible data loss. An acknowledged write is on a majority, so it survives unless a majority is missing.
 fn judge(all: &[Survivor]) -> Result<Survey, Failure> {
     let best = best(all)?;
     let usable = || {
@@ -236,13 +236,13 @@ pub(super) fn survey(paths: &[PathBuf]) -> Result<Survey, Failure> {
     judge(&open_all(paths)?)
 }
 
-/// Makes the new cluster, if the folders are still as the operator was told.
+/// Creates the new cluster, if the directories still match the survey that the operator confirmed.
 pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<Restored, Failure> {
     let dir = target
         .data_dir
         .as_ref()
         .ok_or_else(|| Failure::new(Code::Usage, "give --data-dir"))?;
-    let folder = NewFolder::make(dir)?;
+    let folder = NewDataDir::make(dir)?;
     let all = open_all(
         &told
             .folders
@@ -289,7 +289,7 @@ pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<
         })
 }
 
-/// The keys of all folders: during a rekey the best log may name one that only another folder has.
+/// Collects the KEKs of all directories. During a rekey, the best log may need a key from another directory.
 fn keks_of(all: &[Survivor], mut ring: Keyring) -> Result<Keyring, Failure> {
     let mut problem = None;
     for one in all {

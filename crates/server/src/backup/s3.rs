@@ -1,6 +1,6 @@
-//! A [`Bucket`] of an S3-compatible store, with requests signed by Signature Version 4.
+//! [`Bucket`] is a client for an S3-compatible store. It signs requests with Signature Version 4.
 //!
-//! Invariants: at most one part of a file is in memory; the signature covers each byte that is sent; every wait ends.
+//! At most one part of a file is in memory, the signature covers every byte sent, and every wait has a timeout.
 
 mod md5;
 #[cfg(test)]
@@ -27,33 +27,33 @@ use zeroize::Zeroizing;
 use crate::outbound::{self, Client, Trust};
 use reply::{Fault, elements, first};
 
-/// S3 wants parts of at least 5 MiB.
+/// The part size for multipart uploads. S3 requires at least 5 MiB.
 const PART: u64 = 8 << 20;
-/// S3 takes no more parts; those of a file above 78 GiB grow instead.
+/// S3's limit on parts per upload. Files above 78 GiB use larger parts instead.
 const PARTS_MAX: u64 = 10_000;
-/// A page of 1,000 keys of the greatest length fits.
+/// The maximum response size, enough for a page of 1,000 keys of maximum length.
 const ANSWER_MAX: usize = 8 << 20;
-/// The limit ends a listing whose store never names a last page.
+/// The maximum number of pages in a listing, in case a store never returns a last page.
 const PAGES_MAX: usize = 1_000;
-/// A store may be silent for this long.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// A request gets a second more for so many bytes of its body.
+/// The timeout for a response from the store.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The slowest tolerated upload rate in bytes per second. Used to extend the timeout for large bodies.
 const SLOWEST_RATE: u64 = 64 << 10;
-/// A store may take minutes to join the parts of an upload.
+/// The timeout for completing a multipart upload, which can take minutes.
 const JOINING: Duration = Duration::from_secs(600);
-/// Attempts of one request. With [`BACKOFF`] they span 8 to 16 seconds, because one lost part loses the whole upload.
+/// The attempts per request. They span 8 to 16 seconds with [`BACKOFF`], because one failed part fails the upload.
 const ATTEMPTS: u32 = 6;
-/// The longest pause before the first retry; it doubles with each further one.
+/// The maximum delay before the first retry. It doubles with each further retry.
 const BACKOFF: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 500 });
-/// The longest `Retry-After` that is honoured, which is the longest pause of AWS's SDKs.
+/// The longest `Retry-After` that is honoured. It equals the maximum backoff of the AWS SDKs.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 
-/// Where a bucket is and how to sign in to it. Empty fields have defaults.
+/// The location of a bucket and its credentials. Empty fields use defaults.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Settings<'a> {
-    /// Default: AWS in the region.
+    /// The store's URL. Default: the AWS endpoint of the region.
     pub(crate) endpoint: &'a str,
-    /// Default: `us-east-1`, which stores without regions expect.
+    /// The bucket's region. Default: `us-east-1`, which stores without regions expect.
     pub(crate) region: &'a str,
     pub(crate) bucket: &'a str,
     pub(crate) access_key: &'a str,
@@ -61,16 +61,16 @@ pub(crate) struct Settings<'a> {
     pub(crate) session_token: &'a str,
     /// Puts the bucket into the host name instead of the path.
     pub(crate) virtual_host: bool,
-    /// Certificates in PEM that are trusted besides the system's.
+    /// PEM certificates to trust in addition to the system's CAs.
     pub(crate) ca: &'a str,
 }
 
-/// A bucket, and the credentials for it.
+/// A client for one S3 bucket.
 pub(crate) struct Bucket {
     client: Client,
-    /// The scheme and host; none for AWS, whose host depends on the region.
+    /// The scheme and host, or `None` for AWS, whose host depends on the region.
     endpoint: Option<(&'static str, Authority)>,
-    /// Changes when the store names another one.
+    /// The bucket's region. It is updated if the store reports a different region.
     region: Mutex<String>,
     name: String,
     virtual_host: bool,
@@ -80,7 +80,7 @@ pub(crate) struct Bucket {
     attempts: u32,
 }
 
-/// The parameters of a request, not encoded.
+/// The query parameters of a request, before percent-encoding.
 type Query<'a> = &'a [(&'a str, &'a str)];
 
 /// A request that can be signed and sent more than once.
@@ -114,7 +114,7 @@ impl<'a> Call<'a> {
 }
 
 impl Bucket {
-    /// Checks the settings, and sends nothing.
+    /// Validates the settings and creates the client, without sending a request.
     pub(crate) fn new(settings: Settings<'_>) -> Result<Bucket> {
         let [endpoint, region, bucket, access_key, secret_key, session_token] = [
             settings.endpoint,
@@ -140,7 +140,7 @@ impl Bucket {
             session_token.bytes().all(|byte| byte.is_ascii_graphic()),
             "the session token must be one word of ASCII characters"
         );
-        // The message leaves the endpoint out, because a wrong one may hold a password.
+        // Do not include the endpoint in the message: a malformed URL may contain a password.
         let form = "write the endpoint as https://HOST[:PORT] or http://HOST[:PORT], without a path";
         let endpoint = match endpoint {
             "" => None,
@@ -177,7 +177,7 @@ impl Bucket {
         })
     }
 
-    /// Limits the pauses between the attempts of a request to about three seconds, for a caller who waits.
+    /// Limits the total retry backoff to about three seconds, for interactive use.
     pub(crate) fn hurry(&mut self) {
         self.attempts = 4;
     }
@@ -188,7 +188,7 @@ impl Bucket {
         stored.await.with_context(|| self.failed("write", key))
     }
 
-    /// Stores a file. The object appears whole or not at all.
+    /// Uploads a file. The object is created completely or not at all.
     pub(crate) async fn put(&self, key: &str, file: &Path) -> Result<()> {
         let stored = async {
             let path = self.path(key)?;
@@ -205,7 +205,7 @@ impl Bucket {
             let upload = first(begun.body(), "UploadId").context("the store names no UploadId")?;
             let sent = self.put_parts(&path, &upload, &mut source, size).await;
             if sent.is_err() {
-                // The store bills the parts of an upload until it is aborted. The first error is the one to report.
+                // Abort the upload, or the store keeps billing for its parts. Report the original error.
                 let _ = self
                     .send(&Call::new(Method::DELETE, &path, &[("uploadId", &upload)]))
                     .await;
@@ -242,7 +242,7 @@ impl Bucket {
             .with_body(list.into())
             .await?;
         self.retry(|| async move {
-            // The status is sent before the parts are joined, so only the body shows a failure.
+            // The store sends the status before it assembles the parts, so only the body shows a failure.
             let (head, body) = text(self.attempt(call).await?, JOINING).await?.into_parts();
             if body.contains("<CompleteMultipartUploadResult") {
                 return Ok(());
@@ -255,7 +255,7 @@ impl Bucket {
         .await
     }
 
-    /// Writes an object into a file, a new one with mode 0600. A download that breaks off leaves no file.
+    /// Downloads an object to a file, created with mode 0600. A failed download leaves no file.
     pub(crate) async fn get(&self, key: &str, file: &Path) -> Result<()> {
         let fetched = async {
             let path = self.path(key)?;
@@ -270,7 +270,7 @@ impl Bucket {
         fetched.with_context(|| self.failed("read", key))
     }
 
-    /// All keys that begin with `prefix`, whole and sorted.
+    /// Returns all keys that start with `prefix`, sorted and including the prefix.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<String>> {
         let listed = async {
             let path = format!("/{}", if self.virtual_host { "" } else { &self.name });
@@ -298,7 +298,7 @@ impl Bucket {
         listed.await.with_context(|| self.failed("list", prefix))
     }
 
-    /// Deletes an object. S3 makes no error of one that is absent.
+    /// Deletes an object. Succeeds if the object does not exist.
     pub(crate) async fn delete(&self, key: &str) -> Result<()> {
         let deleted = self.send(&Call::new(Method::DELETE, &self.path(key)?, &[])).await;
         deleted.map(drop).with_context(|| self.failed("delete", key))
@@ -308,7 +308,7 @@ impl Bucket {
         format!("cannot {verb} s3://{}/{key} at {}", self.name, self.host().1)
     }
 
-    /// The path of an object. An empty key would mean the bucket, and some stores resolve dots.
+    /// Returns an object's URL path. Rejects empty segments and dot segments, which could address something else.
     pub(crate) fn path(&self, key: &str) -> Result<String> {
         let is_plain = key.split('/').all(|part| !matches!(part, "" | "." | ".."));
         ensure!(is_plain, "the key {key:?} has a part that is empty, . or ..");
@@ -337,14 +337,14 @@ impl Bucket {
         }
     }
 
-    /// A successful response, read to its end.
+    /// Sends a request with retries, and reads the whole successful response.
     async fn send(&self, call: &Call<'_>) -> Result<Response<String>> {
-        self.retry(|| async move { text(self.attempt(call).await?, PATIENCE).await })
+        self.retry(|| async move { text(self.attempt(call).await?, TIMEOUT).await })
             .await
     }
 
-    /// Repeats `attempt` after transient faults, with exponential backoff and jitter, and once in the region that the
-    /// store names.
+    /// Retries `attempt` after transient errors, with exponential backoff and jitter. If the store reports a different
+    /// region, switches to that region once.
     async fn retry<T, F>(&self, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T, Fault>>,
@@ -376,14 +376,14 @@ impl Bucket {
 
     /// Sends a request once, and returns the response if its status is a success.
     async fn attempt(&self, call: &Call<'_>) -> Result<Response<Body>, Fault> {
-        let limit = PATIENCE + Duration::from_secs(call.body.len() as u64 / SLOWEST_RATE);
+        let limit = TIMEOUT + Duration::from_secs(call.body.len() as u64 / SLOWEST_RATE);
         let request = self.signed(call, jiff::Timestamp::now())?;
         let answer = within(limit, self.client.send(request)).await?;
         if answer.status().is_success() {
             return Ok(answer);
         }
         let (head, body) = answer.into_parts();
-        let xml = text(Response::new(body), PATIENCE).await.unwrap_or_default();
+        let xml = text(Response::new(body), TIMEOUT).await.unwrap_or_default();
         Err(Fault::of(head.status, &head.headers, xml.body()))
     }
 
@@ -407,7 +407,7 @@ impl Bucket {
             .uri(format!("{scheme}://{host}{path}?{query}").trim_end_matches('?'))
             .header(header::CONTENT_LENGTH, call.body.len());
         let (mut names, mut headers) = (Vec::new(), String::new());
-        // The signature needs them sorted by name.
+        // The signature requires the headers in sorted order.
         for (name, value) in [
             ("content-md5", call.md5.as_deref().unwrap_or_default()),
             ("host", &host),
@@ -449,7 +449,7 @@ fn is_name(name: &str) -> bool {
     name.starts_with(char::is_alphanumeric) && encode(name) == name
 }
 
-/// The scheme and host of a URL without a path. Stores verify signatures without the scheme's usual port.
+/// Parses an endpoint URL without a path. Drops the default port, because stores verify signatures without it.
 fn origin(url: &str) -> Option<(&'static str, Authority)> {
     let url = match url.contains("://") {
         true => url.to_ascii_lowercase(),
@@ -468,7 +468,7 @@ fn origin(url: &str) -> Option<(&'static str, Authority)> {
     (is_plain && port_is_valid).then_some((scheme, authority))
 }
 
-/// Limits the time of a step on the network.
+/// Runs a network operation with a timeout. All failures count as transient.
 async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T, Fault> {
     let done = tokio::time::timeout(limit, work).await;
     done.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", limit.as_secs())))
@@ -487,7 +487,7 @@ async fn download(body: Body, path: &Path) -> Result<(), Fault> {
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut file = options.open(path).await.map_err(unwritten)?;
     let mut chunks = body.into_data_stream();
-    while let Some(chunk) = within(PATIENCE, async { Ok(chunks.next().await.transpose()?) }).await? {
+    while let Some(chunk) = within(TIMEOUT, async { Ok(chunks.next().await.transpose()?) }).await? {
         file.write_all(&chunk).await.map_err(unwritten)?;
     }
     file.flush().await.map_err(unwritten)?;

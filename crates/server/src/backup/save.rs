@@ -1,6 +1,6 @@
-//! Taking a backup: a checkpoint of the database, whose files are sealed as they are read.
+//! Takes a backup: creates a database [`Checkpoint`] and encrypts its files while streaming them.
 //!
-//! Invariant: the manifest is read from the checkpoint, so it describes exactly the files that follow it.
+//! The manifest is read from the checkpoint, so it describes exactly the files that follow it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use super::store::Store;
 use crate::exit::{Code, Failure};
 use crate::startup::engine_failure;
 
-/// Backups that one replica sends at a time. Each keeps deleted tables on disk.
+/// The maximum number of concurrent backups per replica. Each one keeps deleted table files on disk.
 const AT_ONCE: usize = 2;
-/// Chunks that wait for the network.
+/// The number of chunks buffered ahead of the network.
 const AHEAD: usize = 8;
-/// How long a reader may take no chunk.
+/// The timeout for the client to accept the next chunk.
 const STALL: Duration = Duration::from_secs(60);
 
 /// A checkpoint that is ready to be written.
@@ -39,7 +39,7 @@ pub(super) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Takes the replica by value, so that a slow backup does not keep its database open at a stop.
+    /// Creates a checkpoint. Consumes the replica handle, so a slow backup does not keep the database open at shutdown.
     pub(super) fn take(scratch: &Path, replica: Replica, ring: &Keyring) -> Result<Checkpoint, Failure> {
         copy::check_room(scratch, 0)?;
         let scratch = Scratch::within(scratch)?;
@@ -64,7 +64,7 @@ impl Checkpoint {
             contents: copy::contents_of(&view),
             parts: Vec::new(),
         };
-        // The files stand still once the database is closed.
+        // Close the database so that its files stop changing.
         drop((view, database));
         manifest.parts = parts_of(&db).map_err(anyhow::Error::from)?;
         let writer = Writer::new(&manifest).map_err(anyhow::Error::from)?;
@@ -90,7 +90,7 @@ impl Checkpoint {
     }
 }
 
-/// The files of a closed database, without those that RocksDB writes anew at each start.
+/// Lists the files of a closed database, except those that RocksDB recreates at each start.
 fn parts_of(db: &Path) -> io::Result<Vec<Part>> {
     let mut parts = Vec::new();
     for entry in fs::read_dir(db)? {
@@ -109,7 +109,7 @@ fn parts_of(db: &Path) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// The control plane's access to this machine's disks and to backup stores.
+/// The [`BackupWriter`] that gives the control plane access to local disks and backup stores.
 pub(super) struct Host {
     scratch: PathBuf,
     places: Arc<Semaphore>,
@@ -126,7 +126,7 @@ impl Host {
     }
 }
 
-/// Keeps the cause of a failure that the operator can fix.
+/// Converts a failure to an API error. Failures that the operator can fix are reported as disk errors.
 pub(super) fn error_of(failure: &Failure) -> Error {
     match failure.code() {
         Code::Disk | Code::Precondition => Refusal::Disk {

@@ -1,7 +1,7 @@
-//! The leader's runs of the backup schedule: write and store a file, restore it on trial, prune older files.
+//! [`Runner`] runs scheduled backups on the leader: it stores a backup, test-restores it, and prunes old backups.
 //!
-//! Invariants: a stored file stays unless its trial finds it damaged; older files make way for a new one only after it
-//! is stored, and has passed its trial when one is due; a failed trial or pruning is retried without a new backup.
+//! A stored backup is kept unless its test restore (a "trial") finds damage. Old backups are pruned only after the new
+//! one is stored and has passed any trial that is due. A failed trial or prune is retried without a new backup.
 
 #[cfg(test)]
 mod tests;
@@ -28,23 +28,23 @@ use super::save::Checkpoint;
 use super::store::{self, Retention, Store};
 use crate::exit::Failure;
 
-/// Pause between two looks at the schedule.
-const LOOK: Duration = Duration::from_secs(1);
-/// Pause after an outcome could not be recorded, which leaves the schedule due.
+/// How often the runner checks whether a backup is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay after a failure to record an outcome, which leaves the backup still due.
 const UNRECORDED: Duration = Duration::from_secs(30);
 
 /// The step that failed, and why.
 type Failed = (Step, anyhow::Error);
 
-/// A file in the store.
+/// A backup file that has been written to the store.
 #[derive(Clone)]
 struct Stored {
     manifest: Manifest,
     backup: Backup,
 }
 
-/// A stored backup whose trial or pruning failed. Only this replica knows it: under another leader, the step waits for
-/// the next run.
+/// A stored backup whose test restore or pruning failed. This is local state: after a leader change, the failed step
+/// waits for the next scheduled run.
 #[derive(Clone)]
 struct Unfinished {
     stored: Stored,
@@ -54,13 +54,13 @@ struct Unfinished {
     run: (u64, u64),
 }
 
-/// Runs the schedule while this replica leads.
+/// Runs the backup schedule while this replica is the leader.
 pub(super) struct Runner {
     scratch: PathBuf,
     control: Control,
     replica: Replica,
     unfinished: Option<Unfinished>,
-    /// When this replica last gave up the leadership for lack of room.
+    /// The time at which this replica last transferred leadership because it lacked disk space.
     handed_over_at: u64,
 }
 
@@ -77,7 +77,7 @@ impl Runner {
 
     pub(super) async fn run(mut self) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             Box::pin(self.tick(self.replica.log_ms())).await;
         }
     }
@@ -86,14 +86,14 @@ impl Runner {
         self.replica.look(|state| backup::backups(state))
     }
 
-    /// The state if work is due, with the backup to finish unless a new one is due.
+    /// If work is due, returns the backup state and the unfinished backup to retry (`None` if a new backup is due).
     fn due(&self, now: u64) -> Option<(Backups, Option<Unfinished>)> {
         let known = self.replica.leads().then(|| self.known())?;
         let run = (known.revision, known.scheduled_at);
         let Some(unfinished) = self.unfinished.as_ref().filter(|it| it.run == run) else {
             return (known.next_at()? <= now).then_some((known, None));
         };
-        // Below feature level 5 the state takes any failure for a missing backup, and cannot record a retry.
+        // Below feature level 5, the state treats every failure as a missing backup and cannot record a retry.
         if known.scheduled_at + known.schedule.as_ref()?.every <= now {
             return Some((known, None));
         }
@@ -106,7 +106,7 @@ impl Runner {
         if self.due(now).is_none() {
             return;
         }
-        // The barrier shows a new leader whether the one before has done this run.
+        // Check again after the read barrier: the previous leader may already have done this run.
         let (Ok(ring), Some((known, retried))) = (self.control.prepare_backup().await, self.due(now)) else {
             return;
         };
@@ -154,8 +154,8 @@ impl Runner {
         });
     }
 
-    /// Leaves the run to another replica if this one has no room for it. That happens once in [`RETRY`] at most, so
-    /// replicas that misjudge each other's disks do not pass the leadership around.
+    /// Transfers leadership if this replica lacks disk space for the backup. Does so at most once per [`RETRY`], so
+    /// that replicas with wrong estimates of each other's disks do not keep passing leadership around.
     async fn hands_over(&mut self, known: &Backups, now: u64) -> bool {
         let uploads = known.schedule.as_ref().is_some_and(|it| it.bucket().is_some());
         let size = known.newest.as_ref().filter(|_| uploads).map_or(0, |it| it.size);
@@ -174,7 +174,7 @@ fn own_name(replica: &Replica) -> String {
         .name
 }
 
-/// One run, or the retry of its last steps.
+/// One scheduled backup run, or a retry of its remaining steps.
 struct Run {
     replica: Replica,
     known: Backups,
@@ -202,7 +202,7 @@ impl Run {
         })
     }
 
-    /// Stores a backup unless `stored` has one, restores it on trial if `tries`, and prunes.
+    /// Stores a new backup unless `stored` holds one, test-restores it if `tries` is set, and prunes old backups.
     async fn complete(
         &self,
         stored: &mut Option<Stored>,
@@ -225,8 +225,8 @@ impl Run {
 
     async fn store_new(&self) -> Result<Stored> {
         let stored = self.write().await;
-        // A lower `keep` must be able to make room in a full store. Later runs do not prune after a failure, because
-        // their surplus may be the only files that have passed a trial.
+        // Lowering `keep` must be able to free space in a full store. Later runs do not prune after a failure, because
+        // the surplus files may be the only ones that passed a test restore.
         let is_first_run = self.known.scheduled_at == 0 && self.known.failure.is_empty();
         if stored.as_ref().is_err_and(|error| self.store.is_full(error))
             && is_first_run
@@ -250,7 +250,7 @@ impl Run {
         let name = store::name_of(&manifest);
         self.store.put(&name, &dir.join(&name)).await?;
         let machine = match self.store {
-            Store::Folder(_) => own_name(&self.replica) + ":",
+            Store::Directory(_) => own_name(&self.replica) + ":",
             Store::Bucket(..) => String::new(),
         };
         let target = self
@@ -279,7 +279,7 @@ impl Run {
         let file = self.store.get(&name, size, scratch).await.map_err(untried)?;
         let is_download = matches!(self.store, Store::Bucket(..));
         if is_download && !file.metadata().is_ok_and(|found| found.len() == size) {
-            // A proxy's error page, or a transfer that broke off, says nothing about the stored file.
+            // A proxy's error page or a truncated transfer does not mean that the stored file is damaged.
             return Err(untried(anyhow!(
                 "the download of {name} does not have {size} bytes"
             )));
@@ -305,7 +305,7 @@ impl Run {
     }
 }
 
-/// Restores `file` on trial. `original` is removed to make room, but only if `file` is a complete copy of it.
+/// Test-restores `file`. Deletes `original` first to free space, but only if `file` is verified as complete.
 fn trial(file: &Path, original: &Path, ring: &Keyring, scratch: &Path) -> Result<(), Failure> {
     let refused = |error| copy::refused(file, &error);
     let open = || {
@@ -325,7 +325,7 @@ fn write(checkpoint: Checkpoint, folder: &Path, own_id: u64) -> Result<(Manifest
     let (manifest, size) = (checkpoint.manifest.clone(), checkpoint.size());
     copy::check_room(folder, size)?;
     let path = folder.join(store::name_of(&manifest));
-    // The temporary file has a fixed name, so the next run removes what a stop has left.
+    // The temporary file has a fixed name, so the next run cleans up after an interrupted run.
     let untried = folder.join(store::untried_name(&manifest, own_id));
     let written = Replacement::begin(&untried, Mode::Secret, Folder::Data).and_then(|new| {
         checkpoint.write(&mut |piece| new.file().write_all(&piece))?;

@@ -1,7 +1,7 @@
-//! Where scheduled backups go: a folder, or a bucket.
+//! [`Store`] is the destination of scheduled backups: a directory or an S3 bucket.
 //!
-//! Invariants: only files that this cluster's schedule has named are ever deleted; a file that is set aside is deleted
-//! only after its copy is stored.
+//! Only files named by this cluster's schedule are ever deleted. When a file is set aside, the original is deleted only
+//! after the copy is stored.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,18 +16,18 @@ use super::s3::{Bucket, Settings};
 
 const SUFFIX: &str = ".backup";
 const DIGITS: usize = 20;
-/// The file of a test write. Its name is fixed, so a store that refuses deletions keeps only one.
+/// The name of the write-test file. It is fixed, so a store that rejects deletions keeps only one such file.
 const PROBE: &str = "palyra-write-test";
-/// Failed deletions after which a pruning gives up. A few locked files must not keep all newer ones.
+/// Pruning stops after this many failed deletions. A few locked files must not block the deletion of newer ones.
 const PRUNE_FAILURES: usize = 8;
 
 pub(super) enum Store {
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// A bucket, and a prefix that is empty or ends with a slash.
     Bucket(Box<Bucket>, String),
 }
 
-/// Names sort by index, which no clock can confuse.
+/// Returns a backup's file name. Names sort by log index, so clock changes cannot reorder them.
 pub(super) fn name_of(manifest: &Manifest) -> String {
     format!(
         "palyra-{}-{:0DIGITS$}{SUFFIX}",
@@ -35,18 +35,18 @@ pub(super) fn name_of(manifest: &Manifest) -> String {
     )
 }
 
-/// The name of a file that is being written, or whose trial has failed. Each replica has one, so that failures neither
-/// fill the store nor count among the backups that are kept.
+/// Returns the name for a backup that is being written or has failed its test restore. There is one such name per
+/// replica, so failed backups neither fill the store nor count towards `keep`.
 pub(super) fn untried_name(manifest: &Manifest, replica: u64) -> String {
     format!("palyra-{}-untried-{replica}{SUFFIX}", manifest.cluster_id)
 }
 
-/// Which of a cluster's files stay.
+/// The retention policy for a cluster's backup files.
 pub(super) struct Retention {
     pub(super) cluster_id: String,
-    /// The number of newest files; 0: all.
+    /// The number of newest files to keep. 0 keeps all files.
     pub(super) keep: usize,
-    /// The newest file before this index stays too.
+    /// The newest file with a log index below this value is also kept.
     pub(super) spare_before: u64,
 }
 
@@ -71,7 +71,7 @@ impl Retention {
     }
 }
 
-/// Whether `dir` is on one of the mounts of systemd's `PrivateTmp`, by the text of `/proc/self/mountinfo`.
+/// Returns whether `dir` is on a systemd `PrivateTmp` mount. `mountinfo` is the content of `/proc/self/mountinfo`.
 fn is_private_tmp(mountinfo: &str, dir: &Path) -> bool {
     let mounts = mountinfo.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(3);
@@ -105,10 +105,10 @@ pub(super) fn unusable(dir: &Path, error: &io::Error) -> anyhow::Error {
 }
 
 impl Store {
-    /// Checks the form of the target, and contacts nothing.
+    /// Creates the store from the schedule's target, without contacting it.
     pub(super) fn new(schedule: &Schedule, ring: &Keyring) -> Result<Store> {
         let Some((bucket, prefix)) = schedule.bucket() else {
-            return Ok(Store::Folder(schedule.target.clone().into()));
+            return Ok(Store::Directory(schedule.target.clone().into()));
         };
         let open = |blob: &[u8]| match blob {
             [] => Ok(Vec::new().into()),
@@ -137,10 +137,10 @@ impl Store {
         ))
     }
 
-    /// Like [`Store::new`], and checks that a directory exists and outlasts this process.
+    /// Like [`Store::new`], but also checks that a target directory exists and will survive a restart.
     pub(super) async fn open(schedule: &Schedule, ring: &Keyring) -> Result<Store> {
         let store = Store::new(schedule, ring)?;
-        if let Store::Folder(dir) = &store {
+        if let Store::Directory(dir) = &store {
             // A missing directory is not created, because it may be a disk that is not mounted.
             let real = tokio::fs::canonicalize(dir.join(".")).await;
             let mounts = tokio::fs::read_to_string("/proc/self/mountinfo").await;
@@ -160,12 +160,12 @@ impl Store {
         Ok(store)
     }
 
-    /// Writes a small file. A backup needs no right to read or delete, so neither does this.
+    /// Tests write access with a small file. Like a backup, this needs no read or delete permission.
     pub(super) async fn probe(self) -> Result<()> {
         const TEXT: &[u8] =
             b"Palyra has tested whether it can write backups here. This file can be deleted.\n";
         match self {
-            Store::Folder(dir) => {
+            Store::Directory(dir) => {
                 copy::check_room(&dir, 0)?;
                 let written = tokio::fs::write(dir.join(PROBE), TEXT).await;
                 let _ = tokio::fs::remove_file(dir.join(PROBE)).await;
@@ -180,10 +180,10 @@ impl Store {
         }
     }
 
-    /// Whether a write failed for lack of room in the store. S3 has no code for that, so each store has its own.
+    /// Returns whether a write failed because the store is full. S3 has no standard code, so this matches known texts.
     pub(super) fn is_full(&self, error: &anyhow::Error) -> bool {
         let signs: &[&str] = match self {
-            Store::Folder(_) => &[
+            Store::Directory(_) => &[
                 "free some space",
                 "inodes free",
                 "no space left",
@@ -200,18 +200,18 @@ impl Store {
         signs.iter().any(|sign| text.contains(sign))
     }
 
-    /// The folder that a backup is written to first.
+    /// Returns the local directory to which a new backup is written.
     pub(super) fn folder<'a>(&'a self, scratch: &'a Path) -> &'a Path {
         match self {
-            Store::Folder(folder) => folder,
+            Store::Directory(folder) => folder,
             Store::Bucket(..) => scratch,
         }
     }
 
-    /// Uploads a file from [`Store::folder`]. In a directory it is in its place already.
+    /// Uploads a file from [`Store::folder`]. Does nothing for a directory store, where the file is already in place.
     pub(super) async fn put(&self, name: &str, file: &Path) -> Result<()> {
         match self {
-            Store::Folder(_) => Ok(()),
+            Store::Directory(_) => Ok(()),
             Store::Bucket(bucket, prefix) => bucket.put(&format!("{prefix}{name}"), file).await,
         }
     }
@@ -219,7 +219,7 @@ impl Store {
     /// Returns the path of a stored file of `size` bytes, after downloading it to `scratch` if necessary.
     pub(super) async fn get(&self, name: &str, size: u64, scratch: &Path) -> Result<PathBuf> {
         match self {
-            Store::Folder(dir) => Ok(dir.join(name)),
+            Store::Directory(dir) => Ok(dir.join(name)),
             Store::Bucket(bucket, prefix) => {
                 copy::check_room(scratch, size)?;
                 let file = scratch.join("download");
@@ -229,10 +229,10 @@ impl Store {
         }
     }
 
-    /// Renames a stored file to `aside`. A bucket gets the content of the local file `copy` under that name.
+    /// Renames a stored file to `aside`. For a bucket, uploads the local file `copy` and deletes the original.
     pub(super) async fn set_aside(&self, name: &str, copy: &Path, aside: &str) -> Result<()> {
         match self {
-            Store::Folder(dir) => Ok(tokio::fs::rename(dir.join(name), dir.join(aside)).await?),
+            Store::Directory(dir) => Ok(tokio::fs::rename(dir.join(name), dir.join(aside)).await?),
             Store::Bucket(..) => {
                 self.put(aside, copy).await?;
                 self.delete(name).await
@@ -259,7 +259,7 @@ impl Store {
     async fn list(&self, cluster_id: &str) -> Result<Vec<String>> {
         let mut names = Vec::new();
         match self {
-            Store::Folder(dir) => {
+            Store::Directory(dir) => {
                 let mut entries = tokio::fs::read_dir(dir).await?;
                 while let Some(entry) = entries.next_entry().await? {
                     names.extend(entry.file_name().into_string());
@@ -278,7 +278,7 @@ impl Store {
 
     async fn delete(&self, name: &str) -> Result<()> {
         match self {
-            Store::Folder(dir) => tokio::fs::remove_file(dir.join(name))
+            Store::Directory(dir) => tokio::fs::remove_file(dir.join(name))
                 .await
                 .with_context(|| name.to_owned()),
             Store::Bucket(bucket, prefix) => bucket.delete(&format!("{prefix}{name}")).await,
@@ -311,9 +311,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failed_trials_leave_one_file_and_displace_no_backup() {
+    async fn failed_test_restores_leave_one_file_and_prune_no_good_backup() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::Folder(dir.path().to_owned());
+        let store = Store::Directory(dir.path().to_owned());
         for index in 1..5 {
             let file = dir.path().join(name("A", index));
             std::fs::write(&file, "").unwrap();
@@ -328,19 +328,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_cannot_be_deleted_does_not_keep_newer_ones() {
+    async fn undeletable_file_does_not_block_pruning_of_newer_files() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join(name("A", 1))).unwrap();
         for index in 2..4 {
             std::fs::write(dir.path().join(name("A", index)), "").unwrap();
         }
-        let store = Store::Folder(dir.path().to_owned());
+        let store = Store::Directory(dir.path().to_owned());
         store.prune(&keeping(1, 0)).await.unwrap_err();
         assert!(!dir.path().join(name("A", 2)).exists());
     }
 
     #[test]
-    fn only_the_oldest_files_of_this_cluster_are_surplus() {
+    fn retention_prunes_only_oldest_files_of_own_cluster() {
         let names = vec![
             name("A", 100),
             name("A", 9),
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_that_systemd_deletes_are_recognised() {
+    fn systemd_private_tmp_directories_are_detected() {
         let mounts = "1 0 8:1 / / ro - ext4 /dev/sda1 rw\n\
             2 1 8:1 /tmp/systemd-private-ab-palyrad@r1.service-x/tmp /tmp rw - ext4 /dev/sda1 rw\n\
             3 1 8:1 /var/tmp/systemd-private-ab-palyrad@r1.service-y/tmp /var/tmp rw - ext4 /dev/sda1 rw\n\
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_directory_names_the_setting_of_the_unit() {
+    fn read_only_directory_error_suggests_read_write_paths() {
         let error = unusable(Path::new("/srv/b"), &io::ErrorKind::ReadOnlyFilesystem.into());
         assert!(error.to_string().contains("ReadWritePaths=/srv/b"), "{error}");
     }

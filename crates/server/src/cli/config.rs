@@ -9,11 +9,11 @@ use crate::config::{Config, DEFAULTS, Environment};
 use crate::exit::Failure;
 use crate::files::ReplicaFiles;
 use crate::startup::{replica_config, tls_of};
-use crate::{api, lapsed};
+use crate::{api, expired_ca};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Checks a configuration, the variables that override it and the files that it names.
+    /// Checks a configuration file, the environment variables that override it, and the files that it refers to.
     #[command(after_help = "Example:\n  palyrad config check --config /var/lib/palyra/r1/palyrad.toml")]
     Check(ConfigFile),
     /// Prints every key with its default, as a commented palyrad.toml.
@@ -31,7 +31,7 @@ pub(super) fn run(verb: Verb) -> Result<(), Failure> {
 pub(super) fn check(path: &Path) -> Result<(), Failure> {
     let config = Config::load(path)?;
     let mut files = ReplicaFiles::load(&config)?;
-    lapsed::sign_anew(&config, &mut files)?;
+    expired_ca::renew_if_expired(&config, &mut files)?;
     let tls = tls_of(&config, &files)?;
     if !config.listen_addresses().http.is_empty() {
         api::check(&config, &tls)?;

@@ -1,5 +1,4 @@
-//! What stands outside of the program and must fit it: its examples, its manual pages, and the files that are packed
-//! with it.
+//! Tests that the help examples, manual pages and packaged files match the program.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,7 +20,7 @@ fn parse(text: &str) -> Config {
 }
 
 #[test]
-fn every_command_has_an_example_that_this_program_understands() {
+fn every_command_has_example_that_parses() {
     Command::command().debug_assert();
     for command in Command::command()
         .get_subcommands()
@@ -41,7 +40,7 @@ fn every_command_has_an_example_that_this_program_understands() {
 }
 
 #[test]
-fn every_command_has_a_manual_page() {
+fn every_command_has_manual_page() {
     let dir = tempfile::tempdir().unwrap();
     let made = dir.path().join("share/man1");
     man(&made).unwrap();
@@ -57,7 +56,7 @@ fn every_command_has_a_manual_page() {
 }
 
 #[test]
-fn the_unit_starts_what_this_program_understands() {
+fn systemd_unit_command_line_parses() {
     let unit = packaged("palyrad@.service");
     let start = unit
         .lines()
@@ -67,7 +66,7 @@ fn the_unit_starts_what_this_program_understands() {
 }
 
 #[test]
-fn the_example_configuration_has_every_key_with_its_default() {
+fn example_configuration_lists_every_key_with_its_default() {
     let example = packaged("palyrad.toml").replace("# [oidc]", "[oidc]");
     let mut keys = BTreeSet::new();
     let mut section = "";
@@ -104,7 +103,7 @@ fn the_example_configuration_has_every_key_with_its_default() {
     };
     assert_eq!(others(told), others(default.clone()));
 
-    // Written by `palyra cluster init` and `palyrad join`, or for tests.
+    // These keys are written by `palyra cluster init` and `palyrad join`, or are only for tests.
     for key in [
         "replica.id",
         "replica.name",
@@ -112,7 +111,7 @@ fn the_example_configuration_has_every_key_with_its_default() {
         "replica.restored_as",
         "replica.trust_domain",
         "certificates.short_lives",
-        // The example has it in a remark, because it excludes `client_secret_file`.
+        // The example mentions this key only in a comment, because it conflicts with `client_secret_file`.
         "oidc.client_key_file",
     ] {
         keys.insert(key.to_owned());
@@ -124,7 +123,7 @@ fn the_example_configuration_has_every_key_with_its_default() {
     assert_eq!(keys, fields(&default));
 }
 
-/// `section.key` of all that a configuration has, as its debug form lists them.
+/// Returns every `section.key` of a configuration, taken from its `Debug` output.
 fn fields(config: &Config) -> BTreeSet<String> {
     let mut section = String::new();
     let mut fields = BTreeSet::new();

@@ -1,7 +1,7 @@
-//! Where a replica listens, and where others are told to find it.
+//! Computes and validates the [`Addresses`] that a replica listens on and advertises.
 //!
-//! What never lives here: sockets. Invariants: once a configuration is read, each of its addresses is in the one
-//! spelling of [`Address`]; others are told nothing that they cannot connect to.
+//! After the configuration is loaded, every address is in the canonical form of [`Address`]. Addresses that other
+//! machines cannot connect to are never advertised.
 
 use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -15,22 +15,22 @@ use super::{Config, OFF, Problem};
 /// The addresses of a replica's listeners, as text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Addresses {
-    /// Nodes and operators.
+    /// The address for nodes and operators.
     pub(crate) node: String,
-    /// Enrolment.
+    /// The address for enrolment.
     pub(crate) enrol: String,
-    /// Other replicas.
+    /// The address for other replicas.
     pub(crate) peers: String,
-    /// Metrics and health.
+    /// The address for metrics and health checks.
     pub(crate) metrics: String,
-    /// Nodes over QUIC; empty when there is no such listener.
+    /// The QUIC address for nodes, or empty if QUIC is off.
     pub(crate) quic: String,
-    /// The HTTP API; empty when there is none.
+    /// The address of the HTTP API, or empty if the API is off.
     pub(crate) http: String,
 }
 
 impl Config {
-    /// Brings what was written into its one spelling.
+    /// Normalises all configured hosts and addresses.
     pub(super) fn read_addresses(&mut self) -> Result<(), Problem> {
         let (listen, told) = (&mut self.listen, &mut self.advertise);
         let hosts = [
@@ -68,7 +68,7 @@ impl Config {
         Ok(())
     }
 
-    /// Others must be told something that they can connect to.
+    /// Rejects advertised addresses that other machines cannot connect to.
     pub(super) fn check_reachable(&self) -> Result<(), Problem> {
         let told = self.advertised_addresses();
         for text in [&told.node, &told.enrol, &told.peers, &told.quic] {
@@ -76,7 +76,7 @@ impl Config {
                 continue;
             };
             let ip: Option<IpAddr> = address.host().parse().ok();
-            // A zone is the name of an interface of this machine.
+            // An IPv6 zone names a local interface, so it means nothing to other machines.
             if ip.is_some_and(|ip| ip.is_unspecified()) || address.host() != address.plain_host() {
                 let next = "set it to a name or address of this machine that the others reach";
                 return Err(("advertise.host", format!("nobody can connect to {text}; {next}")));
@@ -85,7 +85,7 @@ impl Config {
         Ok(())
     }
 
-    /// No two listeners have the same address.
+    /// Rejects a configuration in which two listeners have the same address.
     pub(super) fn check_listeners(&self) -> Result<(), Problem> {
         let listens = self.listen_addresses();
         let mut seen: Vec<&String> = Vec::new();
@@ -104,7 +104,7 @@ impl Config {
         Ok(())
     }
 
-    /// Where the listeners bind.
+    /// Returns the addresses that the listeners bind to.
     pub(crate) fn listen_addresses(&self) -> Addresses {
         let listen = &self.listen;
         let pick = |own: &Option<String>, host: &str, offset| {
@@ -131,14 +131,14 @@ impl Config {
             &addresses.peers,
             &addresses.metrics,
         ];
-        // Who has given the base port to another listener has done so before there was an HTTP API.
+        // An older configuration may give the base port to another listener. Turn the HTTP API off in that case.
         if listen.http.is_none() && others.contains(&&addresses.http) {
             addresses.http = String::new();
         }
         addresses
     }
 
-    /// What others are told: an own address where one is set, else the advertised host with the port listened on.
+    /// Returns the advertised addresses: the configured address if set, else the advertised host with the listen port.
     pub(crate) fn advertised_addresses(&self) -> Addresses {
         let listens = self.listen_addresses();
         let host = self.advertise.host.as_deref();
@@ -188,8 +188,8 @@ impl Config {
     }
 }
 
-/// An address in its one spelling. One without a port is shown with the usual one, and not taken: a word alone is more
-/// often a slip, as `of` is for `off`.
+/// Normalises an address. An address without a port is rejected with a suggestion, because a bare word is usually a
+/// typo, such as `of` for `off`.
 fn with_port(text: &str, usual: u16) -> Result<String, String> {
     let meant = Address::read(text, usual).map_err(|error| error.told())?;
     match text.parse::<Address>() {
@@ -198,7 +198,7 @@ fn with_port(text: &str, usual: u16) -> Result<String, String> {
     }
 }
 
-/// The first socket address that `address` stands for.
+/// Resolves `address` and returns the first result.
 pub(crate) fn resolve(address: &str) -> std::io::Result<SocketAddr> {
     let none = || Error::new(ErrorKind::NotFound, "the name has no address");
     let address: Address = address

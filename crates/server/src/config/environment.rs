@@ -1,7 +1,7 @@
-//! Keys of the configuration from the environment: `PALYRAD_LIMITS_SESSIONS` overrides `limits.sessions`.
+//! Configuration overrides from the environment: `PALYRAD_LIMITS_SESSIONS` overrides `limits.sessions`.
 //!
-//! What never lives here: a list of keys. The deserializer of [`Config`] is asked for sections, keys and types, so a
-//! new key has its variable at once.
+//! [`Environment`] gets sections, keys and types from the deserializer of [`Config`], so a new key needs no change
+//! here.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -12,12 +12,12 @@ use super::{Config, ConfigError, explain};
 
 const PREFIX: &str = "PALYRAD_";
 
-/// The keys that the environment sets.
+/// The configuration values set by environment variables.
 #[derive(Debug, Default)]
 pub(crate) struct Environment {
     /// Values by section and key.
     values: BTreeMap<(String, String), Value>,
-    /// Variables with our prefix that name no section. They may be a wrapper script's own.
+    /// `PALYRAD_` variables that match no section. They may belong to a wrapper script.
     pub(crate) ignored: Vec<String>,
 }
 
@@ -57,7 +57,7 @@ impl Environment {
         Ok(environment)
     }
 
-    /// Each dotted key that is set, with its variable.
+    /// Returns each overridden key in dotted form, with the name of its variable.
     pub(crate) fn keys(&self) -> impl Iterator<Item = (String, String)> {
         self.values.keys().map(|(section, key)| {
             (
@@ -67,7 +67,7 @@ impl Environment {
         })
     }
 
-    /// Deserializes a file's text with these keys in place of its own.
+    /// Deserializes a configuration file's text with these overrides applied.
     pub(super) fn over(&self, text: &str) -> Result<Config, toml::de::Error> {
         let mut file: Table = text.parse()?;
         for ((section, key), value) in &self.values {
@@ -75,13 +75,13 @@ impl Environment {
                 section.insert(key.clone(), value.clone());
             }
         }
-        // The variables were checked when they were read, and only an error from the text knows its line.
+        // The variables are already validated, so parse the text alone to get an error with a line number.
         file.try_into()
             .map_err(|error| toml::from_str::<Config>(text).err().unwrap_or(error))
     }
 }
 
-/// Whether Kubernetes has set the variable, for a Service named `palyrad` or `palyrad-http`, say.
+/// Returns whether Kubernetes injected the variable for a Service named, for example, `palyrad` or `palyrad-http`.
 fn is_service_link(name: &str, value: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
     let marks = |pair: &[&str]| match pair {
@@ -92,7 +92,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
     words.windows(2).any(marks) || (words.last() == Some(&"port") && value.contains("://"))
 }
 
-/// The text as the type of its key. A string is tried first, so that a client id of digits stays text.
+/// Parses the text as the key's type. A string is tried first, so that a numeric client id stays a string.
 fn typed(section: &str, key: &str, text: &str) -> Result<Value, String> {
     let offer =
         |value: Value| accepts(section, Table::from_iter([(key.to_owned(), value.clone())])).map(|()| value);
@@ -114,7 +114,7 @@ fn typed(section: &str, key: &str, text: &str) -> Result<Value, String> {
     offer(literal.map_err(|_| cause)?)
 }
 
-/// Whether a configuration may hold this section. serde tells missing fields last, after it has taken all others.
+/// Checks that [`Config`] accepts this section. Ignores missing fields, which serde reports only after all others.
 fn accepts(name: &str, section: Table) -> Result<(), String> {
     match Table::from_iter([(name.to_owned(), section.into())]).try_into::<Config>() {
         Err(error) if !error.message().starts_with("missing field") => Err(error.message().to_owned()),
@@ -145,7 +145,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn every_key_of_the_example_has_a_variable() {
+    fn every_example_key_can_be_set_from_environment() {
         let (mut file, mut variables, mut section) = (String::new(), Vec::new(), "replica".to_owned());
         for line in crate::config::DEFAULTS.lines() {
             let line = line.trim_start_matches("# ");
@@ -171,7 +171,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_variable_overrides_the_file_in_the_type_of_its_key() {
+    fn environment_variable_overrides_file_with_correct_type() {
         let variables = [
             "REPLICA_NAME=7",
             "REPLICA_ID= 7\r",
@@ -186,7 +186,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn variables_of_others_set_nothing() {
+    fn kubernetes_and_unrelated_variables_are_ignored() {
         let found = environment(&[
             "CONFIG=/d/p.toml",
             "PORT=tcp://10.0.0.1:7440",
@@ -202,7 +202,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_variable_or_the_line() {
+    fn error_names_offending_variable_or_line() {
         for (variable, cause) in [
             ("LIMITS_SESIONS=20", "did you mean `sessions`"),
             ("LIMITS_SESSIONS=2", "out of bounds"),

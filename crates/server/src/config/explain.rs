@@ -1,9 +1,8 @@
-//! From a parser's error to a message that names file, line, key and, for a key that is none, the nearest
-//! that is.
+//! Turns a TOML error into a message with the file, line and key. For an unknown key, suggests the closest valid key.
 
 use std::path::Path;
 
-/// `palyrad.toml:12: limits.conections: unknown key; did you mean `connections`?`
+/// Formats an error like this: `palyrad.toml:12: limits.conections: unknown key; did you mean `connections`?`
 pub(crate) fn explain(error: &toml::de::Error, text: &str, path: &Path) -> String {
     let file = path.display();
     let Some(span) = error.span() else {
@@ -28,7 +27,7 @@ pub(crate) fn line_of(text: &str, key: &str) -> Option<usize> {
         .map(|line| line + 1)
 }
 
-/// The dotted key that is set on a line, counted from 0; the section's name when the line is its header.
+/// Returns the dotted key set on a zero-based line, or the section name if the line is a section header.
 fn key_at(text: &str, line: usize) -> Option<String> {
     let header = |line: &str| {
         Some(
@@ -51,7 +50,7 @@ fn key_at(text: &str, line: usize) -> Option<String> {
         .then(|| section.map_or_else(|| name.to_owned(), |section| format!("{section}.{name}")))
 }
 
-/// serde's sentence about an unknown field, shortened to the nearest one that exists.
+/// Rewrites serde's "unknown field" message to suggest the closest valid key.
 pub(super) fn problem(message: &str) -> String {
     let Some(rest) = message.strip_prefix("unknown field `") else {
         return message.to_owned();

@@ -5,30 +5,30 @@ use std::path::{Path, PathBuf};
 use palyra_pki::Address;
 use serde::Deserialize;
 
-/// What the API shows to those who connect. Without files it is the certificate of the replica, which who trusts the
-/// cluster's root trusts.
+/// Settings of the HTTP API and console. Without `certificate` and `key`, the API presents the replica's certificate,
+/// which chains to the cluster's root CA.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct HttpSection {
-    /// A certificate of another authority, followed by that authority's own; PEM.
+    /// A PEM file with a certificate from another CA, followed by its CA chain.
     pub(crate) certificate: Option<PathBuf>,
-    /// Its key; PEM.
+    /// A PEM file with the certificate's private key.
     pub(crate) key: Option<PathBuf>,
     /// Origins besides the listener's own whose pages may write with a session cookie, such as a proxy's.
     trusted_origins: Vec<String>,
-    /// The path under which a proxy shows the console and the API, such as `/palyra`.
+    /// The path prefix under which a reverse proxy exposes the console and the API, such as `/palyra`.
     path_prefix: String,
 }
 
 impl HttpSection {
-    /// Both files or none, which stand relative to the configuration's folder.
+    /// Resolves the certificate and key paths against the configuration file's directory.
     pub(super) fn settle(&mut self, folder: &Path) {
         for path in [&mut self.certificate, &mut self.key].into_iter().flatten() {
             *path = folder.join(&*path);
         }
     }
 
-    /// The path prefix with one slash before each part; empty when there is none.
+    /// Returns the normalised path prefix, with a leading slash and no trailing slash. Empty if none is set.
     pub(crate) fn prefix(&self) -> String {
         self.path_prefix
             .trim()
@@ -38,7 +38,7 @@ impl HttpSection {
             .collect()
     }
 
-    /// The trusted origins as browsers spell them.
+    /// Returns the trusted origins in the form that browsers send.
     pub(crate) fn origins(&self) -> Vec<String> {
         self.trusted_origins
             .iter()
@@ -68,7 +68,7 @@ impl HttpSection {
     }
 }
 
-/// An origin in lower case, without a last slash and without its scheme's usual port.
+/// Normalises an origin: lower case, no trailing slash and no default port.
 fn origin(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
     let (scheme, host) = text.trim_end_matches('/').split_once("://")?;
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn origins_are_spelled_as_browsers_send_them() {
+    fn origins_are_normalised_to_browser_form() {
         for (text, spelled) in [
             (" HTTPS://Ops.Example:443/ ", Some("https://ops.example")),
             ("https://[::1]:8443", Some("https://[::1]:8443")),

@@ -1,9 +1,8 @@
-//! The configuration file of a replica, `palyrad.toml`.
+//! Loads and validates a replica's configuration file, `palyrad.toml`, as a [`Config`].
 //!
-//! What never lives here: secrets (they are in files of the data folder) and anything that the cluster agrees
-//! on by its log. Invariants: an unknown key, a value out of bounds or an address that is none is refused
-//! with file, line and key; everything but the identity of the replica has a default; every duration and size
-//! has bounds.
+//! An unknown key, an out-of-range value or an invalid address is rejected with its file, line and key. Everything
+//! except the replica's identity has a default, and every duration and size has bounds. The file holds no secrets (they
+//! are separate files in the data directory) and no replicated settings.
 
 mod addresses;
 mod environment;
@@ -30,42 +29,42 @@ use quantity::{Count, Size, Span};
 use quic::QuicSection;
 pub(crate) use search::SearchSection;
 
-/// A configuration file is at most this many bytes.
+/// The maximum size of a configuration file in bytes.
 const MAX_FILE: u64 = 256 * 1024;
 
 /// Every key with its default, commented out.
 pub(crate) const DEFAULTS: &str = include_str!("../../../../packaging/palyrad.toml");
 
-/// The whole file.
+/// The contents of `palyrad.toml`, plus the options from the command line.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Config {
-    /// Who this replica is.
+    /// The replica's identity.
     pub(crate) replica: ReplicaSection,
-    /// Where it listens.
+    /// The addresses to listen on.
     #[serde(default)]
     pub(crate) listen: ListenSection,
-    /// Where others reach it.
+    /// The addresses that other machines use to reach this replica.
     #[serde(default)]
     pub(crate) advertise: AdvertiseSection,
-    /// Bounds of connections and messages.
+    /// Limits on connections and messages.
     #[serde(default)]
     pub(crate) limits: LimitsSection,
-    /// Bounds of QUIC.
+    /// Limits for the QUIC listener.
     #[serde(default)]
     pub(crate) quic: QuicSection,
-    /// What the API shows.
+    /// Settings of the HTTP API and console.
     #[serde(default)]
     pub(crate) http: HttpSection,
-    /// The company sign-in, if there is one.
+    /// Single sign-on settings, if configured.
     pub(crate) oidc: Option<OidcSection>,
-    /// Times.
+    /// Timeouts and intervals.
     #[serde(default)]
     pub(crate) timers: TimersSection,
-    /// How long certificates live.
+    /// Certificate lifetimes.
     #[serde(default)]
     pub(crate) certificates: CertificatesSection,
-    /// The Raft group.
+    /// Raft timing and log compaction.
     #[serde(default)]
     pub(crate) raft: RaftSection,
     /// The source of the key encryption key.
@@ -74,41 +73,41 @@ pub(crate) struct Config {
     /// The full-text index.
     #[serde(default)]
     pub(crate) search: SearchSection,
-    /// What is logged.
+    /// The log level and format.
     #[serde(default)]
     pub(crate) log: LogSection,
-    /// Where else the other replicas may be; said on the command line.
+    /// Additional peer addresses from `--peers`.
     #[serde(skip)]
     pub(crate) peers: Vec<String>,
-    /// All replicas were restored from copies; said on the command line.
+    /// Set by `--restored`: all replicas were restored from copies.
     #[serde(skip)]
     pub(crate) restored: bool,
-    /// The parts of the replica that follow a reload.
+    /// The callbacks to run after a configuration reload.
     #[serde(skip)]
     pub(crate) hooks: reload::Hooks,
 }
 
-/// Who this replica is; written by `palyra cluster init` and `palyrad join`.
+/// The replica's identity, written by `palyra cluster init` or `palyrad join`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ReplicaSection {
-    /// Given by the cluster, never reused.
+    /// The replica's id. The cluster assigns it and never reuses it.
     pub(crate) id: u64,
-    /// Its name.
+    /// The replica's name.
     pub(crate) name: String,
-    /// The cluster that it belongs to.
+    /// The id of the cluster that the replica belongs to.
     pub(crate) cluster_id: String,
-    /// The id that a restore gave that cluster.
+    /// The cluster's new id, if it was restored from a backup.
     pub(crate) restored_as: Option<String>,
     /// The cluster's trust domain.
     pub(crate) trust_domain: String,
-    /// Where its files are, relative to the configuration file; that file's folder when absent.
+    /// The data directory, relative to the configuration file. Default: that file's directory.
     #[serde(default = "here")]
     pub(crate) data_dir: PathBuf,
 }
 
 impl ReplicaSection {
-    /// The id of the Raft group.
+    /// Returns the cluster's current id, which also identifies the Raft group.
     pub(crate) fn present_id(&self) -> &str {
         self.restored_as.as_ref().unwrap_or(&self.cluster_id)
     }
@@ -118,7 +117,7 @@ impl ReplicaSection {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct KekSection {
-    /// A program and its arguments, which prints one or more key files; empty: `kek.key` in the data folder.
+    /// A command and its arguments. It must print one or more key files. If empty, `kek.key` is read instead.
     pub(crate) command: Vec<String>,
 }
 
@@ -126,29 +125,29 @@ fn here() -> PathBuf {
     PathBuf::from(".")
 }
 
-/// Where it listens.
+/// The `[listen]` section: the addresses that the replica binds to.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct ListenSection {
-    /// Address of all listeners but metrics.
+    /// The host for all listeners except metrics.
     pub(crate) host: String,
-    /// First of six ports.
+    /// The first of six consecutive ports.
     pub(crate) base_port: u16,
-    /// Nodes and operators; `host:port`.
+    /// The `host:port` for nodes and operators.
     pub(crate) node: Option<String>,
-    /// Enrolment.
+    /// The `host:port` for enrolment.
     pub(crate) enrol: Option<String>,
-    /// Other replicas.
+    /// The `host:port` for other replicas.
     pub(crate) peers: Option<String>,
-    /// Metrics and health; loopback unless set.
+    /// The `host:port` for metrics and health checks. Default: loopback.
     pub(crate) metrics: Option<String>,
-    /// Nodes over QUIC (UDP); [`OFF`] for none.
+    /// The UDP `host:port` for nodes that use QUIC, or [`OFF`].
     pub(crate) quic: Option<String>,
-    /// The HTTP API; [`OFF`] for none.
+    /// The `host:port` for the HTTP API, or [`OFF`].
     pub(crate) http: Option<String>,
 }
 
-/// What stands in place of the address of a listener that there is to be none of.
+/// The address value that disables a listener.
 pub(crate) const OFF: &str = "off";
 
 impl Default for ListenSection {
@@ -166,45 +165,45 @@ impl Default for ListenSection {
     }
 }
 
-/// Where others reach it.
+/// The `[advertise]` section: the addresses that other machines use to reach this replica.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct AdvertiseSection {
-    /// Host name or address; the listen address when absent.
+    /// The advertised host name or address. Default: the listen address.
     pub(crate) host: Option<String>,
-    /// Nodes and operators; `host:port`.
+    /// The advertised `host:port` for nodes and operators.
     pub(crate) node: Option<String>,
-    /// Enrolment.
+    /// The advertised `host:port` for enrolment.
     pub(crate) enrol: Option<String>,
-    /// Other replicas.
+    /// The advertised `host:port` for other replicas.
     pub(crate) peers: Option<String>,
-    /// Metrics and health.
+    /// The advertised `host:port` for metrics and health checks.
     pub(crate) metrics: Option<String>,
-    /// Nodes over QUIC.
+    /// The advertised `host:port` for nodes that use QUIC.
     pub(crate) quic: Option<String>,
-    /// The API and the console.
+    /// The advertised `host:port` for the HTTP API and console.
     pub(crate) http: Option<String>,
 }
 
-/// Bounds of connections and messages.
+/// The `[limits]` section: limits on connections and messages.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct LimitsSection {
-    /// Connections per listener.
+    /// The maximum number of connections per listener.
     pub(crate) connections: Count<16, 1_000_000>,
-    /// Connections per listener from one address.
+    /// The maximum number of connections per listener from one source address.
     pub(crate) connections_per_source: Count<4, 1_000_000>,
-    /// Handshakes that may be under way on a listener.
+    /// The maximum number of concurrent TLS handshakes per listener.
     pub(crate) handshakes: Count<4, 10_000>,
-    /// Streams that may be open on one connection.
+    /// The maximum number of concurrent streams per connection.
     pub(crate) streams_per_connection: Count<8, 10_000>,
-    /// Largest message on the node and enrolment listeners.
+    /// The maximum message size on the node and enrolment listeners.
     pub(crate) message: Size<{ 640 << 10 }, { 64 << 20 }>,
-    /// Sessions of nodes.
+    /// The maximum number of node sessions.
     pub(crate) sessions: Count<16, 100_000>,
-    /// Attaches that are under way at one time.
+    /// The maximum number of node sessions being attached concurrently.
     pub(crate) attaches: Count<1, 4_096>,
-    /// Nodes that wait for their turn to be attached.
+    /// The maximum number of nodes waiting to attach a session.
     pub(crate) attach_queue: Count<1, 100_000>,
 }
 
@@ -224,31 +223,31 @@ impl Default for LimitsSection {
     }
 }
 
-/// Times.
+/// The `[timers]` section: timeouts and intervals.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct TimersSection {
-    /// A TLS handshake must be done within this.
+    /// The TLS handshake timeout.
     pub(crate) handshake: Span<100, 60_000>,
-    /// An idle connection is asked for a sign of life this often.
+    /// The interval between keep-alive pings on an idle connection.
     pub(crate) keepalive: Span<1_000, 600_000>,
-    /// It is closed when no sign comes within this.
+    /// A connection is closed if a keep-alive ping is not acknowledged within this time.
     pub(crate) keepalive_timeout: Span<500, 120_000>,
     /// How often a node sends a heartbeat.
     pub(crate) heartbeat: Span<200, 600_000>,
-    /// The session of a node that sends nothing for this long ends: the node is suspect.
+    /// If a node sends nothing for this long, its session closes and the node becomes suspect.
     pub(crate) heartbeat_timeout: Span<1_000, 3_600_000>,
-    /// A replica that had no contact with a quorum for this long serves no node.
+    /// A replica stops serving nodes after this long without contact with a quorum.
     pub(crate) max_staleness: Span<1_000, 60_000>,
-    /// The sessions of a replica that the leader has not heard of for this long are ended.
+    /// The leader closes a replica's node sessions after this long without contact with that replica.
     pub(crate) replica_lost_after: Span<1_000, 600_000>,
-    /// How long a stop may take.
+    /// The time limit for a graceful shutdown.
     pub(crate) shutdown: Span<500, 120_000>,
-    /// Over how much of it the goodbyes to nodes are spread.
+    /// The part of the shutdown time over which nodes are gradually asked to disconnect.
     pub(crate) drain: Span<0, 110_000>,
-    /// A suspect node that does not come back within this is offline.
+    /// A suspect node becomes offline if it does not reconnect within this time.
     pub(crate) suspect_for: Span<1_000, 3_600_000>,
-    /// A node that is offline for this long is gone, unless it asked for another time; 0: never.
+    /// An offline node becomes `gone` after this time, unless it requested another value. 0 means never.
     pub(crate) lost_after: Span<0, 31_622_400_000>,
 }
 
@@ -271,24 +270,24 @@ impl Default for TimersSection {
     }
 }
 
-/// A second, in milliseconds: the least that a certificate may live.
+/// The minimum certificate lifetime in milliseconds, used only in tests.
 const LEAST_MS: u64 = 1_000;
 /// An hour, in milliseconds.
 const HOUR_MS: u64 = 3_600_000;
-/// The least that a certificate may live in production: long enough for a renewal that fails to be tried again.
+/// The minimum certificate lifetime in production, long enough to retry a failed renewal.
 const SENSIBLE: Duration = Duration::from_secs(60);
 
-/// How long certificates live that this replica signs. All replicas should have the same values.
+/// The lifetimes of the certificates that this replica issues. All replicas should use the same values.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct CertificatesSection {
-    /// Of nodes.
+    /// The lifetime of node certificates.
     pub(crate) node_validity: Span<LEAST_MS, { 30 * 24 * HOUR_MS }>,
-    /// Of operators, when nothing else is asked for.
+    /// The default lifetime of operator certificates.
     pub(crate) operator_validity: Span<LEAST_MS, { 366 * 24 * HOUR_MS }>,
-    /// Of this replica itself.
+    /// The lifetime of this replica's own certificate.
     pub(crate) replica_validity: Span<LEAST_MS, { 366 * 24 * HOUR_MS }>,
-    /// Allows less than a minute: for tests.
+    /// Allows lifetimes below one minute. For tests only.
     pub(crate) short_lives: bool,
 }
 
@@ -304,19 +303,19 @@ impl Default for CertificatesSection {
     }
 }
 
-/// The Raft group. All replicas should have the same values.
+/// The `[raft]` section. All replicas should use the same values.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct RaftSection {
     /// How often the leader sends a heartbeat.
     pub(crate) heartbeat: Span<20, 5_000>,
-    /// Shortest time without a heartbeat after which a replica stands for election.
+    /// The minimum election timeout.
     pub(crate) election_min: Span<100, 30_000>,
-    /// Longest time.
+    /// The maximum election timeout.
     pub(crate) election_max: Span<200, 60_000>,
     /// A snapshot is made after this many entries.
     pub(crate) snapshot_entries: Count<100, 10_000_000>,
-    /// So many entries stay in the log behind a snapshot: a replica that is further behind is sent the snapshot.
+    /// The number of log entries kept before a snapshot. A replica that lags further receives the snapshot.
     pub(crate) log_entries: Count<10, 10_000_000>,
 }
 
@@ -333,13 +332,13 @@ impl Default for RaftSection {
     }
 }
 
-/// What is logged, to standard error.
+/// The `[log]` section. Logs are written to standard error.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct LogSection {
     /// A level, or a filter like `info,palyra_control=debug`.
     pub(crate) level: String,
-    /// Lines of text, or JSON.
+    /// Whether log lines are text or JSON.
     pub(crate) format: LogFormat,
 }
 
@@ -352,27 +351,27 @@ impl Default for LogSection {
     }
 }
 
-/// The form of a log line.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// For machines.
+    /// One JSON object per line.
     Json,
 }
 
-/// Why a configuration is refused; the text names the file, and line and key when one is to blame.
+/// An invalid configuration. The message names the file, and the line and key if known.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct ConfigError(pub(crate) String);
 
-/// The key that is to blame, and why.
+/// A validation error, as (key, reason).
 type Problem = (&'static str, String);
 
 impl Config {
-    /// Reads and checks a file, with the keys that the environment overrides.
+    /// Reads and validates a configuration file, applying overrides from the environment.
     pub(crate) fn load(path: &Path) -> Result<Config, ConfigError> {
         let refuse = |error: std::io::Error| {
             let next = match error.kind() {
@@ -389,7 +388,7 @@ impl Config {
         Self::parse_in(&Environment::of_process()?, &text.map_err(refuse)?, path)
     }
 
-    /// Checks the text of the file at `path`, which messages name and `data_dir` is relative to.
+    /// Parses and validates configuration text. `path` is used in messages and to resolve relative paths.
     pub(crate) fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
         Self::parse_in(&Environment::default(), text, path)
     }
@@ -423,7 +422,7 @@ impl Config {
         Ok(config)
     }
 
-    /// What the types can't say.
+    /// Checks the rules that the field types cannot enforce.
     fn check(&self) -> Result<(), Problem> {
         self.check_replica()?;
         if u16::MAX - layout::METRICS_PORT < self.listen.base_port || self.listen.base_port < 1024 {
@@ -511,7 +510,7 @@ impl Config {
     }
 }
 
-/// A level, or several of `target=level` with commas between.
+/// Returns whether the text is a log level, or a comma-separated list of levels and `target=level` pairs.
 fn is_level(text: &str) -> bool {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     text.split(',')

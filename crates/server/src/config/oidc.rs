@@ -10,30 +10,30 @@ use serde::Deserialize;
 use super::Problem;
 use super::quantity::Span;
 
-/// The company's identity provider, and the roles of its groups.
+/// The identity provider for single sign-on, and the mapping from its groups to roles.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct OidcSection {
-    /// The provider's URL, under which its discovery document lies.
+    /// The provider's issuer URL, from which its discovery document is fetched.
     pub(crate) issuer: String,
     pub(crate) client_id: String,
-    /// A public client has none.
+    /// The file that holds the client secret. Not set for a public client.
     pub(crate) client_secret_file: Option<PathBuf>,
-    /// Without it, the key file or the provider's discovery document decides.
+    /// The client authentication method. Default: chosen from the key file or the provider's discovery document.
     pub(crate) client_auth_method: Option<ClientAuthMethod>,
     /// The client's private key for `private_key_jwt`, in PEM.
     pub(crate) client_key_file: Option<PathBuf>,
     /// The `kid` under which the provider knows that key.
     pub(crate) client_key_id: Option<String>,
-    /// The provider's authorities, in place of the system's; PEM.
+    /// A PEM file of CAs to trust for the provider instead of the system's CAs.
     pub(crate) ca_file: Option<PathBuf>,
-    /// Without it the callback is at the host that the browser has asked.
+    /// The callback URL. Default: derived from the host in the browser's request.
     pub(crate) redirect_url: Option<String>,
-    /// Asked for besides `openid`.
+    /// The scopes to request in addition to `openid`.
     pub(crate) scopes: Vec<String>,
     pub(crate) name_claim: String,
     pub(crate) groups_claim: String,
-    /// A change at the provider goes unnoticed for at most this long.
+    /// The session lifetime, which is also the longest time before a change at the provider takes effect.
     pub(crate) session_ttl: Span<60_000, BROWSER_SESSION_TTL_MAX>,
     admin_groups: Vec<String>,
     operator_groups: Vec<String>,
@@ -72,7 +72,7 @@ impl Default for OidcSection {
 }
 
 impl OidcSection {
-    /// Files stand relative to the configuration's folder.
+    /// Resolves the file paths against the configuration file's directory.
     pub(super) fn settle(&mut self, folder: &Path) {
         for path in [
             &mut self.client_secret_file,
@@ -135,7 +135,7 @@ impl OidcSection {
         Err((key, cause.to_owned()))
     }
 
-    /// The highest role that one of these groups has.
+    /// Returns the highest role granted to any of these groups.
     pub(crate) fn role_of(&self, groups: &[String]) -> Option<Role> {
         let mut roles = self.roles().into_iter();
         roles.find_map(|(role, named)| named.iter().any(|group| groups.contains(group)).then_some(role))
@@ -150,7 +150,7 @@ impl OidcSection {
     }
 }
 
-/// A URL with TLS, and without a user or a fragment.
+/// Parses an `https` URL. Returns `None` for other schemes, or if the URL has user information or a fragment.
 pub(crate) fn https_url(text: &str) -> Option<Uri> {
     let url: Uri = text.parse().ok()?;
     let is_plain = !url.authority()?.as_str().contains('@') && !text.contains('#');
@@ -169,7 +169,7 @@ mod tests {
     "#;
 
     #[test]
-    fn a_section_that_cannot_work_is_refused_by_its_key() {
+    fn invalid_oidc_section_is_rejected_with_offending_key() {
         for (from, to, key) in [
             ("", "", None),
             ("https://id", "http://id", Some("oidc.issuer")),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_role_wins_and_there_is_no_default() {
+    fn highest_group_role_wins_and_unknown_groups_get_none() {
         let section: OidcSection = toml::from_str(&format!("{GOOD}viewer_groups = ['all']")).unwrap();
         let role = |groups: [&str; 2]| section.role_of(&groups.map(str::to_owned));
         assert_eq!(role(["all", "sre"]), Some(Role::Admin));

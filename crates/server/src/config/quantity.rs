@@ -1,6 +1,5 @@
-//! Bounded quantities of the configuration: durations (`"250ms"`, `"5s"`, `"2m"`, `"1h"`), sizes (`"512KiB"`,
-//! `"16MiB"`) and counts. The bounds are in the type, so that a value outside of them is refused where it is
-//! read and the message can name its line.
+//! Range-checked configuration values: durations ([`Span`], `"250ms"`), sizes ([`Size`], `"16MiB"`) and [`Count`]s. The
+//! bounds are part of the type, so a bad value fails during parsing and the error can name its line.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,13 +12,13 @@ use serde::{Deserialize, Deserializer};
 pub(crate) struct Span<const MIN: u64, const MAX: u64>(u64);
 
 impl<const MIN: u64, const MAX: u64> Span<MIN, MAX> {
-    /// A default. Fails to compile out of bounds when it is used in a constant.
+    /// Creates a default value. In a constant, an out-of-range value fails to compile.
     pub(crate) const fn ms(ms: u64) -> Self {
         assert!(ms >= MIN && ms <= MAX, "a default is within its bounds");
         Self(ms)
     }
 
-    /// As a duration.
+    /// Returns the value as a [`Duration`].
     pub(crate) fn get(self) -> Duration {
         Duration::from_millis(self.0)
     }
@@ -46,13 +45,13 @@ impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Span<MIN, MAX> {
 pub(crate) struct Size<const MIN: u64, const MAX: u64>(u64);
 
 impl<const MIN: u64, const MAX: u64> Size<MIN, MAX> {
-    /// A default. Fails to compile out of bounds when it is used in a constant.
+    /// Creates a default value. In a constant, an out-of-range value fails to compile.
     pub(crate) const fn bytes(bytes: u64) -> Self {
         assert!(bytes >= MIN && bytes <= MAX, "a default is within its bounds");
         Self(bytes)
     }
 
-    /// In bytes.
+    /// Returns the size in bytes.
     pub(crate) fn get(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
@@ -86,18 +85,18 @@ impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Size<MIN, MAX> {
 pub(crate) struct Count<const MIN: u64, const MAX: u64>(u64);
 
 impl<const MIN: u64, const MAX: u64> Count<MIN, MAX> {
-    /// A default. Fails to compile out of bounds when it is used in a constant.
+    /// Creates a default value. In a constant, an out-of-range value fails to compile.
     pub(crate) const fn of(count: u64) -> Self {
         assert!(count >= MIN && count <= MAX, "a default is within its bounds");
         Self(count)
     }
 
-    /// The number.
+    /// Returns the count.
     pub(crate) fn get(self) -> u64 {
         self.0
     }
 
-    /// The number, as a length.
+    /// Returns the count as a `usize`.
     pub(crate) fn len(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
@@ -132,7 +131,7 @@ impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Count<MIN, MAX> {
     }
 }
 
-/// A whole number directly followed by one of the units.
+/// Parses an integer followed by one of `units`, and multiplies it by that unit's factor.
 fn parse_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit())?;
     let (number, unit) = text.split_at(digits);
@@ -175,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn units_are_understood() {
+    fn durations_and_sizes_parse_with_units() {
         let all = read("\"0.5m 30s\"", "\"64KiB\"", "3").unwrap();
         assert_eq!(all.span.get(), Duration::from_secs(60));
         assert_eq!(all.size.get(), 65_536);
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_out_of_bounds_is_refused_with_the_bounds() {
+    fn out_of_range_value_is_rejected_with_allowed_range() {
         let refused = |span, size, count| read(span, size, count).unwrap_err();
         assert!(refused("\"99ms\"", "\"1KiB\"", "1").contains("from 100ms to 1m"));
         assert!(refused("\"2m\"", "\"1KiB\"", "1").contains("from 100ms to 1m"));

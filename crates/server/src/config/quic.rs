@@ -4,19 +4,19 @@ use serde::Deserialize;
 
 use super::quantity::Count;
 
-/// Bounds of QUIC, which has its own: a datagram costs its sender nothing, not even an address.
+/// Limits for QUIC. They are separate from the TCP limits because datagrams are cheap to send and easy to spoof.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct QuicSection {
-    /// Connections.
+    /// The maximum number of connections.
     pub(crate) connections: Count<1, 100_000>,
-    /// Connections of one identity. A node has one, and for a moment two when it moves.
+    /// The maximum number of connections per identity. A node uses one, or briefly two while it reconnects.
     pub(crate) per_identity: Count<1, 1_000>,
-    /// Connections from one address.
+    /// The maximum number of connections from one source address.
     pub(crate) per_source: Count<1, 100_000>,
-    /// Calls that may be under way on one connection.
+    /// The maximum number of concurrent calls per connection.
     pub(crate) streams: Count<4, 1_000>,
-    /// While more handshakes than this are under way, a client has to prove first that it receives at its address.
+    /// With more handshakes than this in progress, clients must first validate their address (QUIC Retry).
     pub(crate) retry_above: Count<0, 10_000>,
 }
 

@@ -1,6 +1,6 @@
-//! SIGHUP: the configuration is read again, and the keys that can change in a running replica take effect.
+//! Reloads the configuration on SIGHUP and applies the keys that can change without a restart.
 //!
-//! Invariants: a file that is refused changes nothing; a key that waits for a restart is named at each reload.
+//! An invalid file changes nothing. Changed keys that need a restart are logged at every reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::{logging, open_files};
 
 type Hook = Box<dyn Fn(&Config) + Send>;
 
-/// The parts of the replica that follow a reload; shared by all clones of a configuration.
+/// The callbacks to run after a reload, shared by all clones of a [`Config`].
 #[derive(Clone, Default)]
 pub(crate) struct Hooks(Arc<Mutex<Vec<Hook>>>);
 
@@ -25,7 +25,7 @@ impl fmt::Debug for Hooks {
 }
 
 impl Config {
-    /// Has `hook` called after each reload. Only the keys of [`Config::with_reloadable`] differ in what it gets.
+    /// Registers a callback for reloads. Only the keys copied by [`Config::with_reloadable`] change between calls.
     pub(crate) fn on_reload(&self, hook: impl Fn(&Config) + Send + 'static) {
         self.hooks
             .0
@@ -49,7 +49,7 @@ impl Config {
 
     fn reload(&mut self, new: &Config) -> Result<(), String> {
         let next = self.with_reloadable(new);
-        // The filter goes first, as the only step that can fail.
+        // Apply the log filter first, because it is the only step that can fail.
         if next.log.level != self.log.level {
             match std::env::var_os("PALYRA_LOG") {
                 Some(_) => tracing::warn!("log.level has no effect, because PALYRA_LOG is set"),
@@ -76,7 +76,7 @@ impl Config {
         Ok(())
     }
 
-    /// This configuration with those keys of `new` that need no restart. No check ties them to other keys.
+    /// Returns a copy with the reloadable keys taken from `new`. No validation rule links those keys to others.
     fn with_reloadable(&self, new: &Config) -> Config {
         let mut next = self.clone();
         next.log.level.clone_from(&new.log.level);
@@ -90,7 +90,7 @@ impl Config {
     }
 }
 
-/// The dotted keys whose values differ, with commas between.
+/// Returns a comma-separated list of the keys whose values differ.
 fn differences(old: &Config, new: &Config) -> String {
     let (old, new) = (values(old), values(new));
     let differing = old
@@ -100,7 +100,7 @@ fn differences(old: &Config, new: &Config) -> String {
     Vec::from_iter(differing.cloned().collect::<BTreeSet<_>>()).join(", ")
 }
 
-/// The value of each key, from the debug form: unlike the file it has the defaults, and one spelling for each value.
+/// Returns each key's value from the `Debug` output, which unlike the file includes defaults and is normalised.
 fn values(config: &Config) -> BTreeMap<String, String> {
     let text = format!("{config:#?}");
     let mut values: BTreeMap<String, String> = BTreeMap::new();
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_split_into_those_that_apply_and_those_that_wait() {
+    fn reload_applies_reloadable_keys_and_reports_those_needing_restart() {
         let oidc = "[oidc]\nissuer = 'https://id.example'\nclient_id = 'p'\nadmin_groups = ['a: b']";
         let mut running = config(oidc, &[]).unwrap();
         running.peers.push("r2:7444".to_owned());

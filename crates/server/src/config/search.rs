@@ -10,7 +10,7 @@ use super::quantity::Size;
 pub(crate) struct SearchSection {
     /// Whether this replica answers searches.
     pub(crate) enabled: bool,
-    /// The most that the index takes of the disk, which it shares with the database.
+    /// The maximum size of the index on disk, which it shares with the database.
     pub(crate) max_size: Size<{ 16 << 20 }, { 1 << 40 }>,
 }
 

@@ -1,4 +1,4 @@
-//! What a configuration accepts, and what its refusals say.
+//! Tests of configuration parsing and its error messages.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,7 +24,7 @@ fn parse(text: &str) -> Result<Config, String> {
 }
 
 #[test]
-fn what_init_writes_is_understood() {
+fn configuration_written_by_cluster_init_parses() {
     let config = parse(&fresh()).unwrap();
     assert_eq!((config.replica.id, config.replica.name.as_str()), (2, "r2"));
     assert_eq!(config.replica.data_dir, Path::new("/d"));
@@ -54,7 +54,7 @@ fn what_init_writes_is_understood() {
 }
 
 #[test]
-fn a_file_is_read_as_editors_save_it() {
+fn byte_order_mark_and_crlf_are_accepted_but_latin1_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("palyrad.toml");
     let load = |bytes: &[u8]| {
@@ -72,14 +72,14 @@ fn a_file_is_read_as_editors_save_it() {
 }
 
 #[test]
-fn a_file_with_every_released_key_is_understood() {
+fn configuration_with_every_released_key_parses() {
     let config = parse(include_str!("../../tests/golden/palyrad.toml")).unwrap();
     assert_eq!(config.replica.data_dir, Path::new("/d/data"));
     assert_eq!(config.timers.lost_after.get(), Duration::from_secs(48 * 3_600));
 }
 
 #[test]
-fn an_unknown_key_is_named_with_its_line_and_the_nearest() {
+fn unknown_key_error_shows_line_and_suggestion() {
     let text = format!("{}\n[limits]\nconections = 100\n", fresh());
     let line = text.lines().count();
     assert_eq!(
@@ -99,7 +99,7 @@ fn an_unknown_key_is_named_with_its_line_and_the_nearest() {
 }
 
 #[test]
-fn a_value_out_of_bounds_is_named_with_its_line() {
+fn out_of_range_error_names_key_and_allowed_range() {
     let error = parse(&format!("{}\n[timers]\nhandshake = \"2h\"\n", fresh())).unwrap_err();
     assert!(
         error.contains("timers.handshake: \"2h\" is out of bounds; from 100ms to 1m"),
@@ -112,7 +112,7 @@ fn a_value_out_of_bounds_is_named_with_its_line() {
 }
 
 #[test]
-fn what_makes_no_sense_together_is_refused() {
+fn inconsistent_or_invalid_settings_are_rejected() {
     for (addition, key) in [
         ("[raft]\nelection_min = \"200ms\"", "raft.election_min"),
         (
@@ -152,7 +152,7 @@ fn what_makes_no_sense_together_is_refused() {
 }
 
 #[test]
-fn an_absent_file_says_how_to_make_one() {
+fn missing_file_error_suggests_cluster_init() {
     let error = Config::load(Path::new("/nowhere/palyrad.toml"))
         .unwrap_err()
         .to_string();
@@ -163,7 +163,7 @@ fn an_absent_file_says_how_to_make_one() {
 }
 
 #[test]
-fn addresses_are_taken_as_people_write_them() {
+fn addresses_are_normalised_and_invalid_forms_are_rejected() {
     let text = fresh().replace("\"127.0.0.1\"", "\"[::]\"").replace(
         "\"r2.example\"",
         "\"https://R2.example/\"\nnode = \"2001:db8::7:7451\"",
@@ -203,7 +203,7 @@ fn addresses_are_taken_as_people_write_them() {
 }
 
 #[test]
-fn an_address_stands_for_a_socket() {
+fn address_resolves_to_socket_address() {
     for (address, socket) in [("127.0.0.1:7441", "127.0.0.1:7441"), ("[::1]:7441", "[::1]:7441")] {
         assert_eq!(resolve(address).unwrap().to_string(), socket);
     }

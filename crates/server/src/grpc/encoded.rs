@@ -1,10 +1,10 @@
-//! A codec for messages that are bytes already, so that gRPC is compiled once for all calls.
+//! A pass-through gRPC codec for encoded messages, so that tonic's generic code is compiled once for all calls.
 
 use bytes::{Buf, BufMut, Bytes};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Passes bytes on: the message is encoded already, or will be decoded elsewhere.
+/// A codec that passes message bytes through unchanged.
 pub(crate) struct Encoded;
 
 impl Codec for Encoded {

@@ -1,4 +1,4 @@
-//! `EnrolService`: machines that want to become nodes.
+//! The gRPC handlers of `EnrolService`, which machines call to enrol as nodes.
 
 use palyra_control::{BeginPin, FinishPin, ProofAccepted, ProveTicket, RecoverRequest};
 use palyra_proto::pairing::v1 as wire;
@@ -107,7 +107,7 @@ impl EnrolService for Gateway {
             .await
             .map_err(|error| self.fail(error))?;
         let state = match fetched.status {
-            // Whoever fetches again, because an answer was lost, has been approved all the same.
+            // A client that retries after a lost response must still see the request as approved.
             palyra_state::pairing::RequestStatus::Completed => palyra_state::pairing::RequestStatus::Approved,
             other => other,
         };

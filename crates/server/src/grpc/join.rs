@@ -1,4 +1,4 @@
-//! `JoinService`: replicas to be, on the enrolment listener.
+//! The gRPC handlers of `JoinService`, which new replicas call on the enrolment listener.
 
 use palyra_control::Join;
 use palyra_proto::cluster::v1 as wire;

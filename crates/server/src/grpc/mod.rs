@@ -1,8 +1,7 @@
-//! The gRPC services: a thin mapping between wire messages and `palyra-control`.
+//! The gRPC services. [`Gateway`] maps wire messages to calls on `palyra-control`, which makes all decisions.
 //!
-//! What never lives here: decisions. Invariants: a handler first asks `control` who the caller is, by the
-//! certificate of the connection, and only then looks at the request; every refusal goes through
-//! [`crate::status`].
+//! Each handler identifies the caller by the connection's certificate before it looks at the request. All errors are
+//! converted by [`crate::status`].
 
 mod encoded;
 mod enrol;
@@ -31,10 +30,10 @@ use crate::listener::Peer;
 use crate::nodeplane::NodePlane;
 use crate::status;
 
-/// Answers of lists may be larger than requests: a page has up to a thousand entries.
+/// The maximum response size. It exceeds the request limit because a list page has up to 1,000 entries.
 const ANSWER: usize = 16 << 20;
 
-/// What all services share. Cheap to clone.
+/// The state shared by all gRPC services. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Gateway {
     control: Control,
@@ -42,14 +41,14 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// Services in front of a control plane.
+    /// Creates the gRPC gateway for a control plane.
     pub(crate) fn new(control: Control) -> Gateway {
         let nodes = NodePlane::new(control.clone());
         Gateway { control, nodes }
     }
 
-    /// The services of the listener for nodes and operators; requests have at most `message` bytes. What the
-    /// health service says is set by the reporter.
+    /// Builds the services for nodes and operators, and the reporter that sets the health service's status. `message`
+    /// is the maximum request size in bytes.
     pub(crate) fn node_routes(&self, message: usize) -> anyhow::Result<(Routes, HealthReporter)> {
         let (reporter, health) = tonic_health::server::health_reporter();
         let reflection = tonic_reflection::server::Builder::configure()
@@ -61,8 +60,8 @@ impl Gateway {
             .max_encoding_message_size(ANSWER);
         let routes = operators::routes(self.control.clone(), message)
             .add_service(nodes)
-            .add_service(self.for_the_known(health.max_decoding_message_size(message)))
-            .add_service(self.for_the_known(reflection.max_decoding_message_size(message)));
+            .add_service(self.require_admission(health.max_decoding_message_size(message)))
+            .add_service(self.require_admission(reflection.max_decoding_message_size(message)));
         Ok((routes, reporter))
     }
 
@@ -72,9 +71,9 @@ impl Gateway {
             .add_service(JoinServiceServer::new(self.clone()).max_decoding_message_size(ENROL))
     }
 
-    /// A service that says nothing of ours, for whoever the registry knows: a revoked certificate gets no
-    /// answer from any service, this harmless one included.
-    fn for_the_known<S>(&self, service: S) -> InterceptedService<S, impl Interceptor + Clone + use<S>> {
+    /// Restricts a generic service, such as health or reflection, to admitted operators and nodes. A revoked
+    /// certificate must be rejected by every service.
+    fn require_admission<S>(&self, service: S) -> InterceptedService<S, impl Interceptor + Clone + use<S>> {
         let gateway = self.clone();
         InterceptedService::new(service, move |request: Request<()>| {
             let peer = identity(&request)?;
@@ -108,7 +107,7 @@ impl Gateway {
     }
 }
 
-/// Strangers send no more than a CSR, a proof and a few names.
+/// The maximum enrolment request size. Unauthenticated clients send only a CSR, a proof and a few names.
 const ENROL: usize = 64 * 1024;
 
 /// The connection that a request came on.
@@ -119,7 +118,7 @@ fn connection<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
         .ok_or_else(|| Status::internal("E1015: the listener has not said whose connection this is"))
 }
 
-/// Whose certificate a request came with.
+/// Returns the identity in the request's client certificate.
 fn identity<T>(request: &Request<T>) -> Result<PeerIdentity, Status> {
     let peer = connection(request)?;
     peer.identity

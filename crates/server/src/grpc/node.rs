@@ -1,6 +1,4 @@
-//! `NodeService`: the calls of [`crate::nodeplane`] over gRPC.
-//!
-//! What never lives here: what a call does.
+//! The gRPC handlers of `NodeService`. They delegate to [`crate::nodeplane`], which QUIC also uses.
 
 use std::pin::Pin;
 
@@ -14,7 +12,7 @@ use super::{Gateway, connection, identity};
 use crate::nodeplane::{Answers, Broken, NodePlane, Origin};
 use crate::status;
 
-/// The response body of a call that answers with a stream.
+/// The response body of a server-streaming call.
 type Body<A> = Pin<Box<dyn Stream<Item = Result<A, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -71,7 +69,7 @@ impl NodeService for Gateway {
 }
 
 impl Gateway {
-    /// A call with one answer.
+    /// Handles a unary call.
     async fn unary<Q, A, F>(
         &self,
         request: Request<Q>,
@@ -86,7 +84,7 @@ impl Gateway {
         answer.map(Response::new).map_err(|error| self.fail(error))
     }
 
-    /// A call with many answers.
+    /// Builds the response of a server-streaming call.
     fn stream<A: 'static>(&self, answers: Result<Answers<A>, Error>) -> Result<Response<Body<A>>, Status> {
         let gateway = self.clone();
         let answers = answers.map_err(|error| self.fail(error))?;
@@ -95,7 +93,7 @@ impl Gateway {
     }
 }
 
-/// Who calls, and on which connection.
+/// Returns the caller's identity and connection.
 fn origin<T>(request: &Request<T>) -> Result<Origin, Status> {
     Ok(Origin {
         peer: identity(request)?,
@@ -104,7 +102,7 @@ fn origin<T>(request: &Request<T>) -> Result<Origin, Status> {
     })
 }
 
-/// A status of gRPC itself in our words, where it is about the node's message.
+/// Classifies a stream error as an invalid message from the node or a lost connection.
 fn broken(status: Status) -> Broken {
     status::framing(&status).map_or(Broken::Lost, Broken::Refused)
 }

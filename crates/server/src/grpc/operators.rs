@@ -1,4 +1,4 @@
-//! The calls of operators and proxies over gRPC. They are the rows of [`palyra_control::calls`]: none is named here.
+//! Serves operator and proxy calls over gRPC. The routes are generated from the table in [`palyra_control::calls`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ enum Call {
 #[derive(Default)]
 struct Calls(Vec<(&'static str, Call)>);
 
-/// A route for each call. Requests have at most `largest` bytes.
+/// Builds a route for each call. `largest` is the maximum request size in bytes.
 pub(super) fn routes(control: Control, largest: usize) -> Routes {
     let mut all = Calls::default();
     calls::route(&mut all);

@@ -1,5 +1,5 @@
-//! Every method of the listener for nodes and operators, called by everybody who may knock there: who is let in is
-//! decided by role and registry, before the request is looked at.
+//! Calls every node and operator method with every kind of caller, to test that access depends only on the caller's
+//! role and registration, not on the request.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
@@ -26,7 +26,7 @@ use tower::ServiceExt as _;
 use super::Gateway;
 use crate::listener::Peer;
 
-/// Who a method is for.
+/// The callers that may use a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum For {
     Nodes,
@@ -47,7 +47,7 @@ const NODES: &[&str] = &[
     "palyra.node.v1.NodeService/Renew",
     "palyra.node.v1.NodeService/StreamEvents",
 ];
-/// Of gRPC itself.
+/// The standard gRPC health and reflection methods.
 const OTHERS: &[&str] = &[
     "grpc.health.v1.Health/Check",
     "grpc.health.v1.Health/Watch",
@@ -63,7 +63,7 @@ fn methods() -> Vec<(&'static str, For)> {
         .collect()
 }
 
-/// The methods that the proto files declare, save those of the two other listeners.
+/// Returns the methods declared in the `.proto` files, except those served on other listeners.
 fn declared() -> BTreeSet<String> {
     let pool = prost_reflect::DescriptorPool::decode(palyra_proto::DESCRIPTORS).unwrap();
     let mut found = BTreeSet::new();
@@ -115,13 +115,13 @@ fn recorded(issued: &IssuedCert, authority: u64) -> NewCertificate {
     }
 }
 
-/// The services over a cluster of one, and who calls them.
+/// The gRPC services of a single-replica cluster, and test callers.
 pub(crate) struct Fixture {
     pub(crate) control: Control,
     pub(crate) replica: Replica,
     routes: Routes,
     pub(crate) admin: PeerIdentity,
-    /// A node's certificate that the cluster's own authority signed, and that nobody recorded.
+    /// A node identity whose certificate the cluster's CA signed, but which is not registered.
     unknown_node: PeerIdentity,
     _bus: Arc<Bus>,
 }
@@ -206,7 +206,7 @@ impl Fixture {
         PeerIdentity::from_der(&added.chain[0]).unwrap()
     }
 
-    /// The code of the refusal that a call with an empty message gets; empty when it is answered or streams.
+    /// Calls a method with an empty message. Returns the error code, or an empty string on success.
     async fn call(&self, path: &str, who: &PeerIdentity) -> String {
         let peer = Arc::new(Peer {
             identity: Some(who.clone()),
@@ -215,7 +215,7 @@ impl Fixture {
             guard: OnceLock::from(1),
             end_point: None,
             cancel: tokio_util::sync::CancellationToken::new(),
-            large: Arc::new(tokio::sync::Semaphore::new(crate::gate::LARGE)),
+            large: Arc::new(tokio::sync::Semaphore::new(crate::inbound_limit::LARGE)),
         });
         let request = Request::post(format!("/{path}"))
             .header("content-type", "application/grpc")
@@ -259,7 +259,7 @@ async fn start(
     found(&replica, Envelope::new(id, Actor::System, genesis))
         .await
         .unwrap();
-    // A replica admits nobody before its first contact with a quorum.
+    // A replica rejects all callers until its first contact with a quorum.
     while control.check_fresh().is_err() {
         control.read(None).await.unwrap();
         tokio::task::yield_now().await;
@@ -268,13 +268,13 @@ async fn start(
 }
 
 #[test]
-fn every_declared_method_is_for_somebody() {
+fn every_declared_method_has_access_rule() {
     let listed: BTreeSet<String> = methods().iter().map(|(path, _)| (*path).to_owned()).collect();
     assert_eq!(listed, declared());
 }
 
 #[tokio::test]
-async fn each_method_is_for_its_role_and_nobody_below() {
+async fn each_method_rejects_callers_below_its_role() {
     let fixture = Fixture::new().await;
     let callers = [
         (fixture.operator("vera", "viewer").await, Role::Viewer),
@@ -309,7 +309,7 @@ async fn each_method_is_for_its_role_and_nobody_below() {
 }
 
 #[tokio::test]
-async fn who_was_removed_is_refused_by_every_method() {
+async fn removed_operator_is_rejected_by_every_method() {
     let fixture = Fixture::new().await;
     let gone = fixture.operator("gone", "admin").await;
     let admin = fixture

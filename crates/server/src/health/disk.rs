@@ -1,11 +1,10 @@
-//! Whether the disk takes writes: for the log, for metrics and readiness, and for the end of a replica whose disk
-//! doesn't.
+//! Monitors the disk for logs, metrics and readiness, and stops the replica if the disk stops accepting writes.
 //!
-//! Within half a second of a disk that hangs, `palyra_replica` has a leader fall silent, and the others elect another
-//! one. What is watched here is the rest: nodes stay with a replica that can't store anything, and RocksDB may wait
-//! without an error when it finds no room for its files, even after there is room again.
+//! `palyra_replica` silences a leader within half a second of a disk hang, so that another is elected. This module
+//! covers the remaining problems: nodes stay connected to a replica that cannot store anything, and RocksDB can block
+//! without an error on a full disk, even after space is freed.
 //!
-//! Invariant: who judges waits for no disk, no task and no log, since any of them may be what hangs.
+//! The thread that runs the [`StallDetector`] never waits for the disk, a task or the log, since any of them may hang.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -22,28 +21,28 @@ use tokio::sync::watch;
 use crate::exit::{Code, Failure};
 use crate::metered::Meter;
 
-/// Pause between two looks.
-const LOOK: Duration = Duration::from_secs(1);
-/// Looks without a write that got through, after which people are told.
-const TOLD: u32 = 3;
-/// Looks after which the replica ends. Its nodes go to replicas that can store what they say.
-const PATIENCE: u32 = 30;
-/// The same, while RocksDB compacts what it has and none of it failed: a new start would begin that anew.
+/// The interval between two disk checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A stall is reported after this many consecutive checks without a completed write.
+const REPORT_AFTER: u32 = 3;
+/// The replica exits after this many stalled checks, so that its nodes move to healthy replicas.
+const STALL_LIMIT: u32 = 30;
+/// Replaces [`STALL_LIMIT`] while RocksDB stalls writes for a healthy compaction, which a restart would only repeat.
 const COMPACTING: u32 = 600;
-/// How long the process may take to end, beyond the stop of the replica, before it is aborted.
-const LAST_STEPS: Duration = Duration::from_secs(10);
-/// Writes to an exhausted disk after which the replica ends. They go into room that the database has set aside, so a
-/// quiet replica reads on, and a busy one stops in order before a write fails.
+/// The extra time, beyond the shutdown timeout, after which the process is aborted.
+const ABORT_GRACE: Duration = Duration::from_secs(10);
+/// The replica exits after this many writes to a full disk. They use space that the database has preallocated, so an
+/// idle replica keeps serving reads, and a busy one shuts down cleanly before a write fails.
 const LAST_WRITES: u64 = 256;
-/// Looks over which the time of syncs is averaged.
+/// The number of checks over which sync latency is averaged.
 const SYNC_WINDOW: usize = 30;
-/// Fewer syncs than this say nothing of a disk's speed.
+/// The minimum number of syncs needed to report an average latency.
 const SYNC_SAMPLES: u64 = 5;
 
-/// What is known of the disk.
+/// The latest disk measurements, shared between threads.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
-    /// Looks since a write or sync got through, while one waits.
+    /// The number of consecutive checks during which a pending write or sync has not completed.
     stalled: AtomicU32,
     is_write_stopped: AtomicBool,
     background_errors: AtomicU64,
@@ -55,23 +54,23 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Why the replica can store nothing, if it can't.
+    /// Returns the reason why writes are stalled, or `None` if the disk is healthy.
     pub(crate) fn trouble(&self) -> Option<&'static str> {
         let stopped = self.is_write_stopped.load(Ordering::Relaxed);
         let failed = self.background_errors() > 0;
-        (self.stalled() >= TOLD).then_some(match (stopped, failed) {
+        (self.stalled() >= REPORT_AFTER).then_some(match (stopped, failed) {
             (true, true) => "the database takes no writes, for it can't write its files; is the disk full?",
             (true, false) => "the database takes no writes until it has compacted what it has",
             (false, _) => "the disk does not answer",
         })
     }
 
-    /// Seconds since a write or sync got through, while one waits.
+    /// Returns how many seconds a pending write or sync has been stalled.
     pub(crate) fn stalled(&self) -> u32 {
         self.stalled.load(Ordering::Relaxed)
     }
 
-    /// Room and speed, as they were measured last.
+    /// Returns the latest measurements of free space and sync latency.
     pub(crate) fn report(&self) -> DiskReport {
         DiskReport {
             available_bytes: self.free_bytes.load(Ordering::Relaxed),
@@ -83,7 +82,7 @@ impl Disk {
         }
     }
 
-    /// The database is what grows, and may have a file system of its own.
+    /// Measures free space in the database's directory, which may be on its own file system.
     fn measure_room(&self, dir: &Path) {
         if let Some(room) = room_of(&dir.join(layout::DB)) {
             self.free_bytes.store(room.available_bytes, Ordering::Relaxed);
@@ -93,13 +92,13 @@ impl Disk {
         }
     }
 
-    /// Flushes and compactions that failed since the start.
+    /// Returns the number of failed flushes and compactions since startup.
     pub(crate) fn background_errors(&self) -> u64 {
         self.background_errors.load(Ordering::Relaxed)
     }
 }
 
-/// The bytes and inodes of the file system that holds `dir`.
+/// Returns the total and free bytes and inodes of the file system that holds `dir`.
 pub(crate) fn room_of(dir: &Path) -> Option<DiskReport> {
     let found = nix::sys::statvfs::statvfs(dir).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
@@ -112,22 +111,22 @@ pub(crate) fn room_of(dir: &Path) -> Option<DiskReport> {
     })
 }
 
-/// The open database: the monitor first, so that whoever waits for the engine finds the folder closed.
+/// Handles to the open database. `monitor` must be dropped first, so that dropping `engine` closes the database.
 pub(crate) struct OpenDatabase {
-    /// What tells of it.
+    /// Reports the database's write progress and errors.
     pub(crate) monitor: Monitor,
-    /// The meter counts its syncs and their time.
+    /// Counts the database's syncs and their duration.
     pub(crate) meter: Arc<Meter>,
-    /// What the replica uses.
+    /// The storage engine that the replica uses.
     pub(crate) engine: Arc<dyn Engine>,
 }
 
-/// Dropping it ends the watch.
+/// A guard that stops the disk monitor when it is dropped.
 pub(crate) struct Watch(#[allow(dead_code, reason = "dropping it is what counts")] Sender<()>);
 
-/// Watches the database in `dir`. When it takes no writes for too long, `fail` is told; a process that has not ended
-/// by itself `stop` later is aborted.
-pub(crate) fn watch_over(
+/// Monitors the database in `dir`. If writes stall for too long, sends a failure to `fail`, and aborts the process if
+/// it has not exited after `stop` plus [`ABORT_GRACE`].
+pub(crate) fn start_monitor(
     database: OpenDatabase,
     dir: &Path,
     disk: &Arc<Disk>,
@@ -139,17 +138,17 @@ pub(crate) fn watch_over(
     let (ask, asked) = mpsc::sync_channel(1);
     let database = Arc::new(database);
     let teller = (Arc::clone(&database), Arc::clone(disk), dir.to_owned());
-    let judge = (database, Arc::clone(disk), dir.to_owned());
+    let detector = (database, Arc::clone(disk), dir.to_owned());
     spawn("disk-teller", move || {
         tell(&teller.0, &teller.1, &teller.2, &asked)
     })?;
     spawn("disk-judge", move || {
-        let (database, disk, dir) = judge;
-        if let Some(failure) = wait_for_the_end(&database.monitor, &disk, &dir, &stopped, &ask) {
+        let (database, disk, dir) = detector;
+        if let Some(failure) = wait_for_failure(&database.monitor, &disk, &dir, &stopped, &ask) {
             fail.send_modify(|first| _ = first.get_or_insert(failure));
-            // Closing the database would wait for a disk that hangs; on any other it is closed in order.
+            // Keep the database open if the disk hangs, because closing it would block. Otherwise close it cleanly.
             let _held = disk.trouble().is_some().then_some((database, ask));
-            std::thread::sleep(stop + LAST_STEPS);
+            std::thread::sleep(stop + ABORT_GRACE);
             std::process::abort();
         }
     })?;
@@ -163,32 +162,32 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> std::io::Result<()
         .map(drop)
 }
 
-/// Looks until the watch ends, or the replica has to.
-fn wait_for_the_end(
+/// Checks the disk until the monitor is stopped (`None`) or the replica must exit.
+fn wait_for_failure(
     monitor: &Monitor,
     disk: &Disk,
     dir: &Path,
     stopped: &Receiver<()>,
     ask: &SyncSender<()>,
 ) -> Option<Failure> {
-    let mut judge = Judge::default();
-    while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(LOOK) {
-        let seen = Seen {
+    let mut detector = StallDetector::default();
+    while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(CHECK_INTERVAL) {
+        let seen = DiskSample {
             writes: monitor.writes(),
             syncs: monitor.syncs(),
             is_write_stopped: disk.is_write_stopped.load(Ordering::Relaxed),
             has_failed: disk.background_errors() > 0,
             is_exhausted: disk.report().is_exhausted(),
         };
-        disk.stalled.store(judge.look(seen), Ordering::Relaxed);
-        // One that still waits for the disk is not asked again.
+        disk.stalled.store(detector.record(seen), Ordering::Relaxed);
+        // Skip the request if the measuring thread is still blocked on the disk.
         let _ = ask.try_send(());
-        if judge.exhausted_writes >= LAST_WRITES {
+        if detector.exhausted_writes >= LAST_WRITES {
             let (dir, left) = (dir.display(), disk.report().available_bytes >> 10);
             let message = format!("{dir}: almost no space is left ({left} KiB); free some (`df -h {dir}`)");
             return Some(Failure::new(Code::Disk, message));
         }
-        if judge.is_over() {
+        if detector.is_over() {
             let what = disk.trouble().unwrap_or_default();
             let next = format!("`df -h {}`, `df -i` and `dmesg` show more", dir.display());
             let message = format!("{what}; nothing was stored for {} s; {next}", disk.stalled());
@@ -198,7 +197,7 @@ fn wait_for_the_end(
     None
 }
 
-/// Asks the database, and logs what changes. Both may wait for the disk.
+/// Measures the disk on each request and logs changes. This thread may block on the disk.
 fn tell(database: &OpenDatabase, disk: &Disk, dir: &Path, asked: &Receiver<()>) {
     let mut told = None;
     let (mut syncs, mut conditions) = (Syncs::default(), Vec::new());
@@ -236,12 +235,12 @@ fn tell(database: &OpenDatabase, disk: &Disk, dir: &Path, asked: &Receiver<()>) 
     }
 }
 
-/// The meter's count and time of syncs at the last looks.
+/// The cumulative sync count and time at each recent check.
 #[derive(Debug, Default)]
 struct Syncs(VecDeque<(u64, u64)>);
 
 impl Syncs {
-    /// Takes the meter's totals, and returns the mean time of a sync in the window; 0 when there were too few.
+    /// Records the meter's totals and returns the mean sync latency in the window, or 0 if there were too few syncs.
     fn mean_us(&mut self, count: u64, total_us: u64) -> u64 {
         self.0.truncate(SYNC_WINDOW);
         let (first_count, first_us) = self.0.back().copied().unwrap_or((count, total_us));
@@ -253,9 +252,9 @@ impl Syncs {
     }
 }
 
-/// What one look shows.
+/// The observations of one disk check.
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct DiskSample {
     writes: Calls,
     syncs: Calls,
     is_write_stopped: bool,
@@ -263,18 +262,18 @@ struct Seen {
     is_exhausted: bool,
 }
 
-/// Counts looks, not seconds: a process that was frozen for an hour has not waited for its disk.
+/// Detects stalled writes. Counts checks instead of seconds, so a suspended process is not mistaken for a stall.
 #[derive(Debug, Default)]
-struct Judge {
-    last: Seen,
+struct StallDetector {
+    last: DiskSample,
     /// Writes since the disk was first seen exhausted.
     exhausted_writes: u64,
     stalled: u32,
 }
 
-impl Judge {
-    /// For how many looks nothing has got through.
-    fn look(&mut self, seen: Seen) -> u32 {
+impl StallDetector {
+    /// Records a sample and returns the number of consecutive stalled checks.
+    fn record(&mut self, seen: DiskSample) -> u32 {
         let last = std::mem::replace(&mut self.last, seen);
         self.exhausted_writes = match last.is_exhausted && seen.is_exhausted {
             true => self.exhausted_writes + (seen.writes.ended - last.writes.ended),
@@ -287,10 +286,10 @@ impl Judge {
         self.stalled
     }
 
-    /// Whether it is time to end.
+    /// Returns whether the stall has lasted long enough for the replica to exit.
     fn is_over(&self) -> bool {
         let compacts = self.last.is_write_stopped && !self.last.has_failed;
-        self.stalled >= if compacts { COMPACTING } else { PATIENCE }
+        self.stalled >= if compacts { COMPACTING } else { STALL_LIMIT }
     }
 }
 
@@ -302,48 +301,48 @@ mod tests {
         Calls { begun, ended }
     }
 
-    /// How many of so many looks at the same thing it takes to the end.
-    fn ends_after(seen: Seen) -> Option<u32> {
-        let mut judge = Judge::default();
-        judge.look(seen);
+    /// Returns the number of identical samples after which the replica would exit, if it ever would.
+    fn ends_after(seen: DiskSample) -> Option<u32> {
+        let mut detector = StallDetector::default();
+        detector.record(seen);
         (1..=2 * COMPACTING).find(|_| {
-            judge.look(seen);
-            judge.is_over()
+            detector.record(seen);
+            detector.is_over()
         })
     }
 
     #[test]
-    fn a_disk_that_hangs_or_is_too_full_to_compact_ends_the_replica() {
-        let idle = Seen {
+    fn hung_disk_or_failed_compaction_stops_replica() {
+        let idle = DiskSample {
             writes: calls(7, 7),
             syncs: calls(3, 3),
-            ..Seen::default()
+            ..DiskSample::default()
         };
         assert_eq!(ends_after(idle), None);
-        let syncs = Seen {
+        let syncs = DiskSample {
             syncs: calls(4, 3),
             ..idle
         };
-        assert_eq!(ends_after(syncs), Some(PATIENCE));
-        let writes = Seen {
+        assert_eq!(ends_after(syncs), Some(STALL_LIMIT));
+        let writes = DiskSample {
             writes: calls(9, 7),
             ..idle
         };
-        assert_eq!(ends_after(writes), Some(PATIENCE));
-        let compacts = Seen {
+        assert_eq!(ends_after(writes), Some(STALL_LIMIT));
+        let compacts = DiskSample {
             is_write_stopped: true,
             ..idle
         };
         assert_eq!(ends_after(compacts), Some(COMPACTING));
-        let full = Seen {
+        let full = DiskSample {
             has_failed: true,
             ..compacts
         };
-        assert_eq!(ends_after(full), Some(PATIENCE));
+        assert_eq!(ends_after(full), Some(STALL_LIMIT));
     }
 
     #[test]
-    fn slow_syncs_count_while_they_are_recent() {
+    fn sync_latency_averages_only_recent_syncs() {
         let mut syncs = Syncs::default();
         let slow: Vec<u64> = (0..7).map(|count| syncs.mean_us(count, count * 300)).collect();
         assert_eq!(slow, [0, 0, 0, 0, 0, 300, 300]);
@@ -354,36 +353,36 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_to_an_exhausted_disk_lead_to_the_end() {
-        let mut judge = Judge::default();
+    fn only_writes_to_full_disk_count_towards_exit() {
+        let mut detector = StallDetector::default();
         let looks = [(900, true), (900, true), (950, true), (990, true), (999, false)];
         let counted = looks.map(|(writes, is_exhausted)| {
-            judge.look(Seen {
+            detector.record(DiskSample {
                 writes: calls(writes, writes),
                 is_exhausted,
-                ..Seen::default()
+                ..DiskSample::default()
             });
-            judge.exhausted_writes
+            detector.exhausted_writes
         });
         assert_eq!(counted, [0, 0, 50, 90, 0]);
     }
 
     #[test]
-    fn a_slow_disk_is_no_trouble_as_long_as_something_gets_through() {
-        let mut judge = Judge::default();
+    fn slow_disk_is_not_stalled_while_writes_complete() {
+        let mut detector = StallDetector::default();
         for done in 0..2 * u64::from(COMPACTING) {
-            let seen = Seen {
+            let seen = DiskSample {
                 syncs: calls(done + 1, done),
-                ..Seen::default()
+                ..DiskSample::default()
             };
-            assert_eq!(judge.look(seen), 0);
+            assert_eq!(detector.record(seen), 0);
         }
-        let hangs = judge.last;
-        assert_eq!([judge.look(hangs), judge.look(hangs)], [1, 2]);
-        let answers = Seen {
+        let hangs = detector.last;
+        assert_eq!([detector.record(hangs), detector.record(hangs)], [1, 2]);
+        let answers = DiskSample {
             syncs: calls(5000, 5000),
             ..hangs
         };
-        assert_eq!(judge.look(answers), 0);
+        assert_eq!(detector.record(answers), 0);
     }
 }

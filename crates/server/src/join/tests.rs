@@ -1,4 +1,4 @@
-//! What `palyrad join` makes of the folder that it is given, before and after it asked.
+//! Tests of how `palyrad join` handles its data directory and errors.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +9,7 @@ use palyra_pki::{JoinToken, ticket};
 
 use super::{PENDING, addresses, already_joined, begin, config_text, refusal};
 use crate::cli::JoinArgs;
-use crate::join::Trouble;
+use crate::join::JoinError;
 
 const CLUSTER: &str = "01JD7Z8QK3M5N7P9R1S3T5V7X9";
 const OTHER: &str = "01JD7ZB2C4D6E8F0G1H3J5K7M9";
@@ -37,7 +37,7 @@ fn token(cluster_id: &str, id: &str) -> JoinToken {
 }
 
 #[test]
-fn what_is_begun_is_gone_on_with() {
+fn interrupted_join_resumes_with_same_keys_and_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let (args, token) = (args(dir.path(), "r2"), token(CLUSTER, OTHER));
     let told = || addresses(&args).unwrap();
@@ -52,7 +52,7 @@ fn what_is_begun_is_gone_on_with() {
         (&again.replica_key, &again.authority_key),
         (&first.replica_key, &first.authority_key)
     );
-    // The cluster may have recorded the first addresses: with others nobody would ever reach this replica.
+    // The cluster may have recorded the first addresses, so changing them would make this replica unreachable.
     let mut elsewhere = told();
     elsewhere[0] = "r2.example:9999".to_owned();
     let failure = begin(&args, &token, elsewhere).err().unwrap().to_string();
@@ -68,7 +68,7 @@ fn what_is_begun_is_gone_on_with() {
 }
 
 #[test]
-fn another_token_does_not_take_the_keys_over() {
+fn pending_join_cannot_be_resumed_with_different_token() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path(), "r2");
     begin(&args, &token(CLUSTER, OTHER), addresses(&args).unwrap()).unwrap();
@@ -83,7 +83,7 @@ fn another_token_does_not_take_the_keys_over() {
 }
 
 #[test]
-fn a_strangers_folder_is_left_alone() {
+fn directory_with_unrelated_files_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path(), "r2");
     fs::create_dir(&args.data_dir).unwrap();
@@ -103,7 +103,7 @@ fn a_strangers_folder_is_left_alone() {
 }
 
 #[test]
-fn a_finished_join_says_so_and_another_clusters_is_refused() {
+fn repeated_join_reports_completion_and_other_cluster_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let args = args(dir.path(), "r2");
     fs::create_dir(&args.data_dir).unwrap();
@@ -121,7 +121,7 @@ fn a_finished_join_says_so_and_another_clusters_is_refused() {
 }
 
 #[test]
-fn the_configuration_is_what_the_command_line_said() {
+fn generated_configuration_matches_command_line() {
     let dir = tempfile::tempdir().unwrap();
     let expected = render_config(&NewConfig {
         cluster_id: CLUSTER,
@@ -139,19 +139,19 @@ fn the_configuration_is_what_the_command_line_said() {
 }
 
 #[test]
-fn only_what_may_change_is_asked_elsewhere() {
+fn only_temporary_errors_are_retried_at_other_replicas() {
     let status = |error| crate::status::status(&error, 1);
     let next = refusal(&status(palyra_control::Error::Unavailable { leader_hint: None }));
-    assert!(matches!(next, Trouble::Next(_)));
+    assert!(matches!(next, JoinError::Next(_)));
     let last = refusal(&status(palyra_control::Refusal::WrongJoinProof.into()));
-    assert!(matches!(last, Trouble::Refused(failure) if failure.to_string().contains("E1030")));
+    assert!(matches!(last, JoinError::Refused(failure) if failure.to_string().contains("E1030")));
     let defect = refusal(&status(palyra_control::Error::Internal("disk".to_owned())));
     assert!(
-        matches!(defect, Trouble::Next(_)),
+        matches!(defect, JoinError::Next(_)),
         "the keys stay: the replica may have been admitted"
     );
     assert!(matches!(
         refusal(&tonic::Status::unavailable("no detail")),
-        Trouble::Next(_)
+        JoinError::Next(_)
     ));
 }

@@ -1,4 +1,4 @@
-//! Runs `kek.command`. Invariant: its standard output reaches no log and no message.
+//! Runs `kek.command` to obtain the KEKs. The command's output never appears in logs or error messages.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -13,13 +13,13 @@ use zeroize::Zeroizing;
 use crate::exit::Code;
 use crate::files::FilesError;
 
-/// How long the command may take: enough for a client of a key service that retries.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
-/// Bytes of output; a key takes 79.
+/// The command's timeout, long enough for a key service client that retries.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum output size in bytes. One key takes 79 bytes.
 const OUTPUT_MAX: u64 = 16 * 1024;
 const POLL: Duration = Duration::from_millis(10);
 
-/// The keys that the command prints when it is run in `dir`. The command is not empty.
+/// Runs the command in `dir` and parses the keys that it prints. `command` must not be empty.
 pub(super) fn run(command: &[String], dir: &Path, patience: Duration) -> Result<Keyring, FilesError> {
     let program = &command[0];
     let failed = |code, cause: String| {

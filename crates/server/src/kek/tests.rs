@@ -1,4 +1,4 @@
-//! Folders that a rekey was cut off in, and commands that fail.
+//! Tests of interrupted KEK rotations and of a failing `kek.command`.
 
 use std::fs;
 use std::time::Duration;
@@ -20,7 +20,7 @@ fn sealed() -> Vec<u8> {
         .unwrap()
 }
 
-/// Starts from the folder, and insists that all of its files open.
+/// Opens the KEK store as a starting replica does, and asserts that all key files can be decrypted.
 fn start(dir: &Path) -> KekStore {
     let store = KekStore::open(dir, &[], Vec::new()).unwrap();
     for path in files::key_paths(dir).unwrap() {
@@ -33,7 +33,7 @@ fn start(dir: &Path) -> KekStore {
 }
 
 #[test]
-fn a_switch_that_is_cut_off_at_any_file_leaves_a_folder_that_starts() {
+fn replica_can_start_after_kek_switch_is_interrupted_at_any_file() {
     let sealed_files = ["tls/keys/a.sealed", "tls/keys/b.sealed", layout::AUTHORITY_KEY];
     for cut in sealed_files.into_iter().chain([layout::KEK]) {
         let folder = tempfile::tempdir().unwrap();
@@ -43,7 +43,7 @@ fn a_switch_that_is_cut_off_at_any_file_leaves_a_folder_that_starts() {
         for name in sealed_files {
             fs::write(dir.join(name), sealed()).unwrap();
         }
-        // A folder in the place of the temporary file stops the switch there.
+        // A directory at the temporary file's path makes the switch fail at this file.
         let obstacle = dir.join(format!("{cut}.tmp"));
         fs::create_dir(&obstacle).unwrap();
         start(dir).store(&key(2)).unwrap();
@@ -61,11 +61,11 @@ fn a_switch_that_is_cut_off_at_any_file_leaves_a_folder_that_starts() {
 }
 
 #[test]
-fn a_command_that_fails_is_named_without_its_output() {
+fn kek_command_error_does_not_leak_its_output() {
     for (script, patience, cause) in [
-        ("echo canary; exit 3", command::PATIENCE, "exit status: 3"),
-        ("echo canary", command::PATIENCE, "not a key"),
-        ("yes canary", command::PATIENCE, "too much"),
+        ("echo canary; exit 3", command::TIMEOUT, "exit status: 3"),
+        ("echo canary", command::TIMEOUT, "not a key"),
+        ("yes canary", command::TIMEOUT, "too much"),
         ("sleep 600", Duration::ZERO, "did not end"),
     ] {
         let words = ["sh", "-c", script].map(str::to_owned);

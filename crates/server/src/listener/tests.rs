@@ -1,4 +1,4 @@
-//! A listener under real TLS: who gets in, who is cut, and that the others notice nothing.
+//! Tests of the listener with real TLS: admission, cancellation and isolation between connections.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::{Admit, Held, Limits, Listener, Peer, Stop};
+use super::{Admit, Limits, Listener, Peer, SocketGuard, Stop};
 use crate::serve::{Http2, serve};
 use crate::status::TRAILER;
 use crate::tls::Tls;
@@ -102,7 +102,7 @@ impl Fixture {
         SharedIdentity::new(vec![leaf.der, self.authority.der().to_vec()], &key).unwrap()
     }
 
-    /// A channel; TLS errors come out of the first call, as they do for real clients with TLS 1.3.
+    /// Opens a channel. As with real TLS 1.3 clients, a rejected certificate shows up on the first call.
     async fn channel(&self, identity: Option<Arc<SharedIdentity>>) -> Channel {
         let clock = Clock::new(palyra_platform::wall_ms);
         let trust = SharedTrust::new(self.bundle.clone());
@@ -132,7 +132,7 @@ fn whole_server() -> HealthCheckRequest {
 }
 
 #[tokio::test]
-async fn a_cancelled_connection_fails_at_once_and_the_others_go_on() {
+async fn cancelled_connection_fails_immediately_without_affecting_others() {
     let fixture = fixture(limits()).await;
     let mut doomed = fixture.node().await;
     let mut stream = doomed.watch(whole_server()).await.unwrap().into_inner();
@@ -150,7 +150,7 @@ async fn a_cancelled_connection_fails_at_once_and_the_others_go_on() {
 }
 
 #[tokio::test]
-async fn without_a_certificate_or_with_another_role_nobody_gets_in() {
+async fn client_without_certificate_or_with_wrong_role_is_rejected() {
     let fixture = fixture(limits()).await;
     for identity in [None, Some(fixture.identity(Role::Replica, "2"))] {
         let refused = HealthClient::new(fixture.channel(identity).await)
@@ -163,7 +163,7 @@ async fn without_a_certificate_or_with_another_role_nobody_gets_in() {
 }
 
 #[tokio::test]
-async fn a_message_over_the_limit_is_refused_and_the_connection_stays() {
+async fn oversized_message_is_rejected_and_connection_stays_open() {
     let fixture = fixture(limits()).await;
     let mut client = fixture.node().await;
     let refused = client
@@ -182,7 +182,7 @@ async fn a_message_over_the_limit_is_refused_and_the_connection_stays() {
 }
 
 #[tokio::test]
-async fn a_source_gets_so_many_connections_and_a_dropped_one_makes_room() {
+async fn per_source_connection_limit_is_enforced_and_released_on_close() {
     let fixture = fixture(Limits {
         per_source: 1,
         ..limits()
@@ -197,7 +197,7 @@ async fn a_source_gets_so_many_connections_and_a_dropped_one_makes_room() {
         "closed without a word"
     );
     drop(first);
-    // The server notices the end of the first connection in its own time.
+    // The server notices the closed connection asynchronously, so poll.
     for _ in 0..100 {
         let mut next = TcpStream::connect(fixture.address).await.unwrap();
         let read = tokio::time::timeout(Duration::from_millis(50), next.read(&mut [0; 1])).await;
@@ -217,7 +217,7 @@ fn four_slow_handshakes() -> Limits {
 }
 
 #[tokio::test]
-async fn one_source_cannot_have_all_handshakes() {
+async fn one_source_cannot_use_all_handshake_permits() {
     let fixture = fixture(four_slow_handshakes()).await;
     let mut silent = Vec::new();
     for _ in 0..3 {
@@ -226,7 +226,7 @@ async fn one_source_cannot_have_all_handshakes() {
     let mut refused = TcpStream::connect(fixture.address).await.unwrap();
     let read = tokio::time::timeout(Duration::from_secs(20), refused.read(&mut [0; 1])).await;
     assert_eq!(read.unwrap().unwrap_or(0), 0, "closed without a word");
-    // A handshake that is over, however it ended, makes room for the next.
+    // A handshake releases its permit whether it succeeds or fails.
     drop(silent.pop());
     for _ in 0..100 {
         let mut next = TcpStream::connect(fixture.address).await.unwrap();
@@ -239,7 +239,7 @@ async fn one_source_cannot_have_all_handshakes() {
 }
 
 #[tokio::test]
-async fn where_there_is_no_room_the_slow_handshakes_of_one_source_give_way() {
+async fn slow_handshakes_of_busiest_source_are_aborted_at_limit() {
     let fixture = fixture(four_slow_handshakes()).await;
     let mut silent = Vec::new();
     for host in [1, 1, 1, 2] {
@@ -255,7 +255,7 @@ async fn where_there_is_no_room_the_slow_handshakes_of_one_source_give_way() {
 }
 
 #[tokio::test]
-async fn what_a_closed_connection_holds_outlives_its_socket() {
+async fn guard_of_closed_connection_is_dropped_after_socket() {
     let fixture = fixture(limits()).await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -264,7 +264,7 @@ async fn what_a_closed_connection_holds_outlives_its_socket() {
     let token = Mutex::new(Some(token));
     let admit: Admit = Arc::new(move |_| {
         let token = token.lock().unwrap().take();
-        Ok(Box::pin(async move { Box::new(token) as Held }))
+        Ok(Box::pin(async move { Box::new(token) as SocketGuard }))
     });
     let config = Arc::clone(&fixture.tls.node);
     let handshake = Arc::new(move || (Arc::clone(&config), None));
@@ -283,7 +283,7 @@ async fn what_a_closed_connection_holds_outlives_its_socket() {
 }
 
 #[tokio::test]
-async fn a_handshake_that_takes_too_long_is_cut() {
+async fn silent_client_is_disconnected_after_handshake_timeout() {
     let fixture = fixture(Limits {
         handshake: Duration::from_millis(100),
         ..limits()
@@ -297,7 +297,7 @@ async fn a_handshake_that_takes_too_long_is_cut() {
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_shown_to_who_comes_next() {
+async fn certificate_renewal_affects_only_new_connections() {
     let fixture = fixture(limits()).await;
     let before = (fixture.tls.identity.certificate(), fixture.tls.enrol().end_point);
     let mut old = fixture.node().await;
@@ -310,7 +310,7 @@ async fn a_renewed_certificate_is_shown_to_who_comes_next() {
 }
 
 #[tokio::test]
-async fn a_stop_lets_streams_go_on_until_everything_ends_at_once() {
+async fn streams_survive_graceful_stop_but_not_immediate_stop() {
     let fixture = fixture(limits()).await;
     let mut client = fixture.node().await;
     let mut stream = client.watch(whole_server()).await.unwrap().into_inner();

@@ -1,6 +1,6 @@
-//! The writer of log lines, which keeps the newest ones for a debug bundle.
+//! [`Tee`] writes log lines to standard error and keeps the newest in memory for debug bundles.
 //!
-//! Invariant: lines of libraries below `warn` are never kept, because they may quote headers and frames.
+//! Lines from other libraries below `warn` are never kept, because they may quote headers and frames.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -9,14 +9,14 @@ use std::sync::{Mutex, PoisonError};
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// A few thousand lines, which fit into one message between replicas.
+/// The buffer size in bytes. It holds a few thousand lines and fits in one message between replicas.
 const KEPT_BYTES: usize = 512 * 1024;
-/// One line must not push all others out.
+/// The maximum kept length of a line, so that one long line cannot evict all the others.
 const LINE_BYTES: usize = 4 * 1024;
 
 static KEPT: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 
-/// Writes to standard error. The subscriber hands over one whole line at a time.
+/// A writer to standard error that can also keep the line. The subscriber writes one whole line at a time.
 #[derive(Default)]
 pub(super) struct Tee {
     keeps: bool,
@@ -58,20 +58,20 @@ fn keep(kept: &mut VecDeque<u8>, line: &[u8]) {
     kept.push_back(b'\n');
 }
 
-/// The kept lines, oldest first.
+/// Returns the kept lines, oldest first, with tokens redacted.
 pub(crate) fn recent_lines() -> String {
     let bytes = Vec::from(KEPT.lock().unwrap_or_else(PoisonError::into_inner).clone());
     redact(&String::from_utf8_lossy(&bytes))
 }
 
-/// No line is meant to hold a token, but one that a user pasted into the wrong field may be quoted.
+/// Redacts tokens. They are never logged on purpose, but a user may paste one into a field that is logged.
 fn redact(text: &str) -> String {
     let mut pieces = text.split("palyra");
     let mut redacted = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
         let rest = piece.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "._-".contains(c));
         let word = &piece[..piece.len() - rest.len()];
-        // Names of modules begin like API tokens, and are much shorter.
+        // Module names have the same prefix as API tokens, but are much shorter.
         let is_token = word.starts_with('_') && word.len() > 40;
         if is_token || word.starts_with("-ticket.") || word.starts_with("-join.") {
             redacted.extend(["[redacted]", rest]);
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_lines_go_whole() {
+    fn log_buffer_evicts_oldest_lines_whole() {
         let mut kept = VecDeque::new();
         for number in 0..200 {
             keep(&mut kept, format!("{number:<5000}").replace(' ', "x").as_bytes());
@@ -98,14 +98,14 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_redacted_and_modules_are_not() {
+    fn tokens_are_redacted_but_module_names_are_not() {
         let line = format!(
-            "palyra_server::own: \"palyra_{:064}\" palyra-join.a-B_c, palyra-ticket.x",
+            "palyra_server::registration: \"palyra_{:064}\" palyra-join.a-B_c, palyra-ticket.x",
             7
         );
         assert_eq!(
             redact(&line),
-            "palyra_server::own: \"[redacted]\" [redacted], [redacted]"
+            "palyra_server::registration: \"[redacted]\" [redacted], [redacted]"
         );
     }
 }

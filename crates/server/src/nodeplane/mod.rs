@@ -1,14 +1,12 @@
-//! What a node says and hears, whatever carries it: the one layer under gRPC and QUIC.
+//! [`NodePlane`] implements the calls that nodes make, independently of the transport (gRPC or QUIC).
 //!
-//! What never lives here: sockets, tonic, quinn, and decisions (those are `palyra-control`'s). Invariants: a call
-//! first asks `control` who the caller is, by the certificate of the connection, and only then looks at the request;
-//! a call answers a message or a [`palyra_control::Error`], and each transport has one place that puts that error on
-//! its wire.
+//! Each call identifies the caller by the connection's certificate before it looks at the request, and leaves decisions
+//! to `palyra-control`. It returns a message or a [`palyra_control::Error`], which each transport encodes in one place.
 //!
-//! To add a unary call: declare it in `proto/node.proto`, write it here as a method `call(self, from, request)`, add
-//! one line to `grpc/node.rs` and one to the table in `quic/calls.rs`. A call that answers with a stream returns
-//! [`Answers`], as [`NodePlane::stream_events`] does. A new message of the session's stream is one arm in
-//! `session::take`, or in [`NodePlane::server_message`], and works on both transports.
+//! To add a unary call, declare it in `proto/node.proto`, add a method `call(self, from, request)` here, and add one
+//! line each to `grpc/node.rs` and `quic/calls.rs`. A streaming call returns [`Answers`], like
+//! [`NodePlane::stream_events`]. A new session message needs one match arm in `session::take` or
+//! [`NodePlane::server_message`], and then works on both transports.
 
 mod session;
 mod worker;
@@ -30,29 +28,29 @@ use crate::convert;
 
 pub(crate) use session::Broken;
 
-/// What a call that answers with many messages answers. An error is the last of them.
+/// The response stream of a streaming call. An error is always the last item.
 pub(crate) type Answers<A> = Pin<Box<dyn Stream<Item = Result<A, Error>> + Send>>;
 
-/// Who calls, and on which connection.
+/// The caller's identity and connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Origin {
-    /// From the certificate of the connection.
+    /// The identity in the connection's client certificate.
     pub(crate) peer: PeerIdentity,
-    /// The connection's number in `control`'s registry; nothing when it was not entered, so that no revocation would
-    /// find it and nothing that lasts may begin on it.
+    /// The connection's id in `control`'s registry. If it is `None`, revocation cannot find the connection, so no
+    /// long-lived call may start on it.
     pub(crate) connection: Option<u64>,
-    /// How a session on it would be carried.
+    /// The transport to record for a session on this connection.
     pub(crate) transport: Transport,
 }
 
-/// The calls of nodes, in front of a control plane. Cheap to clone.
+/// The transport-independent handlers for node calls. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct NodePlane {
     control: Control,
 }
 
 impl NodePlane {
-    /// The calls in front of `control`.
+    /// Creates the handlers for a control plane.
     pub(crate) fn new(control: Control) -> NodePlane {
         NodePlane { control }
     }
@@ -61,7 +59,7 @@ impl NodePlane {
         self.control.admit_node_as(&from.peer, device_id)
     }
 
-    /// `node.health`: whether this replica serves nodes. Costs no quorum.
+    /// Handles `node.health`: reports whether this replica serves nodes, without contacting a quorum.
     #[expect(
         clippy::unused_async,
         reason = "as every call, for the tables of the transports"
@@ -88,7 +86,7 @@ impl NodePlane {
         })
     }
 
-    /// `Register`: what the node is and can.
+    /// Handles `Register`: records the node's platform, labels and capabilities.
     pub(crate) async fn register(
         self,
         from: Origin,
@@ -103,7 +101,7 @@ impl NodePlane {
         })
     }
 
-    /// `Poll`: attach, or wait for messages.
+    /// Handles `Poll`: attaches a session, or waits for its next messages.
     pub(crate) async fn poll(
         self,
         from: Origin,
@@ -115,7 +113,7 @@ impl NodePlane {
             held_attempts: attach.held_attempts,
             transport: Transport::Poll,
             fallback: attach.fallback,
-            // Polls of one session may come on many connections; none of them is the session's own.
+            // A polled session may use many connections, so it is not tied to any of them.
             connection: 0,
         });
         let (epoch, wait_ms) = (request.epoch, request.wait_ms.into());
@@ -128,7 +126,7 @@ impl NodePlane {
             .control
             .poll(&from.peer, &request.device_id, epoch, attach, wait_ms)
             .await?;
-        // A newer bundle waits for the next poll, which says what came of it.
+        // If the node's trust bundle is outdated, the new one is delivered by the next poll.
         let holds = request.trust_generation;
         self.control.node_trusts(&from.peer, &request.device_id, holds)?;
         let messages = answer.messages.into_iter();
@@ -138,7 +136,7 @@ impl NodePlane {
         })
     }
 
-    /// `Report`: a result outside of a stream.
+    /// Handles `Report`: accepts a job's result outside a session stream.
     pub(crate) async fn report(
         self,
         from: Origin,
@@ -154,7 +152,7 @@ impl NodePlane {
         })
     }
 
-    /// `Renew`: a new certificate for a fresh key.
+    /// Handles `Renew`: issues a certificate for the node's new key.
     pub(crate) async fn renew(
         self,
         from: Origin,
@@ -176,7 +174,7 @@ impl NodePlane {
         })
     }
 
-    /// `StreamEvents`: the feed, as far as it is the node's, with where the replicas are when that may be news.
+    /// Handles `StreamEvents`: streams the node's own events, plus the replicas' endpoints when they may have changed.
     pub(crate) async fn stream_events(
         self,
         from: Origin,
@@ -202,7 +200,7 @@ impl NodePlane {
         }))
     }
 
-    /// The wire form of a message to a node.
+    /// Converts a message for a node to its protobuf form.
     fn server_message(&self, message: Outbound) -> wire::ServerMessage {
         let body = match message {
             Outbound::Assignment(assignment) => Body::Assignment(wire::Assignment {
@@ -257,7 +255,7 @@ impl NodePlane {
     }
 }
 
-/// What a node says of itself, as `control` takes it.
+/// Converts a `RegisterRequest` to `control`'s type.
 fn registration(request: wire::RegisterRequest) -> Result<Registration, Error> {
     let capabilities: Result<Vec<Capability>, Error> =
         request.capabilities.into_iter().map(capability).collect();
@@ -315,7 +313,7 @@ fn capability(capability: wire::Capability) -> Result<Capability, Error> {
     })
 }
 
-/// A node's result as `control` takes it.
+/// Converts a node's job result to `control`'s type.
 fn completion(result: wire::Result) -> Completion {
     Completion {
         request_id: result.request_id,

@@ -1,8 +1,8 @@
-//! A node's session on one stream: one task takes the node's messages in, the answers give ours out.
+//! Runs a node session over one bidirectional stream. A [`Reader`] task handles the node's messages, and the response
+//! stream carries the server's messages.
 //!
-//! What never lives here: what a message means (`control::sessions`), and how messages are framed. Invariants: the
-//! first message is Attach and the only one; the session is dropped, and so ended, as soon as either direction is
-//! over; a reader that stalls holds back nobody but itself, since nothing here buffers for it.
+//! The first message, and only the first, must be `Attach`. The session ends as soon as either direction closes.
+//! Nothing is buffered here, so a slow node delays only itself. `control::sessions` interprets the messages.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,20 +17,20 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{Answers, NodePlane, Origin, completion, registration, worker};
 use crate::convert;
 
-/// How a node's half of a stream breaks off.
+/// The reason why a node's inbound stream failed.
 #[derive(Debug)]
 pub(crate) enum Broken {
-    /// The node sent what can't be taken; it is told.
+    /// The node sent an invalid message. The error is returned to the node.
     Refused(Error),
-    /// The connection or the stream is gone.
+    /// The connection or the stream was lost.
     Lost,
 }
 
-/// Why the stream ends with an error, if it does; written by the reading task, read at the end of the answers.
-type LastWord = Arc<Mutex<Option<Error>>>;
+/// The error that ends the response stream, if any. The reader task sets it, and it is sent after the last message.
+type FinalError = Arc<Mutex<Option<Error>>>;
 
 impl NodePlane {
-    /// `Session`: attaches by the stream's first message and starts both directions.
+    /// Handles `Session`: attaches the node using the stream's first message, and starts both directions.
     pub(crate) async fn session<S>(
         self,
         from: Origin,
@@ -39,7 +39,7 @@ impl NodePlane {
     where
         S: Stream<Item = Result<wire::NodeMessage, Broken>> + Send + Unpin + 'static,
     {
-        // Before the first message is waited for: a stranger may not even hold a stream open.
+        // Authorise before waiting for the first message, so that an unknown node cannot hold a stream open.
         self.control.admit_node(&from.peer)?;
         let connection = from.connection.ok_or(Error::Busy {
             what: "connections that it has not entered",
@@ -63,14 +63,14 @@ impl NodePlane {
         };
         let outgoing = session.outgoing();
         let over = CancellationToken::new();
-        let last_word = LastWord::default();
+        let final_error = FinalError::default();
         let reader = Reader {
             from,
             session,
-            last_word: Arc::clone(&last_word),
+            final_error: Arc::clone(&final_error),
         };
         tokio::spawn(reader.run(inbound, over.clone()));
-        let rest = self.outgoing(outgoing, last_word, over.drop_guard());
+        let rest = self.outgoing(outgoing, final_error, over.drop_guard());
         Ok(Box::pin(stream::once(async move { Ok(first) }).chain(rest)))
     }
 
@@ -106,22 +106,25 @@ impl NodePlane {
         Ok((request, attach.trust_generation))
     }
 
-    /// The messages after the first. When they are dropped, so is the guard, and the reading task ends.
+    /// Returns the server's messages after the first. Dropping the stream drops `guard`, which stops the reader task.
     fn outgoing(
         self,
         outgoing: Outgoing,
-        last_word: LastWord,
+        final_error: FinalError,
         guard: DropGuard,
     ) -> impl Stream<Item = Result<wire::ServerMessage, Error>> + Send {
-        stream::unfold(Some((self, outgoing, last_word, guard)), |state| async move {
-            let (plane, outgoing, last_word, guard) = state?;
+        stream::unfold(Some((self, outgoing, final_error, guard)), |state| async move {
+            let (plane, outgoing, final_error, guard) = state?;
             match outgoing.next().await {
                 Some(message) => {
                     let message = plane.server_message(message);
-                    Some((Ok(message), Some((plane, outgoing, last_word, guard))))
+                    Some((Ok(message), Some((plane, outgoing, final_error, guard))))
                 }
                 None => {
-                    let word = last_word.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+                    let word = final_error
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .take()?;
                     Some((Err(word), None))
                 }
             }
@@ -129,11 +132,11 @@ impl NodePlane {
     }
 }
 
-/// The reading direction; owns the session.
+/// The task that reads a node's messages. It owns the session.
 struct Reader {
     from: Origin,
     session: Session,
-    last_word: LastWord,
+    final_error: FinalError,
 }
 
 impl Reader {
@@ -144,13 +147,13 @@ impl Reader {
         loop {
             let message = match over.run_until_cancelled(inbound.next()).await {
                 Some(Some(Ok(message))) => message,
-                // The answers are not wanted any more, the node has said all that it will, or it is gone: the session
-                // ends by being dropped.
+                // The response stream was dropped, or the node closed or lost its stream. Returning drops the session,
+                // which ends it.
                 None | Some(None | Some(Err(Broken::Lost))) => return,
                 Some(Some(Err(Broken::Refused(error)))) => return self.end(error),
             };
             let received = match &message.body {
-                // Most messages are these.
+                // Fast path: most messages are heartbeats.
                 Some(Body::Heartbeat(heartbeat)) => {
                     self.session
                         .heartbeat(&self.from.peer, &message.device_id, heartbeat.sequence)
@@ -217,9 +220,9 @@ impl Reader {
             .await
     }
 
-    /// Ends the session for a message that had no place in it; the node hears a goodbye and then why.
+    /// Ends the session after an invalid message. The node receives a goodbye message and then the error.
     fn end(&self, error: Error) {
-        *self.last_word.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+        *self.final_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
         self.session.refuse();
     }
 }

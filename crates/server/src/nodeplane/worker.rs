@@ -1,6 +1,4 @@
-//! The wire form of what workers say and hear; both transports carry it as it is.
-//!
-//! What never lives here: what a message means (`control::workers`).
+//! Converts worker messages between protobuf and the types of `control::workers`, for both gRPC and QUIC.
 
 use palyra_control::convert::run::{limits, manifest, manifest_wire, scope};
 use palyra_control::{
@@ -11,7 +9,7 @@ use palyra_proto::worker::v1::worker_message::Body;
 use palyra_proto::worker::v1::worker_order::Body as Order;
 use palyra_state::reply::MustEnd;
 
-/// What a worker says.
+/// Converts a message from a worker to `control`'s type.
 pub(super) fn inbound(message: wire::WorkerMessage) -> Result<FromWorker, Error> {
     let says = |request_id, statement| FromWorker::Says {
         request_id,
@@ -120,7 +118,7 @@ fn piece(put: wire::ArtifactPut) -> FromWorker {
 fn finished(finish: wire::LeaseFinish) -> Result<FromWorker, Error> {
     let named = lease(finish.lease_id, finish.fence);
     let finished = Finished {
-        // What was refused was not started, and has no exit code.
+        // A run that the worker refused never started, so it has no exit code.
         exit_code: (finish.outcome != "refused").then_some(finish.exit_code),
         outcome: finish.outcome,
         result: finish.result,
@@ -137,7 +135,7 @@ fn finished(finish: wire::LeaseFinish) -> Result<FromWorker, Error> {
     })
 }
 
-/// What a worker is told.
+/// Converts a message for a worker to its protobuf form.
 pub(super) fn order(message: ToWorker) -> wire::WorkerOrder {
     let body = match message {
         ToWorker::Challenge(challenge) => Order::Challenge(wire::Challenge {

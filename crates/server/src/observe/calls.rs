@@ -1,6 +1,6 @@
-//! Counts, durations and spans of the calls of operators, whether they came by gRPC, HTTP or the console.
+//! Records counts, durations and trace spans for operator calls from gRPC, the HTTP API and the console.
 //!
-//! Invariant: labels come from the table of calls and from gRPC's codes, never from a request.
+//! Metric labels come only from the call table and gRPC's status codes, never from a request.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use tonic::Code;
 use super::histogram::Histogram;
 use super::{Page, lock, traces};
 
-/// The codes by their numbers, spelt as dashboards for other gRPC servers expect them.
+/// The gRPC status names, indexed by code and spelt as standard gRPC dashboards expect.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -35,7 +35,7 @@ const CODES: [&str; 17] = [
     "DataLoss",
     "Unauthenticated",
 ];
-/// The codes for which the server is to blame.
+/// The status codes that indicate a server-side failure.
 const FAULTS: [Code; 4] = [
     Code::Unknown,
     Code::DeadlineExceeded,
@@ -43,7 +43,7 @@ const FAULTS: [Code; 4] = [
     Code::Unavailable,
 ];
 
-/// Both listeners that serve a call share its meter.
+/// The meters by call name. A call has one meter even if two listeners serve it.
 static METERS: Mutex<BTreeMap<&str, CallMeter>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone, Copy, Default)]
@@ -62,7 +62,7 @@ pub(crate) struct CallMeter {
 }
 
 impl CallMeter {
-    /// The meter of `/package.Service/Method`.
+    /// Returns the meter for the path `/package.Service/Method`.
     pub(crate) fn of(path: &'static str) -> CallMeter {
         let name = path.trim_start_matches('/');
         let (service, method) = name.split_once('/').unwrap_or_default();
@@ -75,7 +75,7 @@ impl CallMeter {
         lock(&METERS).entry(name).or_insert(fresh).clone()
     }
 
-    /// Begins to measure a request with these headers.
+    /// Starts measuring a request.
     pub(crate) fn begin(&self, headers: &HeaderMap) -> Measurement {
         Measurement {
             meter: self.clone(),
@@ -86,7 +86,7 @@ impl CallMeter {
     }
 }
 
-/// A request under way. It is counted when this is dropped, so also when its caller hangs up.
+/// The measurement of a running request. It is recorded on drop, so cancelled requests are counted too.
 pub(crate) struct Measurement {
     meter: CallMeter,
     watch: Stopwatch,
@@ -95,7 +95,7 @@ pub(crate) struct Measurement {
 }
 
 impl Measurement {
-    /// Measures until the headers of the answer, which hold the code of a refusal. A stream is open by then.
+    /// Measures until the response headers are ready, which carry any error code. For a stream, that is when it opens.
     pub(crate) async fn around<B: 'static, E: 'static>(
         mut self,
         work: BoxFuture<'static, Result<Response<B>, E>>,
@@ -126,7 +126,7 @@ impl Drop for Measurement {
     }
 }
 
-/// Service, method and counts of the calls that were made; the others would be thousands of empty series.
+/// Returns the service, method and counts of each call used so far. Unused calls would add thousands of empty series.
 fn used() -> Vec<(&'static str, &'static str, Counts)> {
     let meters = lock(&METERS);
     let all = meters
@@ -161,7 +161,7 @@ pub(super) fn write(page: &mut Page) {
     );
     for (labels, counts) in &used {
         for (number, (code, count)) in (0..).zip(CODES.iter().zip(counts.codes)) {
-            // A fault's series begins at 0, or `rate` would miss the first burst.
+            // Export failure series from 0, or `rate` would miss the first burst.
             if count > 0 || FAULTS.contains(&Code::from_i32(number)) {
                 page.sample(name, &format!("{labels},grpc_code=\"{code}\""), count);
             }

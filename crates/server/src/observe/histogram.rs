@@ -1,4 +1,4 @@
-//! Histograms of durations, and the one of the disk's syncs.
+//! A latency [`Histogram`] for Prometheus, and the global histogram of disk sync times.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -10,10 +10,10 @@ const BOUNDS_US: [u64; 15] = [
     250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
     5_000_000, 10_000_000,
 ];
-/// Enough for a 99th percentile, and few enough that a disk that has become slow shows soon.
+/// The number of recent syncs kept: enough for a 99th percentile, but few enough to show a slowdown quickly.
 const RECENT: usize = 256;
 
-/// A process has one database.
+/// The histogram of all syncs, and the recent sync times. It is global because a process has one database.
 static SYNCS: Mutex<(Histogram, VecDeque<u64>)> = Mutex::new((Histogram::EMPTY, VecDeque::new()));
 
 #[derive(Clone, Copy, Default)]
@@ -50,7 +50,7 @@ impl Histogram {
     }
 }
 
-/// Counts a sync that took so many microseconds.
+/// Records a sync that took `us` microseconds.
 pub(crate) fn record_sync(us: u64) {
     let (all, recent) = &mut *lock(&SYNCS);
     all.record(us);
@@ -58,7 +58,7 @@ pub(crate) fn record_sync(us: u64) {
     recent.push_front(us);
 }
 
-/// All syncs, and the microseconds of the recent ones in rising order.
+/// Returns the histogram of all syncs, and the recent sync times in microseconds, sorted ascending.
 pub(super) fn syncs() -> (Histogram, Vec<u64>) {
     let (all, recent) = lock(&SYNCS).clone();
     let mut recent = Vec::from(recent);
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_accumulate_and_include_their_bound() {
+    fn buckets_are_cumulative_with_inclusive_upper_bounds() {
         let (mut histogram, mut page) = (Histogram::EMPTY, Page::default());
         for us in [1_000, 1_001, 60_000_000] {
             histogram.record(us);

@@ -1,4 +1,5 @@
-//! The part of OTLP's messages that spans need. `tests/observe` reads them with OpenTelemetry's own decoder.
+//! The subset of the OTLP protobuf messages needed to export spans. `tests/observe` checks them with OpenTelemetry's
+//! decoder.
 //!
 //! A list that always has one item is declared as a single field, which protobuf encodes the same way.
 
@@ -10,7 +11,7 @@ use prost::Message;
 
 const STATUS_ERROR: i32 = 2;
 
-/// The body of one export.
+/// Encodes spans as the body of an OTLP export request.
 pub(super) fn encode(resource: &BTreeMap<String, String>, records: Vec<Record>) -> Vec<u8> {
     let attributes = resource
         .iter()

@@ -1,4 +1,4 @@
-//! Metrics of the pools that operators share, and of the requests that limits refused.
+//! Metrics for the resource pools that operators share, and for requests rejected by limits.
 
 use palyra_control::Control;
 

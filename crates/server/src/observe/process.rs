@@ -1,4 +1,4 @@
-//! What the operating system says of this process.
+//! Reads this process's CPU, memory and file usage from the operating system.
 
 use nix::sys::resource::{Resource, getrlimit};
 
@@ -16,8 +16,8 @@ pub(super) struct Usage {
 
 pub(super) fn usage() -> Usage {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // Fields are counted behind the command's closing bracket, which may hold spaces: 12 and 13 are the CPU
-    // ticks, 18 the threads, 21 the virtual bytes, 22 the resident pages.
+    // Count fields after the command name's closing bracket, since the name may contain spaces. Fields 12 and 13 are
+    // CPU ticks, 18 is threads, 21 is virtual bytes and 22 is resident pages.
     let fields: Vec<&str> = stat
         .rsplit_once(')')
         .map(|(_, rest)| rest.split_whitespace().collect())
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_memory_and_files() {
+    fn usage_reports_resident_memory_and_open_files() {
         let process = usage();
         assert!(
             process.resident_bytes > 1 << 20 && process.open_files > 2,

@@ -1,6 +1,6 @@
-//! The `OTEL_*` variables of the environment.
+//! Reads the trace exporter's [`Settings`] from the `OTEL_*` environment variables.
 //!
-//! Invariant: no message quotes a header or an endpoint, because either may hold a credential.
+//! Error messages never quote a header or an endpoint, because either may contain a credential.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use palyra_platform::trace::Context;
 
-/// Where spans go, and which.
+/// The trace exporter's destination, sampling and batching settings.
 pub(super) struct Settings {
     pub(super) url: Uri,
     pub(super) headers: HeaderMap,
     pub(super) gzip: bool,
     pub(super) timeout: Duration,
     pub(super) ca_file: Option<String>,
-    /// The files of a certificate and its key.
+    /// The paths of the client certificate and its key.
     pub(super) identity: Option<(String, String)>,
     pub(super) sampler: Sampler,
     pub(super) resource: BTreeMap<String, String>,
@@ -56,14 +56,14 @@ impl Sampler {
         if self.parent_based && parent.span_id != 0 {
             return parent.sampled;
         }
-        // W3C Trace Context has the last 56 bits of an id random.
+        // W3C Trace Context makes the last 56 bits of a trace id random.
         const RANGE: u128 = 1 << 56;
         parent.trace_id % RANGE < (self.ratio * RANGE as f64) as u128
     }
 }
 
 impl Settings {
-    /// Nothing when tracing is off. An empty variable counts as unset.
+    /// Reads the settings. Returns `None` if tracing is off. An empty variable counts as unset.
     pub(super) fn read(environment: &dyn Fn(&str) -> Option<String>) -> Result<Option<Settings>> {
         let get = |name: &str| Some(environment(name)?.trim().to_owned()).filter(|value| !value.is_empty());
         let word = |name: &str| get(name).map(|value| value.to_ascii_lowercase());
@@ -147,9 +147,9 @@ fn headers(text: Option<String>) -> Option<HeaderMap> {
     pairs(text)?.into_iter().map(header).collect()
 }
 
-/// Reads `a=1,b=2` with percent escapes.
+/// Parses a percent-encoded list such as `a=1,b=2`.
 fn pairs(text: Option<String>) -> Option<BTreeMap<String, String>> {
-    // The decoder is one for forms, in which these two have a meaning.
+    // Escape `+` and `&`, which the form decoder would otherwise interpret.
     let text = text.unwrap_or_default().replace('+', "%2B").replace('&', "%26");
     let pair = |part: &str| {
         let (key, value) = form_urlencoded::parse(part.as_bytes()).next()?;
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn tracing_is_off_unless_it_is_asked_for() {
+    fn tracing_is_off_without_endpoint_or_when_disabled() {
         assert!(read(&[]).unwrap().is_none());
         for off in [
             (ENDPOINT.0, ""),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_general_endpoint_gets_a_path() {
+    fn traces_path_is_appended_only_to_generic_endpoint() {
         let headers = (
             "OTEL_EXPORTER_OTLP_HEADERS",
             "Authorization=Basic%20a+b==, x = 1,",
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_variable_is_named_and_not_quoted() {
+    fn invalid_variable_error_names_it_without_its_value() {
         for wrong in [
             (ENDPOINT.0, "http://me:canary@c.example:1"),
             (ENDPOINT.0, "http://c.example:99999"),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sampler_takes_its_share_or_follows_the_parent() {
+    fn sampler_uses_ratio_or_parent_decision() {
         let taken = |name, span_id, sampled| {
             let sampler = Sampler::read(Some(name), Some("0.25")).unwrap();
             let ids = (0..256).map(|top: u128| top << 48);

@@ -1,7 +1,7 @@
-//! Which requests are traced, and the export of their spans by OTLP over HTTP.
+//! Samples requests for tracing, and exports their spans with OTLP over HTTP ([`Exporter`]).
 //!
-//! Invariants: a span that finds the queue full is dropped and counted; a wrong variable turns tracing off and never
-//! keeps a replica from serving.
+//! If the queue is full, spans are dropped and counted. An invalid variable disables tracing but never stops the
+//! replica.
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,11 +24,11 @@ use super::{Page, lock, otlp};
 use crate::config::Config;
 use crate::outbound::{Client, Trust, read_certificates};
 
-/// The pauses before the tries of one batch, in seconds: a collector's restart loses nothing.
+/// The delay in seconds before each attempt to send a batch. Together they cover a collector restart.
 const PAUSES: [u64; 4] = [0, 1, 2, 4];
 /// The longest `Retry-After` that is honoured, so that a wrong header cannot turn tracing off for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
-/// A response holds a count and a message.
+/// The maximum response size. A response contains only a count and a message.
 const RESPONSE_MAX: usize = 64 << 10;
 
 static SAMPLER: OnceLock<Sampler> = OnceLock::new();
@@ -37,7 +37,7 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 static PROBLEM: Mutex<String> = Mutex::new(String::new());
 
 tokio::task_local! {
-    /// The context of the HTTP request that is being translated into a call.
+    /// The trace context of the HTTP request that is being translated into a gRPC call.
     static INCOMING: Option<Context>;
 }
 
@@ -45,7 +45,7 @@ fn parent_in(headers: &HeaderMap) -> Option<Context> {
     Context::parse(headers.get("traceparent")?.to_str().ok()?)
 }
 
-/// Has the calls that `work` makes for an HTTP request continue that request's trace.
+/// Runs `work` so that the gRPC calls it makes continue the HTTP request's trace.
 pub(crate) fn continuing<B, F: Future>(
     request: Request<B>,
     work: impl FnOnce(Request<B>) -> F,
@@ -54,7 +54,7 @@ pub(crate) fn continuing<B, F: Future>(
     INCOMING.scope(parent, work(request))
 }
 
-/// The first span of a request at this replica.
+/// Starts a request's server span, or returns a disabled span if the request is not sampled.
 pub(super) fn request_span(name: &'static str, headers: &HeaderMap) -> Span {
     let Some(sampler) = SAMPLER.get() else {
         return Span::default();
@@ -76,12 +76,12 @@ pub(super) fn request_span(name: &'static str, headers: &HeaderMap) -> Span {
     }
 }
 
-/// Why spans do not reach the collector; empty when they do, or tracing is not asked for.
+/// Returns the current export error, or an empty string if export works or tracing is off.
 pub(super) fn problem() -> String {
     lock(&PROBLEM).clone()
 }
 
-/// A problem is logged once, not for each batch.
+/// Records the current export error. Logs it only when it changes, not for every batch.
 fn set_problem(problem: &str) {
     if std::mem::replace(&mut *lock(&PROBLEM), problem.to_owned()) != problem {
         match problem {
@@ -118,7 +118,7 @@ pub(super) struct Exporter {
     settings: Settings,
     client: Client,
     spans: mpsc::Receiver<Record>,
-    /// The collector has asked for no requests before this time, of any batch.
+    /// The earliest time for the next request, as set by the collector's `Retry-After`.
     not_before: Instant,
 }
 
@@ -152,7 +152,7 @@ impl Exporter {
         })
     }
 
-    /// Exports a batch when it is full or its time is over, and what is left at the stop.
+    /// Exports each batch when it is full or its delay has elapsed, and flushes the remaining spans at shutdown.
     pub(super) async fn run(mut self, stop: &CancellationToken) {
         let Settings {
             batch: most, delay, ..
@@ -240,7 +240,7 @@ impl Exporter {
     }
 }
 
-/// The wait that `Retry-After` asks for, as seconds or as a date.
+/// Parses `Retry-After`, given as seconds or as a date, and caps it at [`RETRY_AFTER_MAX`].
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let seconds = palyra_openai::retry_after(headers, std::time::SystemTime::now())?;
     Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
@@ -299,7 +299,7 @@ mod tests {
         (exporter, requests)
     }
 
-    /// One test, because the exporter's problem is global.
+    /// These cases share one test because the export error is global state.
     #[tokio::test]
     async fn partial_success_and_retry_after_are_honoured() {
         let stop = CancellationToken::new();
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_is_seconds_or_a_date_and_has_a_limit() {
+    fn retry_after_accepts_seconds_or_date_and_is_capped() {
         for (value, expected) in [
             ("7", Some(Duration::from_secs(7))),
             ("999999", Some(RETRY_AFTER_MAX)),

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::Route;
 
-/// Shorter than the 60 s after which common load balancers drop an idle connection, some of them silently.
+/// The idle timeout. Common load balancers drop idle connections after 60 s, some of them silently.
 pub(super) const IDLE_TIME: Duration = Duration::from_secs(30);
 /// Bounds the file descriptors that stay open after a burst of requests.
 pub(super) const IDLE_MAX: usize = 32;
@@ -21,7 +21,7 @@ pub(super) const IDLE_MAX: usize = 32;
 struct Idle {
     route: Route,
     sender: SendRequest<Body>,
-    /// Closes when the idle time is over. Dropping it stops the timer.
+    /// The channel to the idle timer task. It closes when the timeout elapses. Dropping it stops the timer.
     timer: oneshot::Sender<()>,
 }
 

@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use super::Origin;
 
-/// The time for a proxy to resolve a name and connect to it.
+/// The timeout for a proxy to resolve a name and connect to it.
 const TUNNEL: Duration = Duration::from_secs(10);
-/// The head of a response to `CONNECT` is a few lines.
+/// The maximum size of the response head to a `CONNECT`, which is normally a few lines.
 const HEAD_MAX: usize = 16 << 10;
 
 /// An HTTP proxy.
@@ -102,7 +102,7 @@ impl Proxy {
 }
 
 fn percent_decode(text: &str) -> String {
-    // The decoder is for forms, in which these three characters have a meaning.
+    // Escape `+`, `&` and `=`, which the form decoder would otherwise interpret.
     let text = text.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
     form_urlencoded::parse(text.as_bytes())
         .map(|(decoded, _)| decoded)

@@ -58,7 +58,7 @@ async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), record: &imp
 }
 
 impl Server {
-    /// With `is_proxy`, TLS begins inside the tunnel.
+    /// Starts the server. If `is_proxy` is set, TLS starts inside the tunnel.
     async fn start(tls: Option<TlsAcceptor>, is_proxy: bool) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = Server {
@@ -123,7 +123,7 @@ async fn until(condition: impl Fn() -> bool) {
     timeout(Duration::from_secs(20), met).await.unwrap();
 }
 
-/// The body or the error. Without `addresses`, the client resolves the host.
+/// Sends a request and returns the response body or the error text. Without `addresses`, the client resolves the host.
 async fn fetch(client: &Client, addresses: &[SocketAddr], url: &str) -> String {
     let response = match addresses {
         [] => client.send(post(url)).await,
@@ -183,7 +183,7 @@ async fn connection_is_reused_and_replaced_when_stale() {
 }
 
 #[tokio::test]
-async fn request_that_the_server_may_have_worked_on_is_not_repeated() {
+async fn request_that_server_may_have_processed_is_not_retried() {
     let (server, client) = (Server::start(None, false).await, client(&[], &[]));
     for (path, succeeds) in [("/crash", false), ("/", true), ("/slow", false)] {
         assert_eq!(fetch(&client, &[], &server.url(path)).await == "ok", succeeds);

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use super::Origin;
 
-/// The TLS settings of one client.
+/// The trusted certificates and optional client identity of one outbound client.
 pub(crate) struct Trust {
     /// CA certificates, and server certificates that are trusted directly.
     certificates: Vec<CertificateDer<'static>>,

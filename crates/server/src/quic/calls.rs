@@ -1,7 +1,6 @@
-//! One call on one stream: header, messages, status. The table of calls is in [`answer`].
+//! Serves one call per QUIC stream: a header, then messages, then a status. [`answer`] routes calls to handlers.
 //!
-//! What never lives here: what a call does. Invariants: the last frame is a status, whatever happened, unless the
-//! stream or the connection is gone; a first frame that does not come holds its place for a bounded time.
+//! The last frame is always a status, unless the stream or connection is lost. A stream that sends no header times out.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,55 +20,55 @@ use super::{Limits, Meter};
 use crate::nodeplane::{self, Answers, NodePlane, Origin};
 use crate::status;
 
-/// The largest request of a call that has no large ones.
+/// The request size limit for calls that do not accept large messages.
 const SMALL: usize = 64 * 1024;
-/// How long a call's only request may take to come, whole.
+/// The timeout for receiving the whole request of a single-request call.
 const REQUEST: Duration = Duration::from_secs(30);
-/// How long the words for a refused call may take to be written.
+/// The timeout for writing the status of a rejected call.
 const REFUSAL: Duration = Duration::from_secs(5);
-/// How long the end of a call may take to be acknowledged.
+/// The timeout for the peer to acknowledge the end of a call.
 const DELIVERY: Duration = Duration::from_secs(5);
-/// The most of an unknown method's name that is repeated.
+/// The maximum number of characters of an unknown method name that an error repeats.
 const NAME: usize = 64;
 
-/// What answers the calls of one connection.
+/// The state shared by the calls of one connection.
 pub(super) struct Callee {
     pub(super) plane: NodePlane,
     pub(super) from: Origin,
     pub(super) replica_id: u64,
     pub(super) limits: Limits,
     pub(super) meter: Arc<Meter>,
-    /// Calls that may have large messages in their hands.
+    /// Permits for concurrent calls that accept large messages.
     pub(super) large: Arc<Semaphore>,
 }
 
-/// Why a call ends without success.
-enum Ended {
-    /// The framing refused it.
+/// The reason why a call failed.
+enum CallError {
+    /// The call violated the framing protocol or one of its limits.
     Fault(Fault),
-    /// The control plane refused it.
+    /// The control plane rejected the call.
     Error(Error),
-    /// Nobody is there to be told.
+    /// The stream or connection is closed, so no status can be sent.
     Gone,
 }
 
-impl From<Error> for Ended {
-    fn from(error: Error) -> Ended {
-        Ended::Error(error)
+impl From<Error> for CallError {
+    fn from(error: Error) -> CallError {
+        CallError::Error(error)
     }
 }
 
-impl From<Fault> for Ended {
-    fn from(fault: Fault) -> Ended {
-        Ended::Fault(fault)
+impl From<Fault> for CallError {
+    fn from(fault: Fault) -> CallError {
+        CallError::Fault(fault)
     }
 }
 
-impl From<Broken> for Ended {
-    fn from(broken: Broken) -> Ended {
+impl From<Broken> for CallError {
+    fn from(broken: Broken) -> CallError {
         match broken {
-            Broken::Fault(fault) => Ended::Fault(fault),
-            Broken::Stream | Broken::Connection(_) => Ended::Gone,
+            Broken::Fault(fault) => CallError::Fault(fault),
+            Broken::Stream | Broken::Connection(_) => CallError::Gone,
         }
     }
 }
@@ -82,35 +81,35 @@ pub(super) async fn serve(callee: Arc<Callee>, send: SendStream, receive: RecvSt
     let ended = call(&callee, reader, &mut writer).await;
     let error = match ended {
         Ok(()) => None,
-        Err(Ended::Gone) => return,
-        Err(Ended::Fault(fault)) => {
+        Err(CallError::Gone) => return,
+        Err(CallError::Fault(fault)) => {
             Meter::count(&callee.meter.faults);
             Some(fault.detail(callee.replica_id))
         }
-        Err(Ended::Error(error)) => {
+        Err(CallError::Error(error)) => {
             if let Error::Internal(source) = &error {
                 tracing::error!(source, "internal error");
             }
             Some(status::detail(&error, callee.replica_id))
         }
     };
-    // Who does not read it has gone.
+    // The write fails only if the client has gone away.
     let _ = writer.status(wire::Status { error }).await;
-    // A connection that closes drops what is not acknowledged yet, so the call lasts until it is.
+    // Wait for the acknowledgement, because closing a connection discards unacknowledged data.
     let _ = timeout(DELIVERY, writer.delivered()).await;
 }
 
-/// Tells a caller that it has too many calls under way.
+/// Rejects a call because the connection has too many concurrent calls.
 pub(super) async fn refuse(callee: Arc<Callee>, send: SendStream, receive: RecvStream, limit: usize) {
     Meter::count(&callee.meter.faults);
     Reader::new(receive, SMALL).stop();
     let error = Some(Fault::TooManyStreams { limit }.detail(callee.replica_id));
     let mut writer = Writer::new(send);
-    // Who does not read it is told by the place that it keeps taken.
+    // A client that does not read the status only keeps one of its own streams occupied.
     let _ = timeout(REFUSAL, writer.status(wire::Status { error })).await;
 }
 
-async fn call(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Result<(), Ended> {
+async fn call(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Result<(), CallError> {
     let overdue = |what| Fault::Overdue { what };
     let first = timeout(callee.limits.handshake, reader.next()).await;
     let header = match first.map_err(|_| overdue("the header"))?? {
@@ -141,8 +140,8 @@ async fn call(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Resul
     }
 }
 
-/// The table of calls.
-async fn answer(callee: &Callee, name: &str, reader: Reader, writer: &mut Writer) -> Result<(), Ended> {
+/// Routes a call to its handler by method name.
+async fn answer(callee: &Callee, name: &str, reader: Reader, writer: &mut Writer) -> Result<(), CallError> {
     match name {
         method::HEALTH => unary(callee, SMALL, reader, writer, NodePlane::health).await,
         method::RENEW => unary(callee, SMALL, reader, writer, NodePlane::renew).await,
@@ -157,8 +156,8 @@ async fn answer(callee: &Callee, name: &str, reader: Reader, writer: &mut Writer
     }
 }
 
-/// The request of a call that has one.
-async fn only_request<Q: Message + Default>(reader: &mut Reader) -> Result<Q, Ended> {
+/// Reads and decodes the single request message of a call.
+async fn only_request<Q: Message + Default>(reader: &mut Reader) -> Result<Q, CallError> {
     let request = timeout(REQUEST, reader.next()).await;
     let request = request.map_err(|_| Fault::Overdue { what: "the request" })??;
     let Some(Item::Message(bytes)) = request else {
@@ -171,14 +170,14 @@ async fn only_request<Q: Message + Default>(reader: &mut Reader) -> Result<Q, En
     Ok(request)
 }
 
-/// A call with one request and one answer.
+/// Serves a unary call.
 async fn unary<Q, A, F>(
     callee: &Callee,
     limit: usize,
     mut reader: Reader,
     writer: &mut Writer,
     call: impl FnOnce(NodePlane, Origin, Q) -> F + Send,
-) -> Result<(), Ended>
+) -> Result<(), CallError>
 where
     Q: Message + Default,
     A: Message,
@@ -188,18 +187,18 @@ where
     let request = only_request(&mut reader).await?;
     let answer = tokio::select! {
         answer = call(callee.plane.clone(), callee.from.clone(), request) => answer?,
-        () = writer.unwanted() => return Err(Ended::Gone),
+        () = writer.unwanted() => return Err(CallError::Gone),
     };
     Ok(writer.message(&answer).await?)
 }
 
-/// The same, for a call whose request may be large.
+/// Serves a unary call whose request may be large.
 async fn large<Q, A, F>(
     callee: &Callee,
     reader: Reader,
     writer: &mut Writer,
     call: impl FnOnce(NodePlane, Origin, Q) -> F + Send,
-) -> Result<(), Ended>
+) -> Result<(), CallError>
 where
     Q: Message + Default,
     A: Message,
@@ -209,13 +208,13 @@ where
     unary(callee, callee.limits.message, reader, writer, call).await
 }
 
-/// A call with one request and many answers.
+/// Serves a server-streaming call.
 async fn many<Q, A, F>(
     callee: &Callee,
     mut reader: Reader,
     writer: &mut Writer,
     call: impl FnOnce(NodePlane, Origin, Q) -> F + Send,
-) -> Result<(), Ended>
+) -> Result<(), CallError>
 where
     Q: Message + Default,
     A: Message,
@@ -224,45 +223,45 @@ where
     let request = only_request(&mut reader).await?;
     let answers = tokio::select! {
         answers = call(callee.plane.clone(), callee.from.clone(), request) => answers?,
-        () = writer.unwanted() => return Err(Ended::Gone),
+        () = writer.unwanted() => return Err(CallError::Gone),
     };
     stream_out(answers, writer).await
 }
 
-/// A place among the calls of this connection that may have large messages.
+/// Takes one of the connection's permits for calls with large messages.
 fn place(callee: &Callee) -> Result<tokio::sync::SemaphorePermit<'_>, Fault> {
     callee.large.try_acquire().map_err(|_| Fault::TooManyStreams {
         limit: super::connection::LARGE,
     })
 }
 
-/// The session's stream.
-async fn session(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Result<(), Ended> {
+/// Serves a node's bidirectional session stream.
+async fn session(callee: &Callee, mut reader: Reader, writer: &mut Writer) -> Result<(), CallError> {
     let _place = place(callee)?;
     reader.limit(callee.limits.message);
     let fault = Arc::new(OnceLock::new());
     let messages = inbound::<node::NodeMessage>(reader, Arc::clone(&fault));
     let opened = tokio::select! {
         opened = callee.plane.clone().session(callee.from.clone(), messages) => opened,
-        () = writer.unwanted() => return Err(Ended::Gone),
+        () = writer.unwanted() => return Err(CallError::Gone),
     };
     let ended = match opened {
         Ok(answers) => stream_out(answers, writer).await,
         Err(error) => Err(error.into()),
     };
-    // The plane has its own words for a stream that brought nonsense; what the nonsense was is of more use.
+    // Prefer the specific framing fault to the node plane's generic protocol error.
     match (ended, fault.get()) {
-        (Err(Ended::Error(_)), Some(fault)) => Err(fault.clone().into()),
+        (Err(CallError::Error(_)), Some(fault)) => Err(fault.clone().into()),
         (ended, _) => ended,
     }
 }
 
-/// Writes a call's answers as they come.
-async fn stream_out<A: Message>(mut answers: Answers<A>, writer: &mut Writer) -> Result<(), Ended> {
+/// Writes each message of a response stream as it becomes available.
+async fn stream_out<A: Message>(mut answers: Answers<A>, writer: &mut Writer) -> Result<(), CallError> {
     loop {
         let next = tokio::select! {
             next = answers.next() => next,
-            () = writer.unwanted() => return Err(Ended::Gone),
+            () = writer.unwanted() => return Err(CallError::Gone),
         };
         match next {
             Some(Ok(message)) => writer.message(&message).await?,
@@ -272,13 +271,13 @@ async fn stream_out<A: Message>(mut answers: Answers<A>, writer: &mut Writer) ->
     }
 }
 
-/// The messages of a stream that go on after the first. What breaks the framing is put into `fault`.
+/// Decodes the messages that follow the header. A framing error is stored in `fault`.
 fn inbound<M: Message + Default>(
     reader: Reader,
     fault: Arc<OnceLock<Fault>>,
 ) -> impl Stream<Item = Result<M, nodeplane::Broken>> + Send + Unpin + use<M> {
     let refused = |fault: &OnceLock<Fault>, what: Fault| {
-        // Set once: the first is the last.
+        // Only the first fault is kept, since it ends the stream.
         let _ = fault.set(what);
         let cause = "the stream brought what is no message of a session";
         nodeplane::Broken::Refused(Refusal::Protocol { cause }.into())

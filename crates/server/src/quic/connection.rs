@@ -1,7 +1,7 @@
-//! The life of one connection: handshake, admission, calls, close.
+//! Runs one QUIC connection: handshake, admission, calls and close.
 //!
-//! Invariants: the guard of `control`'s registry outlives the connection; every end has a code that says why; when a
-//! connection ends, whatever its calls were at ends with it.
+//! The connection stays in `control`'s registry until after it is closed. Every close carries a reason code, and
+//! cancels the connection's running calls.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,18 +15,18 @@ use rustls_pki_types::CertificateDer;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use super::admission::{ConnectionPermit, Handshake};
 use super::calls::{self, Callee};
-use super::slots::{Handshake, Slot};
 use super::{Meter, Shared};
 use crate::nodeplane::Origin;
 
-/// Calls of one connection that may be at large messages at one time.
+/// The maximum number of concurrent calls with large messages per connection.
 pub(super) const LARGE: usize = 4;
 
 /// Serves a connection from its first datagram to its end.
 pub(super) async fn serve(shared: Arc<Shared>, incoming: Incoming, handshake: Handshake) {
     let source = incoming.remote_address();
-    let Some(connection) = shake_hands(&shared, incoming).await else {
+    let Some(connection) = run_handshake(&shared, incoming).await else {
         Meter::count(&shared.meter.refused);
         return;
     };
@@ -38,8 +38,8 @@ pub(super) async fn serve(shared: Arc<Shared>, incoming: Incoming, handshake: Ha
             return;
         }
     };
-    let slot = match handshake.done() {
-        Ok(slot) => slot,
+    let permit = match handshake.done() {
+        Ok(permit) => permit,
         Err(fault) => {
             Meter::count(&shared.meter.refused);
             if shared.refused.now() {
@@ -58,15 +58,15 @@ pub(super) async fn serve(shared: Arc<Shared>, incoming: Incoming, handshake: Ha
     drop(leaf);
     Meter::count(&shared.meter.accepted);
     let _open = Open::new(&shared.meter);
-    stay(&shared, &connection, source, peer, slot).await;
+    stay(&shared, &connection, source, peer, permit).await;
 }
 
-/// `E1065: thing and cause; next step`, in the bytes of a reason phrase.
+/// Formats a fault as a QUIC close reason: `E1065: cause; next step`.
 fn words(fault: &Fault) -> String {
     format!("{}: {fault}; {}", fault.code(), fault.next())
 }
 
-async fn shake_hands(shared: &Shared, incoming: Incoming) -> Option<Connection> {
+async fn run_handshake(shared: &Shared, incoming: Incoming) -> Option<Connection> {
     let source = incoming.remote_address();
     let connecting = incoming.accept().ok()?;
     match tokio::time::timeout(shared.limits.handshake, connecting).await {
@@ -93,17 +93,17 @@ fn identity(connection: &Connection) -> Result<(PeerIdentity, Vec<u8>), String> 
     ))
 }
 
-/// From the admission to the end.
+/// Admits the connection and serves it until it closes.
 async fn stay(
     shared: &Shared,
     connection: &Connection,
     source: SocketAddr,
     peer: PeerIdentity,
-    mut slot: Slot,
+    mut permit: ConnectionPermit,
 ) {
     let (guard, welcome) = match shared.control.accept(&peer, &source.to_string()) {
         Ok(guard) => {
-            slot.belongs_to(peer.id.to_string());
+            permit.belongs_to(peer.id.to_string());
             (guard, true)
         }
         Err(unwelcome) => {
@@ -131,11 +131,11 @@ async fn stay(
     let (close, reason) = tokio::select! {
         biased;
         ended = ordered_out(&guard) => ended,
-        () = slot.replaced() => (Close::Replaced, "a newer connection of this identity took its place".to_owned()),
+        () = permit.replaced() => (Close::Replaced, "a newer connection of this identity took its place".to_owned()),
         () = shared.stop.now.cancelled() => (Close::Draining, "the replica is about to stop".to_owned()),
         ended = take_calls(shared, connection, &callee) => ended,
     };
-    // The calls are gone with the last line; nothing of this connection is looked at any more.
+    // The select above has dropped all calls, so nothing more is read from this connection.
     connection.close(close.code(), reason.as_bytes());
     drop(guard);
 }
@@ -146,7 +146,7 @@ async fn ordered_out(guard: &ConnectionGuard) -> (Close, String) {
     (Close::of_word(end.as_str()), end.message().to_owned())
 }
 
-/// Serves the calls until the peer closes, or until the listener stops and the last call has ended.
+/// Serves calls until the peer closes the connection, or until the listener stops and the last call has finished.
 async fn take_calls(shared: &Shared, connection: &Connection, callee: &Arc<Callee>) -> (Close, String) {
     let limit = usize::try_from(shared.limits.streams).unwrap_or(usize::MAX);
     let mut tasks = JoinSet::new();
@@ -177,7 +177,7 @@ async fn take_calls(shared: &Shared, connection: &Connection, callee: &Arc<Calle
     }
 }
 
-/// Counts an open connection.
+/// A guard that counts a connection as open until it is dropped.
 struct Open<'a>(&'a Meter);
 
 impl<'a> Open<'a> {

@@ -1,15 +1,13 @@
-//! The QUIC listener: the calls of `nodeplane` over UDP, for nodes.
+//! The QUIC listener, which serves the node calls of `nodeplane` over UDP.
 //!
-//! What lives here: the endpoint and its door (this file), who may have how many connections ([`slots`]), the life of
-//! one connection ([`connection`]), and its calls ([`calls`]). What never does: what a call means, and the decision
-//! whether a peer is still welcome (`control`'s). Invariants: the checks of a certificate are those of the gRPC
-//! listener; a connection is entered in `control`'s registry before a call on it is looked at, and its guard is
-//! dropped after it is closed; a datagram from an address that nobody has proved costs no more than a bounded
-//! handshake; what one peer does not read or finish holds back nobody else.
+//! This file runs the endpoint, [`admission`] enforces connection limits, [`connection`] runs one connection, and
+//! [`calls`] serves its calls. Certificates are checked as on the gRPC listener. A connection is in `control`'s
+//! registry from before its first call until after it closes. An unvalidated address costs at most one bounded
+//! handshake, and a slow peer does not delay others.
 
+mod admission;
 mod calls;
 mod connection;
-mod slots;
 #[cfg(test)]
 mod tests;
 
@@ -32,19 +30,19 @@ use crate::exit::{Code, Failure};
 use crate::listener::{Stop, Throttle};
 use crate::nodeplane::NodePlane;
 use crate::tls::Tls;
-use slots::{Slots, Verdict};
+use admission::{Admission, ConnectionLimiter};
 
-/// Handshakes whose first datagram has come and that nobody has looked at yet.
+/// The maximum number of queued connection attempts.
 const BACKLOG: usize = 1024;
-/// Datagrams of such handshakes, in bytes: of one, and of all.
+/// The buffer size in bytes for one queued connection attempt. `EARLY_ALL` is the total for all attempts.
 const EARLY: u64 = 16 * 1024;
 const EARLY_ALL: u64 = 4 * 1024 * 1024;
-/// Streams that a connection may open beyond its limit, so that it can be told that it may not.
+/// Extra streams allowed beyond the call limit, so that excess calls can receive an error.
 const SPARE: u32 = 8;
-/// How long the last datagrams may take.
-const LAST_WORDS: Duration = Duration::from_millis(300);
+/// How long shutdown waits for the final datagrams to be sent.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What was counted since the start.
+/// QUIC counters since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     open: AtomicU64,
@@ -56,12 +54,12 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Connections that are open now.
+    /// Returns the number of open connections.
     pub(crate) fn open(&self) -> u64 {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// The counters: name, help, value.
+    /// Returns the counters as (name, help, value).
     pub(crate) fn counters(&self) -> [(&'static str, &'static str, u64); 5] {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
@@ -94,28 +92,28 @@ impl Meter {
     }
 }
 
-/// Bounds of the listener.
+/// The limits and timeouts of the QUIC listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// Connections.
+    /// The maximum number of connections.
     pub(crate) connections: usize,
-    /// Connections of one identity.
+    /// The maximum number of connections per identity.
     pub(crate) per_identity: usize,
-    /// Connections from one address.
+    /// The maximum number of connections from one source address.
     pub(crate) per_source: usize,
-    /// Calls under way on one connection.
+    /// The maximum number of concurrent calls per connection.
     pub(crate) streams: u32,
-    /// Handshakes under way.
+    /// The maximum number of concurrent handshakes.
     pub(crate) handshakes: usize,
-    /// Handshakes under way above which an address has to be proved.
+    /// The number of concurrent handshakes above which clients must validate their address.
     pub(crate) retry_above: usize,
-    /// Time for one handshake, and for the first frame of a call.
+    /// The timeout for a handshake, and for the first frame of a call.
     pub(crate) handshake: Duration,
-    /// A connection without a sign of life ends after this.
+    /// The idle timeout of a connection.
     pub(crate) idle: Duration,
-    /// How often this side gives one.
+    /// The interval between keep-alive packets.
     pub(crate) keepalive: Duration,
-    /// Largest message of a session or result.
+    /// The maximum size of a session message or result.
     pub(crate) message: usize,
 }
 
@@ -137,18 +135,18 @@ impl Limits {
     }
 }
 
-/// What all connections share.
+/// The state shared by all QUIC connections.
 struct Shared {
     control: Control,
     plane: NodePlane,
-    slots: Arc<Slots>,
+    limiter: Arc<ConnectionLimiter>,
     limits: Limits,
     meter: Arc<Meter>,
     stop: Stop,
     refused: Throttle,
 }
 
-/// The listener for nodes over QUIC, on a bound socket.
+/// Creates the QUIC listener on a bound socket, and returns the future that serves it.
 pub(crate) fn serve(
     config: &Config,
     tls: &Arc<Tls>,
@@ -164,21 +162,21 @@ pub(crate) fn serve(
     let shared = Arc::new(Shared {
         control: control.clone(),
         plane: NodePlane::new(control.clone()),
-        slots: Slots::new(limits),
+        limiter: ConnectionLimiter::new(limits),
         limits,
         meter: Arc::clone(meter),
         stop: stop.clone(),
         refused: Throttle::default(),
     });
-    let slots = Arc::clone(&shared.slots);
-    config.on_reload(move |config| slots.set_limits(Limits::of(config)));
+    let limiter = Arc::clone(&shared.limiter);
+    config.on_reload(move |config| limiter.set_limits(Limits::of(config)));
     Ok(async move {
         run(endpoint, shared).await;
         Ok(())
     })
 }
 
-/// What only this replica has, and has after each start.
+/// Derives the secret for stateless resets. It is specific to this replica and stable across restarts.
 fn secret(config: &Config, kek: &Kek) -> Zeroizing<String> {
     Zeroizing::new(format!("{} {}", config.replica.id, *kek.to_text()))
 }
@@ -194,7 +192,7 @@ fn endpoint(
     let streams = limits.streams.saturating_add(SPARE);
     config
         .transport_config(settings::transport(streams, limits.idle, limits.keepalive))
-        // A node keeps its connection when its address changes: the keys say who it is, the address does not.
+        // Let a node keep its connection when its address changes. Its keys identify it, not its address.
         .migration(true)
         .max_incoming(BACKLOG)
         .incoming_buffer_size(EARLY)
@@ -208,39 +206,39 @@ fn endpoint(
     )?)
 }
 
-/// Takes connections until the listener is told to stop, then lets their calls end.
+/// Accepts connections until shutdown, then waits for their calls to finish.
 async fn run(endpoint: Endpoint, shared: Arc<Shared>) {
     let tasks = TaskTracker::new();
     let accepting = async {
         while let Some(incoming) = endpoint.accept().await {
-            at_the_door(&shared, &tasks, incoming);
+            handle_incoming(&shared, &tasks, incoming);
         }
     };
     shared.stop.gently.run_until_cancelled(accepting).await;
-    // What knocks from now on is refused by the endpoint itself.
+    // From here on, the endpoint itself refuses new connections.
     endpoint.set_server_config(None);
     tasks.close();
     shared.stop.now.run_until_cancelled(tasks.wait()).await;
     endpoint.close(Close::Draining.code(), b"the replica is about to stop");
-    // Whoever is gone already answers to nothing.
-    let _ = tokio::time::timeout(LAST_WORDS, endpoint.wait_idle()).await;
+    // Bound the wait, because dead peers never acknowledge the close.
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 }
 
-fn at_the_door(shared: &Arc<Shared>, tasks: &TaskTracker, incoming: Incoming) {
+fn handle_incoming(shared: &Arc<Shared>, tasks: &TaskTracker, incoming: Incoming) {
     let source = incoming.remote_address();
     match shared
-        .slots
-        .knock(source.ip(), incoming.remote_address_validated())
+        .limiter
+        .admit(source.ip(), incoming.remote_address_validated())
     {
-        Verdict::Enter(handshake) => {
+        Admission::Enter(handshake) => {
             tasks.spawn(connection::serve(Arc::clone(shared), incoming, handshake));
         }
-        Verdict::Prove => {
+        Admission::Prove => {
             Meter::count(&shared.meter.retries);
-            // It may be asked for: the address was not validated.
+            // A retry is always allowed here, because the address is not yet validated.
             let _ = incoming.retry();
         }
-        Verdict::Full(why) => {
+        Admission::Full(why) => {
             Meter::count(&shared.meter.refused);
             if shared.refused.now() {
                 tracing::warn!(listener = "quic", %source, why, "connection refused");

@@ -1,4 +1,4 @@
-//! The listener against clients of quinn itself: every fault, every limit, and peers that do not behave.
+//! Tests of the QUIC listener with raw quinn clients: every fault, every limit, and misbehaving peers.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -28,7 +28,7 @@ use quinn::{ConnectionError, RecvStream, SendStream};
 use super::*;
 use crate::grpc::tests::{addition, removal};
 
-/// No test waits longer for what must come. Only a failing one takes it.
+/// The timeout for an expected event. Only a failing test waits this long.
 const SOON: Duration = Duration::from_secs(60);
 
 async fn soon<T>(what: impl Future<Output = T>) -> T {
@@ -66,7 +66,7 @@ fn limits() -> Limits {
     }
 }
 
-/// A replica's listener, and the identity of an operator who is known to it.
+/// A replica's QUIC listener, and the identity of a registered operator.
 struct Fixture {
     address: SocketAddr,
     control: Control,
@@ -80,7 +80,7 @@ struct Fixture {
     _bus: Arc<Bus>,
 }
 
-/// What a cluster of one is made of.
+/// The genesis entry, keys and identities of a single-replica test cluster.
 struct Made {
     genesis: Genesis,
     keys: Keys,
@@ -180,7 +180,7 @@ impl Fixture {
         let shared = Arc::new(Shared {
             control: control.clone(),
             plane: NodePlane::new(control.clone()),
-            slots: Slots::new(limits),
+            limiter: ConnectionLimiter::new(limits),
             limits,
             meter: Arc::clone(&meter),
             stop: stop.clone(),
@@ -249,10 +249,10 @@ async fn status(receive: RecvStream) -> Option<ErrorDetail> {
     }
 }
 
-/// The code of the refusal that these bytes get on a stream of their own.
+/// Sends the bytes on a new stream. Returns the error code, or an empty string on success.
 async fn code_of(connection: &quinn::Connection, bytes: &[u8]) -> String {
     let (mut send, receive) = soon(connection.open_bi()).await.unwrap();
-    // The answer may be there before all is written.
+    // The server may respond and stop reading before everything is written.
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
     status(receive).await.map_or_else(String::new, |error| error.code)
@@ -264,7 +264,7 @@ async fn health(connection: &quinn::Connection) -> String {
     code_of(connection, &call).await
 }
 
-/// A call that has begun and does not go on.
+/// Starts a call and leaves it waiting for its request.
 async fn stalled(connection: &quinn::Connection) -> (SendStream, RecvStream) {
     let (mut send, receive) = soon(connection.open_bi()).await.unwrap();
     send.write_all(&framed(Kind::Header(header(method::HEALTH))))
@@ -274,7 +274,7 @@ async fn stalled(connection: &quinn::Connection) -> (SendStream, RecvStream) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_fault_has_its_code_and_touches_no_other_call() {
+async fn each_framing_fault_returns_its_code_without_affecting_other_calls() {
     let fixture = Fixture::new(limits()).await;
     let (_endpoint, connection) = fixture.connect().await;
     let over = u32::try_from(DEFAULT_MAX_FRAME_BYTES + 1)
@@ -331,7 +331,7 @@ async fn each_fault_has_its_code_and_touches_no_other_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_too_many_is_told_so_and_the_next_is_served() {
+async fn call_over_stream_limit_is_rejected_until_another_finishes() {
     let fixture = Fixture::new(limits()).await;
     let (_endpoint, connection) = fixture.connect().await;
     let mut under_way = Vec::new();
@@ -344,15 +344,15 @@ async fn a_call_too_many_is_told_so_and_the_next_is_served() {
         .await
         .unwrap();
     assert!(status(receive).await.is_none());
-    // Its place is free once the listener has seen its end.
+    // The limit frees up only when the listener has seen the finished call close.
     soon(async { while health(&connection).await == "E1064" {} }).await;
-    // Another connection is not concerned.
+    // Another connection is not affected.
     let (_endpoint, other) = fixture.connect().await;
     assert_eq!(health(&other).await, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deadline_that_passes_ends_the_call() {
+async fn call_fails_when_its_deadline_expires() {
     let fixture = Fixture::new(limits()).await;
     let (_endpoint, connection) = fixture.connect().await;
     let hurried = wire::Header {
@@ -376,7 +376,7 @@ async fn closed_by(connection: &quinn::Connection) -> (Close, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_are_bounded_per_source_and_identity() {
+async fn connections_are_limited_per_source_and_identity() {
     let fixture = Fixture::new(Limits {
         per_source: 2,
         ..limits()
@@ -403,7 +403,7 @@ async fn connections_are_bounded_per_source_and_identity() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_load_an_address_is_proved_first() {
+async fn client_must_validate_address_above_retry_threshold() {
     let fixture = Fixture::new(Limits {
         retry_above: 0,
         ..limits()
@@ -415,7 +415,7 @@ async fn under_load_an_address_is_proved_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_another_version_is_told_by_the_handshake() {
+async fn unsupported_protocol_version_fails_handshake() {
     let fixture = Fixture::new(limits()).await;
     let endpoint = fixture.client(b"palyra-node/2");
     let refused = soon(endpoint.connect(fixture.address, "r1").unwrap())
@@ -429,7 +429,7 @@ async fn a_client_of_another_version_is_told_by_the_handshake() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_survives_a_change_of_its_address() {
+async fn connection_survives_client_address_change() {
     let fixture = Fixture::new(limits()).await;
     let (endpoint, connection) = fixture.connect().await;
     let (send, receive) = stalled(&connection).await;
@@ -438,7 +438,7 @@ async fn a_connection_survives_a_change_of_its_address() {
         .rebind(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap())
         .unwrap();
     assert_ne!(endpoint.local_addr().unwrap(), before);
-    // A call that was under way goes on, and another is served.
+    // The running call completes, and a new call succeeds.
     let mut writer = Writer::new(send);
     writer.message(&wire::HealthRequest {}).await.unwrap();
     assert!(status(receive).await.is_none());
@@ -447,7 +447,7 @@ async fn a_connection_survives_a_change_of_its_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_removed_loses_the_connection_and_its_calls() {
+async fn removing_operator_closes_its_connection() {
     let fixture = Fixture::new(limits()).await;
     let admin = fixture
         .control
@@ -468,18 +468,18 @@ async fn who_is_removed_loses_the_connection_and_its_calls() {
         .await
         .unwrap();
     assert_eq!(closed_by(&connection).await.0, Close::Revoked);
-    // It may come in again to be told why, and no further.
+    // The removed operator can reconnect, but its calls only return the reason.
     let (_endpoint, connection) = fixture.connect().await;
     assert_eq!(health(&connection).await, "E0304");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_replica_ends_its_old_connections_when_it_is_back() {
+async fn restarted_replica_resets_old_connections() {
     let fixture = Fixture::new(limits()).await;
     let start = |socket| endpoint(&fixture.tls.quic, socket, &limits(), "secret").unwrap();
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = socket.local_addr().unwrap();
-    // A runtime that ends takes its connections along in the middle, as a process that is killed does.
+    // Shutting down a runtime drops its connections without closing them, like a killed process.
     let killed = tokio::runtime::Runtime::new().unwrap();
     let first = {
         let _inside = killed.enter();
@@ -495,7 +495,7 @@ async fn a_killed_replica_ends_its_old_connections_when_it_is_back() {
         .await
         .unwrap();
     let _second = start(UdpSocket::bind(address).unwrap());
-    // Whatever the client sends is answered by a reset; one may have come before this.
+    // The server responds to any packet with a reset, which may already have arrived.
     if let Ok((mut send, _receive)) = soon(connection.open_bi()).await {
         let _ = send.write_all(&[0]).await;
     }
@@ -503,7 +503,7 @@ async fn a_killed_replica_ends_its_old_connections_when_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stop_lets_calls_end_and_says_why_it_closes() {
+async fn graceful_stop_finishes_calls_then_closes_as_draining() {
     let fixture = Fixture::new(limits()).await;
     let (_endpoint, connection) = fixture.connect().await;
     let (send, receive) = stalled(&connection).await;
@@ -517,9 +517,9 @@ async fn a_stop_lets_calls_end_and_says_why_it_closes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_peers_hold_back_nobody() {
+async fn misbehaving_peers_do_not_block_other_clients() {
     let fixture = Fixture::new(limits()).await;
-    // Datagrams that are none of QUIC, and first datagrams of handshakes that never go on.
+    // Send datagrams that are not QUIC, and initial packets of handshakes that never continue.
     let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let mut half_open = [0u8; 1200];
     for round in 0..200u32 {
@@ -532,7 +532,7 @@ async fn hostile_peers_hold_back_nobody() {
         half_open[6..10].copy_from_slice(&round.to_be_bytes());
         stranger.send_to(&half_open, fixture.address).unwrap();
     }
-    // One that opens every call that it may, and sends a frame byte by byte, without an end.
+    // One client opens the maximum number of calls and sends an endless frame on each, one byte at a time.
     let (_hostile_endpoint, hostile) = fixture.connect().await;
     let mut slow = Vec::new();
     for _ in 0..limits().streams {
@@ -545,7 +545,7 @@ async fn hostile_peers_hold_back_nobody() {
     let (_endpoint, connection) = fixture.connect().await;
     for _ in 0..50 {
         for (send, _) in &mut slow {
-            // Once its length is known, it is refused for a call of small messages.
+            // The write may fail: once the frame's length is known, the server rejects it as too large for this call.
             let _ = send.write_all(&[0]).await;
         }
         assert_eq!(health(&connection).await, "");

@@ -1,4 +1,4 @@
-//! The command `palyrad admin-recover`: asks the replica that runs on a data folder, and writes the credential.
+//! `palyrad admin-recover`: asks the local running replica for a new admin, and writes the credential file.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -16,30 +16,30 @@ use crate::exit::{Code, Failure};
 
 const ANSWER_MAX: u64 = 1024 * 1024;
 
-/// What `palyrad admin-recover` is told.
+/// The arguments of `palyrad admin-recover`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The data folder of a replica that runs on this machine.
+    /// The data directory of a replica that is running on this machine.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The new admin's name; no operator of the cluster has it.
+    /// The new admin's name. It must differ from every existing operator's name.
     #[arg(long, value_name = "NAME", default_value = "recovered")]
     name: String,
-    /// A new file for the credential; without it NAME.json.
+    /// The credential file to create. It must not exist. Default: NAME.json.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
-/// Has the replica of a data folder let an admin in, and writes the credential.
+/// Asks the local replica to create an admin, and writes the credential.
 ///
 /// # Errors
-/// [`Code::Unreachable`] when no replica runs there or no majority does, [`Code::Precondition`] when the credential
-/// can't be written or the admin is refused.
+/// [`Code::Unreachable`] if the replica or a majority is not running, [`Code::Precondition`] if the credential cannot
+/// be written or the request is rejected.
 pub(crate) async fn ask(args: Args) -> Result<(), Failure> {
     let Args { data_dir, name, out } = args;
     let out = out.unwrap_or_else(|| PathBuf::from(format!("{name}.json")));
     let stream = connect(&data_dir).await?;
-    // Before anybody is let in: a credential must not be lost for want of a place.
+    // Create the file first, so that an unwritable path cannot lose the new admin's credential.
     let mut file = create_new(&out, Mode::Secret, Folder::Any)
         .map_err(|error| unwritten(&out, &error, "name another file: --out FILE"))?;
     let done = match credential(stream, &name).await {
@@ -50,7 +50,7 @@ pub(crate) async fn ask(args: Args) -> Result<(), Failure> {
         Err(failure) => Err(failure),
     };
     if done.is_err() {
-        // It holds nothing of use. If it stays, the next try names it.
+        // Remove the useless file. If that fails, the next attempt reports it.
         let _ = fs::remove_file(&out);
     }
     done?;
@@ -85,7 +85,7 @@ async fn connect(dir: &Path) -> Result<UnixStream, Failure> {
     })
 }
 
-/// The credential of the new admin, as the file has it.
+/// Requests the new admin's certificate, and returns the contents of the credential file.
 async fn credential(stream: UnixStream, name: &str) -> Result<Zeroizing<String>, Failure> {
     let key = KeyPair::generate(&mut palyra_platform::fill_random).map_err(anyhow::Error::from)?;
     let question = Question {
@@ -129,10 +129,10 @@ async fn exchange(mut stream: UnixStream, question: &Question) -> io::Result<Ans
     Ok(serde_json::from_slice(&answer)?)
 }
 
-/// Who has logged in to this session.
+/// Returns the name of the user who logged in to this session.
 fn login() -> Option<String> {
     let text = fs::read_to_string("/proc/self/loginuid").ok()?;
-    // The kernel's word for nobody is the highest number.
+    // The kernel uses `u32::MAX` for "not set".
     let uid = text.trim().parse().ok().filter(|uid| *uid != u32::MAX)?;
     Some(user(Uid::from_raw(uid)))
 }

@@ -1,16 +1,16 @@
-//! Who is heard, what the journal says of them, and when it is time to warn.
+//! Tests of admin recovery: who may request it, what the journal records, and when the warning starts.
 
 use super::*;
 
 #[test]
-fn root_and_the_replicas_own_user_are_heard() {
+fn only_root_and_replica_user_may_request_recovery() {
     let (root, own, other) = (Uid::from_raw(0), Uid::from_raw(990), Uid::from_raw(1000));
     assert!(may_ask(root, own) && may_ask(own, own));
     assert!(!may_ask(other, own) && !may_ask(other, root));
 }
 
 #[test]
-fn the_journal_has_who_is_behind_root() {
+fn journal_names_login_user_behind_root() {
     assert_eq!(
         who("root", "r1.example", Some("ann")),
         "root on r1.example, logged in as ann"
@@ -20,7 +20,7 @@ fn the_journal_has_who_is_behind_root() {
 }
 
 #[test]
-fn the_last_admin_is_warned_of_in_the_last_third() {
+fn warning_starts_in_last_third_of_admin_certificate_lifetime() {
     let dir = Path::new("/d");
     let last = Certificate {
         subject: "ann".to_owned(),
@@ -38,9 +38,9 @@ fn the_last_admin_is_warned_of_in_the_last_third() {
     assert!(said.ends_with("palyrad admin-recover --data-dir /d"), "{said}");
 }
 
-/// The program on the disk may be of a later release than the replica that runs.
+/// The installed `palyrad` may be newer than the running replica, so the format must not change.
 #[test]
-fn question_and_answer_stay_as_they_were() {
+fn request_and_response_json_is_stable() {
     let question = r#"{"name":"ann","csr":[48,0],"login":"eve"}"#;
     let read: Question = serde_json::from_str(question).unwrap();
     assert_eq!(serde_json::to_string(&read).unwrap(), question);

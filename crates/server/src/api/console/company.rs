@@ -1,7 +1,7 @@
-//! The browser's way through the company sign-in: to the provider, and back to the page that it came from.
+//! The browser side of single sign-on: the redirect to the identity provider, and the callback.
 //!
-//! Invariant: a replica keeps nothing between the two requests. The flow is sealed for a cookie of the browser, so any
-//! replica finishes it, and no other browser can.
+//! Replicas keep no state between the two requests. The flow is encrypted and bound to a browser cookie, so any replica
+//! can complete it, but only for the browser that started it.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -23,25 +23,25 @@ use crate::api::{Api, browser};
 use crate::listener::Peer;
 
 const COOKIE: &str = "__Host-palyra-sign-in";
-/// A person has this long for password and second factor.
+/// The time that a user has to sign in at the provider, including a second factor.
 const FLOW_LIFE: Duration = Duration::from_secs(600);
-/// A longer address loses its query, because providers limit the length of `state`.
+/// A return URL longer than this loses its query, because providers limit the length of `state`.
 const NEXT_MAX: usize = 1_000;
 
 pub(super) async fn start(State(api): State<Arc<Api>>, parts: Parts) -> Response {
     let query = address(&parts).1;
     let begun = api.begin_flow(&parts, query.get("next")).await;
-    begun.unwrap_or_else(|error| api.turn_away(&parts, &error, query.get("next")))
+    begun.unwrap_or_else(|error| api.sign_in_failed(&parts, &error, query.get("next")))
 }
 
 pub(super) async fn callback(State(api): State<Arc<Api>>, parts: Parts) -> Response {
     let query = address(&parts).1;
     let Some(flow) = api.open_flow(&parts, query.get("state")) else {
         let cause = anyhow!("it began in another browser, under another host name, or over ten minutes ago");
-        return api.turn_away(&parts, &SignInError::Refused(cause), "");
+        return api.sign_in_failed(&parts, &SignInError::Refused(cause), "");
     };
     let finished = api.finish_flow(&parts, &flow, &query).await;
-    finished.unwrap_or_else(|error| api.turn_away(&parts, &error, &flow.next))
+    finished.unwrap_or_else(|error| api.sign_in_failed(&parts, &error, &flow.next))
 }
 
 fn random() -> String {
@@ -65,7 +65,7 @@ impl Api {
 
     async fn begin_flow(&self, parts: &Parts, next: &str) -> Result<Response, SignInError> {
         let provider = self.provider()?;
-        // A forged host leads nowhere: the provider redirects only to addresses that are registered with it.
+        // A forged `Host` is harmless: the provider redirects only to registered URLs.
         let own = || {
             format!(
                 "{}/oidc/callback",
@@ -81,7 +81,7 @@ impl Api {
             redirect_uri: provider.config.redirect_url.clone().unwrap_or_else(own),
             next: next.unwrap_or_default().to_owned(),
         };
-        // A cookie that is there stays, so that several tabs can sign in side by side.
+        // Reuse an existing cookie, so that several tabs can sign in concurrently.
         let binding = browser::cookie(&parts.headers, COOKIE).map_or_else(random, str::to_owned);
         let state = serde_json::to_string(&flow)
             .ok()
@@ -142,9 +142,9 @@ impl Api {
             .into_response())
     }
 
-    fn turn_away(&self, parts: &Parts, error: &SignInError, next: &str) -> Response {
+    fn sign_in_failed(&self, parts: &Parts, error: &SignInError, next: &str) -> Response {
         let notice = format!("{}: {error}", error.code());
-        // All sources share one allowance of log lines. Sign-ins are not paced: a proxy is one source for everybody.
+        // Rate-limit logging across all sources. Do not limit sign-ins: behind a proxy, all users share one source.
         let anybody = Ipv4Addr::UNSPECIFIED.into();
         if !self.console.logged.is_over(anybody) {
             self.console.logged.note(anybody);

@@ -1,7 +1,7 @@
-//! The stream that keeps a page live: the fragments that have changed, and a beat each second.
+//! The event stream that updates an open console page with changed fragments and a heartbeat every second.
 //!
-//! A stream begins with the whole page, so it needs no cursor and goes on at any replica. Invariants: rendering takes a
-//! bounded share of the time, however busy the log is; a page that cannot be rendered keeps what it shows, and is told.
+//! A stream starts with the whole page, so it needs no cursor and can resume at any replica. Rendering uses a bounded
+//! share of the time, however busy the log is. If rendering fails, the page keeps its content and shows the error.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,16 +23,16 @@ use super::visitor::Visitor;
 use crate::api::Api;
 
 const BEAT: Duration = Duration::from_secs(1);
-/// The log's index is looked at this often.
-const GLANCE: Duration = Duration::from_millis(200);
-/// A page is rendered at least this often, because times and other replicas change without an entry.
+/// How often the applied log index is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The maximum interval between renders, since times and replica status change without a log entry.
 const QUIET: Duration = Duration::from_secs(5);
-/// A page rests this many times as long as it took to render, up to [`QUIET`].
+/// The delay before the next render is this multiple of the last render time, capped at [`QUIET`].
 const REST: u32 = 10;
-/// The address that a page with a form listens at: it has beats and no fragments.
+/// The stream path for pages with a form. It sends heartbeats but no fragments.
 const BEATS_ONLY: &str = "beats";
 
-/// Tells the script of another replica's page whether to move here. It says nothing else, so any origin may ask.
+/// Reports whether pages from other replicas can fail over to this one. Any origin may ask, as nothing else is exposed.
 pub(super) async fn ready(State(api): State<Arc<Api>>) -> Response {
     let is_ready = api.control.hears_quorum() && !api.control.is_draining();
     let status = if is_ready {
@@ -85,7 +85,7 @@ pub(super) fn stream(api: &Api, visitor: Result<Visitor, Error>, path: &str, vie
     let events = stream::select(beats, updates).scan(permit, |_, event| {
         std::future::ready(event.map(Ok::<_, Infallible>))
     });
-    // nginx holds a stream back unless it is told not to.
+    // nginx buffers streams unless this header is set.
     (
         [("x-accel-buffering", "no"), ("cache-control", "no-store")],
         Sse::new(events),
@@ -93,7 +93,7 @@ pub(super) fn stream(api: &Api, visitor: Result<Visitor, Error>, path: &str, vie
         .into_response()
 }
 
-/// Nothing when the stream has to end: its session is over, or this replica stops.
+/// Builds a heartbeat event. Returns `None` if the session has ended or this replica is shutting down.
 fn beat(visitor: &Visitor, problem: &str) -> Option<Event> {
     let (api, control) = (&visitor.api, &visitor.api.control);
     if control.is_draining() || control.identify(visitor.principal.secret).is_err() {
@@ -130,7 +130,7 @@ struct Rendering {
 }
 
 impl LivePage {
-    /// Waits until the page looks different, and tells how.
+    /// Waits until the page changes, and returns the update event.
     async fn next(&mut self) -> Event {
         loop {
             let (index, now) = (self.visitor.api.control.enforced_index(), Instant::now());
@@ -140,7 +140,7 @@ impl LivePage {
             if is_due && let Some(event) = self.render(index).await {
                 return event;
             }
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Signing in to the console by a link of `palyra console` or by another replica's ticket, and signing out.
+//! Console sign-out, and sign-in with a `palyra console` link or a hand-over ticket from another replica.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,17 +18,17 @@ use crate::api::auth::Principal;
 use crate::api::problem::Problem;
 use crate::api::{Api, browser};
 
-/// Begins a ticket, which tells it from the secret of a link.
+/// The prefix that distinguishes a hand-over ticket from a link's secret.
 pub(super) const TICKET: &str = "palyra_handover_";
-/// More tickets than this within their life are refused.
+/// The maximum number of used tickets to remember. Further tickets are rejected until old ones expire.
 const SPENT_MAX: usize = 10_000;
 
-/// Tickets that were used and have not expired. A ticket opens at one replica only, so its memory suffices.
+/// Used tickets that have not expired. A ticket is valid at only one replica, so local memory is enough.
 #[derive(Default)]
 pub(super) struct SpentTickets(Mutex<HashMap<[u8; 32], Instant>>);
 
 impl SpentTickets {
-    /// Whether this is the ticket's first use.
+    /// Marks the ticket as used. Returns true if this is its first use.
     fn spend(&self, ticket: &[u8]) -> bool {
         let mut spent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         spent.retain(|_, at| at.elapsed() < 2 * HAND_OVER_LIFE);
@@ -47,7 +47,7 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, request: Request) -> Re
     let (parts, body) = request.into_parts();
     api.check_origin(&parts)?;
     let given = Params::parse(&api.body(body, SMALL_FORM).await?);
-    // People paste the whole link.
+    // Users may paste the whole link instead of the secret.
     let secret = given.get("secret").rsplit("secret=").next().unwrap_or_default();
     let session = match secret.strip_prefix(TICKET) {
         Some(ticket) => api.take_over(&parts, ticket).await,
@@ -69,7 +69,7 @@ pub(super) async fn sign_out(State(api): State<Arc<Api>>, parts: Parts) -> Resul
 }
 
 impl Api {
-    /// Whose secret this is. Any site can send a browser to a link, so none replaces another operator's session.
+    /// Authenticates a secret. Refuses to replace another operator's session, since any site can open a sign-in link.
     async fn newcomer(&self, parts: &Parts, secret: TokenSecret) -> Result<Principal, Error> {
         let principal = self.authenticate(parts, secret).await?;
         let present =
@@ -97,7 +97,7 @@ impl Api {
         self.open_session(parts, secret).await
     }
 
-    /// The session that a ticket carries, and how long it still lasts.
+    /// Redeems a hand-over ticket. Returns the session's secret and remaining lifetime.
     async fn take_over(&self, parts: &Parts, ticket: &str) -> Result<(String, Duration), Error> {
         let ticket = hex::decode(ticket).unwrap_or_default();
         let cookie = self
@@ -115,7 +115,7 @@ impl Api {
         Ok((cookie, Duration::from_millis(left)))
     }
 
-    /// The sign-in page with the reason, which leads on to `next`.
+    /// Shows the sign-in page with an explanation of `error`. The browser continues to `next` after sign-in.
     pub(super) fn signed_out(&self, parts: &Parts, error: &Error, next: &str) -> Response {
         let notice = match error {
             Error::Refused(Refusal::NoToken) if parts.method.is_safe() => String::new(),

@@ -1,4 +1,4 @@
-//! A signed-in browser, and the calls that its pages make through the services of this process.
+//! [`Visitor`] represents a signed-in browser and makes its pages' calls to this process's gRPC services.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,7 +13,7 @@ use palyra_state::access::{Role, TokenKind};
 use prost_reflect::DynamicMessage;
 
 use crate::api::auth::Principal;
-use crate::api::json::{Reader, Wrong};
+use crate::api::json::{BadRequest, Reader};
 use crate::api::problem::Problem;
 use crate::api::{Api, browser};
 
@@ -23,7 +23,7 @@ pub(super) struct Visitor {
     /// The session's secret, for tickets to other replicas.
     pub(super) cookie: String,
     settings: Settings,
-    /// The calls that were made for this request.
+    /// The number of calls made for this request.
     pub(super) calls: AtomicU32,
 }
 
@@ -42,7 +42,7 @@ impl Visitor {
         })
     }
 
-    /// What a page knows at this moment. The role only greys buttons out: each call is admitted for itself.
+    /// Builds the context for a page. The role only disables buttons; each call is authorised separately.
     pub(super) fn visit(&self) -> Visit<'_> {
         let (control, identity) = (&self.api.control, &self.principal.identity);
         let role = match control.admit_operator_local(identity) {
@@ -87,7 +87,7 @@ impl Visitor {
             .pairs()
             .filter(|(field, _)| *field != "request_id" || takes("request_id"))
         {
-            let wrong = |wrong: Wrong| {
+            let wrong = |wrong: BadRequest| {
                 api.fail(&Error::invalid(
                     "request",
                     format!("{field}: {}", wrong.cause),
@@ -119,7 +119,7 @@ impl Calls for Visitor {
     }
 }
 
-/// The path and the role of the call `Service/Method`.
+/// Returns the gRPC path and required role of the call `Service/Method`.
 fn row(name: &str) -> Option<(&'static str, Role)> {
     palyra_control::calls::ALL
         .iter()

@@ -13,7 +13,7 @@ use crate::config::OidcSection;
 
 /// The value of `client_assertion_type`.
 pub(super) const ASSERTION_TYPE: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
-/// An assertion is used at once. Its lifetime in seconds only has to cover the difference between two clocks.
+/// The assertion's lifetime in seconds. It is used immediately, so this only has to cover clock skew.
 const LIFETIME: u64 = 120;
 
 pub(super) enum ClientKey {

@@ -1,4 +1,4 @@
-//! Requests to the identity provider: always TLS, no redirects, and answers of a bounded size.
+//! The HTTP client for the identity provider. It requires TLS, follows no redirects, and limits response size.
 
 use std::path::Path;
 
@@ -11,13 +11,13 @@ use serde_json::Value;
 use crate::config::https_url;
 use crate::outbound::{Client, Trust, read_certificates};
 
-/// An ID token with thousands of groups fits.
+/// The maximum response size, large enough for an ID token with thousands of groups.
 const ANSWER_MAX: usize = 1 << 20;
 
 pub(super) struct Https(Client);
 
 impl Https {
-    /// Trusts the authorities in the file, or those of the system.
+    /// Creates a client that trusts the CAs in `ca_file`, or the system's CAs if no file is given.
     pub(super) fn new(ca_file: Option<&Path>) -> Result<Https> {
         let advice = "set ca_file in [oidc] to the provider's CA certificate, in PEM";
         let trust = match ca_file {
@@ -28,7 +28,7 @@ impl Https {
         Client::new(trust).map(Https)
     }
 
-    /// The JSON answer to a `GET`, or with a form to a `POST`. The caller limits the time.
+    /// Sends a `GET`, or a `POST` if there is a form, and parses the JSON response. The caller sets the timeout.
     pub(super) async fn json<T: DeserializeOwned>(
         &self,
         url: &str,

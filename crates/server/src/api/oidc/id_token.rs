@@ -1,7 +1,7 @@
-//! Validation of an ID token (OpenID Connect Core, 3.1.3.7), and the person in its claims.
+//! Validates an ID token (OpenID Connect Core, 3.1.3.7) and reads the user's name and groups from its claims.
 //!
-//! Invariants: only asymmetric signatures by the provider's published keys count; a key in the token's own header never
-//! does; no claim is read before the signature holds.
+//! Only asymmetric signatures by the provider's published keys are accepted, never a key in the token's own header. No
+//! claim is read before the signature is verified.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use aws_lc_rs::signature::{self as algorithms, RsaPublicKeyComponents, UnparsedPublicKey};
@@ -22,11 +22,11 @@ pub(super) struct Expected<'a> {
     pub(super) issuer: &'a str,
     pub(super) client_id: &'a str,
     pub(super) nonce: &'a str,
-    /// Seconds since the Unix epoch.
+    /// The current time in seconds since the Unix epoch.
     pub(super) now: f64,
 }
 
-/// The claims of a token that one of the keys (a JWKS) has signed for this sign-in.
+/// Verifies the token against `keys` (a JWKS) and the expected values, and returns its claims.
 pub(super) fn validate(token: &str, keys: &Value, expected: &Expected<'_>) -> Result<Value> {
     let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else {
         bail!("it is no signed JWT");
@@ -140,7 +140,7 @@ pub(super) fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
         .unwrap_or_else(|| name.split('.').fold(claims, |inner, part| &inner[part]))
 }
 
-/// Checks a claim that names the person or gives a role. An unverified mail address may be somebody else's.
+/// Rejects the `email` claim if the provider marks it as unverified, since the address may be somebody else's.
 pub(super) fn check_verified(claims: &Value, name: &str) -> Result<()> {
     let verified = &claims["email_verified"];
     ensure!(
@@ -159,7 +159,7 @@ pub(super) fn is_withheld(claims: &Value, name: &str) -> bool {
     !references[name].is_null() || !references[root].is_null() || (name == "groups" && has_groups)
 }
 
-/// The person's name.
+/// Returns the user's login name from the claim `name`.
 pub(super) fn login(claims: &Value, name: &str) -> Result<String> {
     check_verified(claims, name)?;
     let login = claim(claims, name).as_str().filter(|login| !login.is_empty());
@@ -174,7 +174,7 @@ pub(super) fn groups(claims: &Value, name: &str) -> Vec<String> {
         .collect()
 }
 
-/// A list of one may come as the bare value.
+/// Returns a value as a list. Providers may send a single element without the enclosing array.
 fn members(value: &Value) -> &[Value] {
     value
         .as_array()
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn each_claim_binds_the_token() {
+    fn token_with_wrong_or_missing_claim_is_rejected() {
         for (changes, wanted) in [
             (json!({}), "accepted"),
             (json!({ "aud": ["us"], "exp": 940.5, "nbf": 1_060 }), "accepted"),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn longer_hashes_are_supported() {
+    fn ps384_ps512_and_es512_signatures_are_accepted() {
         let random = aws_lc_rs::rand::SystemRandom::new();
         let verdict = |text: &str, signature: &[u8], key: &Value| {
             validate(
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_published_asymmetric_key_signs() {
+    fn token_must_be_signed_by_published_asymmetric_key() {
         let text = |header| unsigned(&header, &json!({}));
         for (seed, header, wanted) in [
             (2, json!({ "alg": "EdDSA", "kid": "2" }), "accepted"),
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_read_in_the_shapes_that_providers_send() {
+    fn claims_are_read_from_nested_paths_and_single_values() {
         let claims = json!({ "a.b/groups": "x", "realm": { "roles": ["y", 1] }, "email": "e" });
         assert_eq!(groups(&claims, "a.b/groups"), ["x"]);
         assert_eq!(groups(&claims, "realm.roles"), ["y"]);

@@ -1,4 +1,4 @@
-//! The code exchange against a scripted identity provider on loopback.
+//! Tests of the OIDC code exchange against a mock identity provider on loopback.
 
 use std::convert::Infallible;
 
@@ -109,13 +109,13 @@ async fn sign_in(keys: &str, extra: Value, client_key: &str) -> (Result<Vec<Stri
 const FLOW: &str = r#"{"verifier":"v","nonce":"n","redirect_uri":"https://r","next":"nodes"}"#;
 
 #[test]
-fn a_flow_keeps_its_form_between_releases() {
+fn flow_serialisation_is_stable_across_releases() {
     let flow: Flow = serde_json::from_str(FLOW).unwrap();
     assert_eq!(serde_json::to_string(&flow).unwrap(), FLOW);
 }
 
 #[tokio::test]
-async fn group_overage_is_not_taken_for_no_groups() {
+async fn group_overage_is_error_not_empty_group_list() {
     let reference = json!({ "_claim_names": { "groups": "src1" }, "roles": ["ops"] });
     for claims in [reference.clone(), json!({ "hasgroups": true })] {
         let error = sign_in("", claims, "").await.0.unwrap_err();
@@ -129,7 +129,7 @@ async fn group_overage_is_not_taken_for_no_groups() {
 }
 
 #[tokio::test]
-async fn unverified_address_gives_no_role() {
+async fn unverified_email_grants_no_role() {
     let keys = "groups_claim = 'email'\nname_claim = 'sub'";
     assert_eq!(
         sign_in(keys, json!({ "email_verified": true }), "")
@@ -147,7 +147,7 @@ async fn unverified_address_gives_no_role() {
 }
 
 #[test]
-fn refusal_lists_the_groups_as_the_provider_spells_them() {
+fn no_role_error_lists_groups_sent_by_provider() {
     let error = SignInError::NoRole {
         login: "ann".to_owned(),
         claim: "groups".to_owned(),

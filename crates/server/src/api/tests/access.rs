@@ -1,4 +1,4 @@
-//! Who gets in: roles on every route, wrong tokens, browser sessions and their origins.
+//! Tests of HTTP access control: roles on every route, invalid tokens, browser sessions and origins.
 
 use palyra_state::access::Role;
 
@@ -22,7 +22,7 @@ impl Served {
         read(self.send(request, body.to_owned()).await).await
     }
 
-    /// The body of a sign-in.
+    /// Creates a sign-in secret and returns the request body that redeems it.
     async fn sign_in_body(&self, token: &str) -> String {
         let made = self.ask("POST", "/v1/sessions", token, "").await.json();
         json!({ "secret": made["secret"] }).to_string()
@@ -40,7 +40,7 @@ impl Served {
 }
 
 #[tokio::test]
-async fn every_route_admits_exactly_the_roles_of_its_row() {
+async fn every_route_enforces_its_required_role() {
     let served = Served::new().await;
     let mut callers = vec![(None, "accept", "*/*".to_owned())];
     for role in [Role::Viewer, Role::Operator, Role::Admin] {
@@ -73,7 +73,7 @@ async fn every_route_admits_exactly_the_roles_of_its_row() {
 }
 
 #[tokio::test]
-async fn wrong_tokens_are_paced_and_a_good_one_from_the_same_address_is_not() {
+async fn invalid_tokens_are_rate_limited_but_valid_token_from_same_address_is_not() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "viewer").await;
     for number in 0..32 {
@@ -86,7 +86,7 @@ async fn wrong_tokens_are_paced_and_a_good_one_from_the_same_address_is_not() {
 }
 
 #[tokio::test]
-async fn a_sign_in_secret_opens_one_session_and_nothing_else() {
+async fn sign_in_secret_is_single_use_and_only_opens_session() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "operator").await;
     let body = served.sign_in_body(&token).await;
@@ -128,7 +128,7 @@ async fn a_sign_in_secret_opens_one_session_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_cookie_writes_only_from_its_own_and_trusted_origins() {
+async fn cookie_authorises_writes_only_from_own_or_trusted_origin() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "operator").await;
     let cookie = served.cookie(&token).await;
@@ -160,7 +160,7 @@ async fn a_cookie_writes_only_from_its_own_and_trusted_origins() {
 }
 
 #[tokio::test]
-async fn an_idle_stream_ends_when_its_token_expires() {
+async fn idle_stream_closes_when_token_expires() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "viewer").await;
     let brief = served

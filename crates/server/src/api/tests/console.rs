@@ -1,9 +1,9 @@
-//! What the console refuses, which no browser tries by itself.
+//! Tests that the console rejects requests that a normal browser would not send.
 
 use super::*;
 
 #[tokio::test]
-async fn a_form_counts_only_with_a_session_from_the_own_origin_and_once() {
+async fn form_requires_session_and_same_origin_and_applies_once() {
     let served = Served::new().await;
     let token = served.token(&served.fixture.admin, "admin").await;
     let cookie = served.cookie(&token).await;
@@ -33,7 +33,7 @@ async fn a_form_counts_only_with_a_session_from_the_own_origin_and_once() {
 }
 
 #[tokio::test]
-async fn a_ticket_opens_once_at_its_replica_and_leads_nowhere_else() {
+async fn handover_ticket_is_single_use_replica_bound_and_cannot_redirect_off_site() {
     let mut served = Served::new().await;
     served.router = router(served.fixture.control.clone(), 1 << 20, Vec::new(), "/ops", None).unwrap();
     let cookie = served
@@ -72,7 +72,7 @@ async fn a_ticket_opens_once_at_its_replica_and_leads_nowhere_else() {
 }
 
 #[tokio::test]
-async fn a_link_does_not_replace_the_session_of_another_operator() {
+async fn sign_in_link_does_not_replace_session_of_other_operator() {
     let served = Served::new().await;
     let cookie = served
         .cookie(&served.token(&served.fixture.admin, "admin").await)
@@ -91,10 +91,10 @@ async fn a_link_does_not_replace_the_session_of_another_operator() {
 }
 
 #[tokio::test]
-async fn a_callback_counts_only_in_time_and_in_the_browser_that_began_it() {
+async fn oidc_callback_is_rejected_when_expired_or_from_other_browser() {
     let served = Served::new().await;
     let flow = r#"{"verifier":"v","nonce":"n","redirect_uri":"r","next":""}"#;
-    // A state that opens gets as far as the provider, which this replica lacks.
+    // A valid state passes this check and then fails with E1006, because no provider is configured.
     for (seconds, cookie, code) in [
         (600, "__Host-palyra-sign-in=mine", "E1006"),
         (0, "__Host-palyra-sign-in=mine", "E1007"),
@@ -120,7 +120,7 @@ async fn a_callback_counts_only_in_time_and_in_the_browser_that_began_it() {
 }
 
 #[tokio::test]
-async fn a_login_that_waits_costs_nothing_and_gets_no_more_than_its_approver_has() {
+async fn pending_login_is_not_rate_limited_and_cannot_exceed_approver_role() {
     use palyra_state::access::{login_digits, token_key};
 
     let served = Served::new().await;

@@ -53,9 +53,9 @@ fn compress(state: [u32; 4], block: &[u8; 64]) -> [u32; 4] {
 
 #[cfg(test)]
 mod tests {
-    /// The test suite of RFC 1321, and the lengths around the end of a block.
+    /// Uses the test suite of RFC 1321, plus input lengths around the block boundary.
     #[test]
-    fn digests_are_the_published_ones() {
+    fn md5_matches_known_test_vectors() {
         for (text, digest) in [
             (String::new(), "d41d8cd98f00b204e9800998ecf8427e"),
             ("abc".to_owned(), "900150983cd24fb0d6963f7d28e17f72"),

@@ -1,7 +1,7 @@
-//! A strict S3 store in this process, with one bucket.
+//! A strict in-process mock of an S3 store with one bucket.
 //!
-//! It behaves like a bucket with object lock: every PUT needs a signed and correct `Content-MD5`. [`State`] makes it
-//! demand more or fail.
+//! Like a bucket with object lock, it requires a signed and correct `Content-MD5` on every PUT. Tests use [`State`] to
+//! add requirements or inject failures.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,7 +18,7 @@ use tokio_util::either::Either;
 /// With the endpoint `0.0.1`, the virtual host of this bucket is 127.0.0.1, which needs no name server.
 pub(crate) const BUCKET: &str = "127";
 
-/// What the store holds, and how it behaves.
+/// The mock store's contents and configured behaviour.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) objects: BTreeMap<String, Vec<u8>>,
@@ -26,11 +26,11 @@ pub(crate) struct State {
     pub(crate) requests: Vec<Method>,
     /// Requests with these methods fail with this status.
     pub(crate) failing: Vec<(Method, u16)>,
-    /// A PUT fails while the store has so many objects.
+    /// PUT requests fail once the store holds this many objects.
     pub(crate) capacity: Option<usize>,
     /// Returns each object with one byte changed.
     pub(crate) corrupts: bool,
-    /// A download gets a web page with status 200.
+    /// If set, downloads return an HTML page with status 200.
     pub(crate) shows_page: bool,
     pub(crate) virtual_host: bool,
     pub(crate) region: Option<&'static str>,

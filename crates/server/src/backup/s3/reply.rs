@@ -1,4 +1,4 @@
-//! Reads the replies of an S3 store: the few XML elements that are needed, and which errors are worth a retry.
+//! Parses S3 responses: extracts the few XML elements that are needed, and decides which errors to retry.
 
 use std::time::Duration;
 
@@ -24,14 +24,14 @@ pub(super) struct Fault {
     pub(super) error: anyhow::Error,
     /// Whether the same request may succeed later.
     pub(super) is_transient: bool,
-    /// The pause that the store asks for.
+    /// The retry delay that the store requested.
     pub(super) retry_after: Duration,
     /// The bucket's region, if the store names it.
     pub(super) region: Option<String>,
 }
 
 impl Fault {
-    /// A failure of the network.
+    /// Wraps a network error as a retryable fault.
     pub(super) fn transient(error: anyhow::Error) -> Fault {
         Fault {
             is_transient: true,
@@ -39,7 +39,7 @@ impl Fault {
         }
     }
 
-    /// An error reply.
+    /// Builds a fault from the store's error response.
     pub(super) fn of(status: StatusCode, headers: &HeaderMap, xml: &str) -> Fault {
         let header = |name: &str| headers.get(name)?.to_str().ok();
         let [code, message] = ["Code", "Message"].map(|name| first(xml, name).unwrap_or_default());
@@ -82,12 +82,12 @@ impl From<anyhow::Error> for Fault {
     }
 }
 
-/// The text of the first element of a name.
+/// Returns the text of the first element called `name`.
 pub(super) fn first(xml: &str, name: &str) -> Option<String> {
     elements(xml, name).into_iter().next()
 }
 
-/// The texts of all elements of a name. The elements read here have neither attributes nor children.
+/// Returns the text of each element called `name`. Supports only elements without attributes or children.
 pub(super) fn elements(xml: &str, name: &str) -> Vec<String> {
     xml.split(&format!("<{name}>"))
         .skip(1)

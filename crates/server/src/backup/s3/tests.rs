@@ -1,4 +1,4 @@
-//! The client against published signatures, a scripted store, a strict one and SeaweedFS.
+//! Tests of the S3 client against AWS's example signatures, a scripted store, a strict mock and SeaweedFS.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
@@ -19,7 +19,7 @@ fn at(endpoint: &str) -> Settings<'_> {
 
 /// The examples "GET Bucket Lifecycle" and "List Objects" of the S3 API reference. Nothing is sent.
 #[test]
-fn signatures_are_the_published_ones() {
+fn signatures_match_aws_examples() {
     let (host, secret) = (
         "http://s3.amazonaws.com",
         "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",
@@ -54,7 +54,7 @@ fn signatures_are_the_published_ones() {
 }
 
 #[test]
-fn endpoints_and_keys_that_mean_something_else_are_refused() {
+fn malformed_endpoints_and_keys_are_rejected() {
     let new = |endpoint| Bucket::new(at(endpoint));
     for endpoint in [
         "ftp://h",
@@ -72,7 +72,7 @@ fn endpoints_and_keys_that_mean_something_else_are_refused() {
     }
 }
 
-/// A store that gives these answers in order, and the requests that it has got.
+/// Starts a store that returns the given responses in order. Returns a client and the log of received requests.
 async fn scripted(answers: &'static [(u16, &str)]) -> (Bucket, Arc<Mutex<Vec<String>>>) {
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", socket.local_addr().unwrap());
@@ -90,7 +90,7 @@ async fn scripted(answers: &'static [(u16, &str)]) -> (Bucket, Arc<Mutex<Vec<Str
 }
 
 #[tokio::test]
-async fn a_listing_follows_its_pages_through_a_busy_moment() {
+async fn listing_follows_pagination_and_retries_after_503() {
     let (bucket, requests) = scripted(&[
         (
             200,
@@ -106,7 +106,7 @@ async fn a_listing_follows_its_pages_through_a_busy_moment() {
 }
 
 #[tokio::test]
-async fn an_upload_that_fails_under_status_200_is_aborted() {
+async fn upload_is_aborted_when_status_200_has_error_body() {
     let (bucket, requests) = scripted(&[
         (200, "<UploadId>u</UploadId>"),
         (200, ""),
@@ -129,7 +129,7 @@ async fn an_upload_that_fails_under_status_200_is_aborted() {
 }
 
 #[tokio::test]
-async fn an_upload_is_retried_after_the_errors_that_sdks_retry() {
+async fn upload_is_retried_after_transient_errors() {
     let (bucket, requests) = scripted(&[
         (200, "<UploadId>u</UploadId>"),
         (400, "<Error><Code>RequestTimeout</Code></Error>"),
@@ -174,7 +174,7 @@ fn says(text: &str, part: &str) {
 }
 
 #[tokio::test]
-async fn a_bucket_with_object_lock_takes_whole_files_and_parts() {
+async fn object_lock_bucket_accepts_single_and_multipart_uploads() {
     let store = Mock::start(None).await;
     for size in [1, PART + 1] {
         assert_eq!(round_trip(at(&store.endpoint()), size).await, "ok");
@@ -182,7 +182,7 @@ async fn a_bucket_with_object_lock_takes_whole_files_and_parts() {
 }
 
 #[tokio::test]
-async fn the_bucket_can_be_part_of_the_host_name() {
+async fn virtual_host_addressing_puts_bucket_in_host_name() {
     let store = Mock::start(None).await;
     store.state().virtual_host = true;
     let (by_address, by_name) = (store.endpoint(), format!("http://0.0.1:{}", store.port));
@@ -199,7 +199,7 @@ async fn the_bucket_can_be_part_of_the_host_name() {
 }
 
 #[tokio::test]
-async fn a_session_token_is_sent_and_signed() {
+async fn session_token_is_sent_and_signed() {
     let store = Mock::start(None).await;
     let (endpoint, session_token) = (store.endpoint(), "token/+=");
     store.state().session_token = Some(session_token);
@@ -218,7 +218,7 @@ async fn a_session_token_is_sent_and_signed() {
 }
 
 #[tokio::test]
-async fn the_region_that_the_store_names_is_tried_once_and_then_reported() {
+async fn region_redirect_is_followed_once_then_reported() {
     let store = Mock::start(None).await;
     store.state().region = Some("eu-west-1");
     assert_eq!(round_trip(at(&store.endpoint()), 1).await, "ok");
@@ -231,7 +231,7 @@ async fn the_region_that_the_store_names_is_tried_once_and_then_reported() {
 }
 
 #[tokio::test]
-async fn a_private_ca_and_a_self_signed_certificate_are_trusted_when_given() {
+async fn configured_private_ca_or_self_signed_certificate_is_trusted() {
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
     let (ca_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let mut server = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
@@ -272,7 +272,7 @@ async fn a_private_ca_and_a_self_signed_certificate_are_trusted_when_given() {
 
 #[tokio::test]
 #[ignore = "installs and starts SeaweedFS; ./tests/run --full runs it"]
-async fn files_come_back_from_a_real_store() {
+async fn files_round_trip_through_seaweedfs() {
     let dir = tempfile::tempdir().unwrap();
     let script =
         ". cluster/lib.sh; . tests/lib.sh; at=$(own_ports 23640); start_s3 $at files && echo $at && cat";

@@ -1,4 +1,4 @@
-//! The schedule of a one-replica cluster on RocksDB, against the strict mock store.
+//! Tests of scheduled backups, using a single-replica cluster on RocksDB and the mock S3 store.
 
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ impl Cluster {
         }
     }
 
-    /// Sets a daily schedule to the mock store that keeps one file, with changes.
+    /// Sets a daily schedule that keeps one backup in the mock store, after applying `change` to it.
     async fn set(
         &self,
         change: impl FnOnce(&mut BackupSchedule, &mut SetBackupScheduleRequest),
@@ -95,13 +95,13 @@ impl Cluster {
         set.map(drop)
     }
 
-    /// Does what is due `ms` from now.
+    /// Runs the work that is due `ms` milliseconds from now.
     async fn after(&mut self, ms: u64) -> Backups {
         Box::pin(self.runner.tick(self.fixture.replica.log_ms() + ms)).await;
         self.runner.known()
     }
 
-    /// Sets the usual schedule, which makes it due, and runs it.
+    /// Sets the default schedule, which makes a backup due, and runs that backup.
     async fn back_up(&mut self) -> Backups {
         self.set(|_, _| {}).await.unwrap();
         self.after(0).await
@@ -117,7 +117,7 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn a_backup_that_cannot_be_fetched_stays_and_only_its_trial_is_retried() {
+async fn failed_download_keeps_backup_and_retries_only_test_restore() {
     for status in [503, 403] {
         let mut cluster = Cluster::new().await;
         assert_eq!(cluster.back_up().await.failure, "");
@@ -141,7 +141,7 @@ async fn a_backup_that_cannot_be_fetched_stays_and_only_its_trial_is_retried() {
 }
 
 #[tokio::test]
-async fn a_web_page_in_place_of_the_download_is_no_damage() {
+async fn html_page_instead_of_download_is_not_treated_as_damage() {
     let mut cluster = Cluster::new().await;
     cluster.store.state().shows_page = true;
     let known = cluster.back_up().await;
@@ -150,7 +150,7 @@ async fn a_web_page_in_place_of_the_download_is_no_damage() {
 }
 
 #[tokio::test]
-async fn a_refused_write_deletes_no_backup() {
+async fn failed_upload_deletes_no_backup() {
     let mut cluster = Cluster::new().await;
     for _ in 0..2 {
         cluster.set(|it, _| it.keep = 2).await.unwrap();
@@ -162,7 +162,7 @@ async fn a_refused_write_deletes_no_backup() {
 }
 
 #[tokio::test]
-async fn the_scratch_directory_of_a_replica_is_no_target() {
+async fn replica_scratch_directory_is_rejected_as_backup_target() {
     let (cluster, data) = (Cluster::new().await, tempfile::tempdir().unwrap());
     let ring = cluster.fixture.control.prepare_backup().await.unwrap();
     std::fs::create_dir(data.path().join("db")).unwrap();
@@ -178,7 +178,7 @@ async fn the_scratch_directory_of_a_replica_is_no_target() {
 }
 
 #[tokio::test]
-async fn a_damaged_download_sets_the_uploaded_bytes_aside_and_prunes_nothing() {
+async fn corrupt_download_sets_backup_aside_and_prunes_nothing() {
     let mut cluster = Cluster::new().await;
     cluster.back_up().await;
     let (good, before) = (cluster.store.keys(), cluster.runner.known().newest);
@@ -203,7 +203,7 @@ async fn a_damaged_download_sets_the_uploaded_bytes_aside_and_prunes_nothing() {
 }
 
 #[tokio::test]
-async fn a_store_that_refuses_deletions_gets_one_backup_per_interval() {
+async fn failing_deletes_do_not_cause_extra_backups() {
     for level in [4, 5] {
         let mut cluster = Cluster::with(level, false).await;
         cluster.store.state().failing = vec![(Method::DELETE, 403)];
@@ -230,7 +230,7 @@ async fn a_store_that_refuses_deletions_gets_one_backup_per_interval() {
 }
 
 #[tokio::test]
-async fn a_schedule_is_replaced_only_by_one_whose_target_takes_a_write() {
+async fn schedule_with_unwritable_target_is_rejected_unless_forced() {
     type Change = fn(&mut BackupSchedule, &mut SetBackupScheduleRequest);
     let mut cluster = Cluster::new().await;
     let working = cluster.back_up().await;
@@ -268,7 +268,7 @@ async fn a_schedule_is_replaced_only_by_one_whose_target_takes_a_write() {
 }
 
 #[tokio::test]
-async fn a_lower_keep_makes_room_in_a_full_store() {
+async fn lowering_keep_frees_space_in_full_store() {
     let mut cluster = Cluster::new().await;
     cluster.store.state().capacity = Some(2);
     for _ in 0..3 {
@@ -281,7 +281,7 @@ async fn a_lower_keep_makes_room_in_a_full_store() {
 }
 
 #[tokio::test]
-async fn an_unexported_key_is_a_warning_and_the_last_backup_of_the_exported_one_stays() {
+async fn unexported_kek_warns_and_retains_last_backup_under_exported_kek() {
     let mut cluster = Cluster::new().await;
     let control = cluster.fixture.control.clone();
     assert!(!cluster.warns_of_the_key().await);
@@ -320,7 +320,7 @@ async fn an_unexported_key_is_a_warning_and_the_last_backup_of_the_exported_one_
 }
 
 #[tokio::test]
-async fn a_backup_holds_nothing_of_the_raft_log() {
+async fn backup_excludes_raft_log() {
     let cluster = Cluster::new().await;
     let replica = &cluster.fixture.replica;
     let mut noise = vec![0; 200_000];
@@ -342,7 +342,7 @@ async fn a_backup_holds_nothing_of_the_raft_log() {
 }
 
 #[test]
-fn a_disk_without_bytes_or_inodes_is_named_and_lets_clients_try_another_replica() {
+fn lack_of_disk_space_or_inodes_gives_retryable_error_with_figures() {
     for (available_bytes, available_inodes, numbers) in [
         (200 << 20, 1_000, "200.0 MiB free, and 256.0 MiB"),
         (900 << 20, 3, "3 of 1000 inodes"),

@@ -1,11 +1,11 @@
-//! An authority that ended while its replica was off.
+//! Renews an intermediate CA that expired while its replica was down.
 //!
-//! The cluster renews authorities through its log. That takes a leader, a leader takes replicas that talk to each
-//! other, and they talk with certificates that their authorities issue: a cluster that was off for longer than these
-//! live could never begin. So a replica signs its ended authority anew, with the root's key in its own state.
+//! The cluster normally renews intermediate CAs through its log. That needs a leader, and an election needs valid
+//! certificates from those CAs, so a cluster that was down for longer than their lifetime could never start. The
+//! replica therefore signs its expired CA again, with the root key from its own state.
 //!
-//! Invariants: the authority keeps its key and its name; what is signed here is in memory only, and the log has a new
-//! authority soon after there is a leader.
+//! The CA keeps its key and name. The new certificate exists only in memory; the log installs a new CA soon after a
+//! leader is elected.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use crate::exit::Failure;
 use crate::files::ReplicaFiles;
 use crate::startup;
 
-/// Replaces the certificates of an authority that is over. One whose replica has no state yet stays as it is.
-pub(crate) fn sign_anew(config: &Config, files: &mut ReplicaFiles) -> Result<(), Failure> {
+/// Re-signs the replica's intermediate CA if it has expired. Does nothing if the replica has no state yet.
+pub(crate) fn renew_if_expired(config: &Config, files: &mut ReplicaFiles) -> Result<(), Failure> {
     let now = palyra_platform::wall_ms();
     let ended = files.authority.not_after_ms();
     let db = config.replica.data_dir.join(layout::DB);

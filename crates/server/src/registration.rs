@@ -1,8 +1,7 @@
-//! What a replica keeps right about itself and its peers: its addresses in the state, theirs in the address
-//! book, which certificate it shows, and that it is still a member.
+//! Background tasks that register this replica with the cluster and monitor its membership.
 //!
-//! Invariants: the book follows the state, and what it was before the state had any members stays in it until
-//! then.
+//! They publish the replica's addresses and certificate, copy the peers' addresses into the address book, and stop the
+//! replica if it is removed. The address book keeps its initial entries until the state lists members.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use palyra_control::Control;
 use palyra_replica::transport::AddressBook;
-use palyra_replica::{Peer, Replica, Unfit};
+use palyra_replica::{Peer, Replica, StopReason};
 use palyra_state::cluster::{self, Addresses, ReplicaStatus, UpdateReplicaAddresses};
 use palyra_state::{Actor, Envelope, Id, limits};
 use tokio_util::sync::CancellationToken;
@@ -21,18 +20,17 @@ use crate::exit::{Code, Failure};
 use crate::listener::Stop;
 use crate::tls::Tls;
 
-/// Pause between two looks at the state, each after something was applied.
-const LOOK: Duration = Duration::from_millis(100);
-/// Pause between two looks at the group.
-const GROUP_LOOK: Duration = Duration::from_secs(1);
-/// A replica that has not answered for so long is said to be silent.
+/// The minimum interval between two checks of the state. A check runs only after an entry was applied.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between two checks of the Raft group's status.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// A peer that has not responded for this long is logged as unresponsive.
 const SILENT: Duration = Duration::from_secs(3);
-/// Pause after an announcement that did not get through.
+/// The delay before a failed announcement is retried.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// Announces this replica's addresses when they changed, keeps the cache, and fails once the replica is
-/// removed.
-pub(crate) fn look_after(
+/// Announces this replica's addresses when they change and updates the address book. Fails if the replica is removed.
+pub(crate) fn maintain_addresses(
     config: &Config,
     serves_http: bool,
     replica: Replica,
@@ -47,7 +45,7 @@ pub(crate) fn look_after(
         peer: told.peers,
         node: told.node,
         enrol: told.enrol,
-        // A port that another program holds must not be sent sign-in links.
+        // Do not advertise a port that another program has bound: sign-in links would be sent there.
         http: if serves_http { told.http } else { String::new() },
         metrics: told.metrics,
         quic: told.quic,
@@ -57,7 +55,7 @@ pub(crate) fn look_after(
         let mut marked = 0;
         while !stop.is_cancelled() {
             applied.borrow_and_update();
-            let settled = look(&replica, &book, &wanted, staleness).await?;
+            let settled = sync_addresses(&replica, &book, &wanted, staleness).await?;
             let level = feature_level(&replica);
             if std::mem::replace(&mut marked, level) != level {
                 replica.require_level(level).await;
@@ -67,12 +65,12 @@ pub(crate) fn look_after(
                     tokio::time::sleep(RETRY).await;
                     return Ok(());
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
                 applied.changed().await
             };
             match stop.run_until_cancelled(changed).await {
                 Some(Ok(())) => {}
-                // The replica is gone, or everything stops.
+                // The replica has stopped, or the process is shutting down.
                 Some(Err(_)) | None => return Ok(()),
             }
         }
@@ -80,26 +78,26 @@ pub(crate) fn look_after(
     }
 }
 
-/// The cluster's feature level as this replica has it; 0 before it has any state.
+/// Returns the cluster's feature level from the local state, or 0 if there is no state yet.
 pub(crate) fn feature_level(replica: &Replica) -> u32 {
     cluster::cluster(&replica.view()).map_or(0, |born| born.feature_level)
 }
 
-/// One look; whether nothing is left to announce.
-async fn look(
+/// Checks the state once. Returns true if there is nothing left to announce.
+async fn sync_addresses(
     replica: &Replica,
     book: &AddressBook,
     wanted: &Addresses,
     staleness: u64,
 ) -> Result<bool, Failure> {
     let members: Vec<cluster::Replica> = cluster::replicas(&replica.view());
-    // An empty state says nothing: a fresh replica has the addresses that it was given when it joined.
+    // The state is still empty. A new replica keeps the addresses that it received when it joined.
     let Some(me) = members.iter().find(|member| member.id == replica.id()) else {
         return Ok(true);
     };
-    // A voter whose record has ended stays until the group has let it go: that change may need its vote.
+    // A removed voter keeps running until it leaves the Raft group, because that change may need its vote.
     if me.status() == ReplicaStatus::Removed && !replica.has_vote(me.id) {
-        return Err(unfit(me.id, &Unfit::Removed));
+        return Err(unfit(me.id, &StopReason::Removed));
     }
     let level = feature_level(replica);
     if level > limits::FEATURE_LEVEL {
@@ -148,7 +146,7 @@ async fn look(
             Ok(true)
         }
         Err(error) => {
-            // The leader may look for this replica at another address, and not be known here. One of the others is it.
+            // The leader may be dialling our old address, so we may not know who leads. Send to every other member.
             let others = members
                 .iter()
                 .filter(|member| member.is_member() && member.id != me.id);
@@ -163,13 +161,17 @@ async fn look(
     }
 }
 
-/// Fails once this replica must take no part in the cluster. A replica that has diverged closes the listeners of its
-/// `callers` instead, and stays to tell its metrics and the cluster's status why.
-pub(crate) async fn stay_fit(replica: Replica, control: Control, callers: Stop) -> Result<(), Failure> {
-    let mut known = replica.unfit();
+/// Fails when this replica must stop taking part in the cluster. A diverged replica instead closes its client listeners
+/// (`callers`) and keeps running, so that metrics and cluster status can report the cause.
+pub(crate) async fn watch_stop_reason(
+    replica: Replica,
+    control: Control,
+    callers: Stop,
+) -> Result<(), Failure> {
+    let mut known = replica.stop_reason();
     let found = async { known.wait_for(Option::is_some).await.ok()?.clone() };
     match callers.gently.run_until_cancelled(found).await.flatten() {
-        Some(why @ Unfit::Diverged { .. }) => {
+        Some(why @ StopReason::Diverged { .. }) => {
             tracing::error!("{}", unfit(replica.id(), &why));
             callers.gently.cancel();
             callers.now.cancel();
@@ -181,32 +183,32 @@ pub(crate) async fn stay_fit(replica: Replica, control: Control, callers: Stop) 
     }
 }
 
-/// Why this replica serves nobody, if its state has diverged.
+/// Returns an error message if this replica's state has diverged.
 pub(crate) fn divergence(replica: &Replica) -> Option<String> {
     let index = replica.diverged_at()?;
-    Some(unfit(replica.id(), &Unfit::Diverged { index }).to_string())
+    Some(unfit(replica.id(), &StopReason::Diverged { index }).to_string())
 }
 
-fn unfit(id: u64, why: &Unfit) -> Failure {
+fn unfit(id: u64, why: &StopReason) -> Failure {
     let replace = format!("`palyra cluster replace {id}`");
     let (code, next) = match why {
-        Unfit::Removed => {
+        StopReason::Removed => {
             let next = "delete its folder, and join again with an empty one";
             let message = format!("replica {id} was removed from the cluster; {next}");
             return Failure::new(Code::Removed, message);
         }
-        Unfit::Behind { .. } => (
+        StopReason::Behind { .. } => (
             Code::Outdated,
             format!("put its newest folder back, or {replace}"),
         ),
-        Unfit::Diverged { .. } => (Code::Diverged, format!("keep its folder, and {replace}")),
-        Unfit::Overruled { .. } => (Code::Overruled, format!("keep its folder, and {replace}")),
+        StopReason::Diverged { .. } => (Code::Diverged, format!("keep its folder, and {replace}")),
+        StopReason::Overruled { .. } => (Code::Overruled, format!("keep its folder, and {replace}")),
     };
     Failure::new(code, format!("replica {id} takes no part: {why}; {next}"))
 }
 
-/// Tells the cluster which certificate this replica shows, at its start and after each renewal, so that `palyra cluster
-/// status` shows the one in use.
+/// Announces this replica's certificate at startup and after each renewal, so that `palyra cluster status` shows the
+/// certificate in use.
 pub(crate) async fn announce_certificate(control: Control, tls: Arc<Tls>) {
     let mut shown = tls.shown();
     loop {
@@ -216,7 +218,7 @@ pub(crate) async fn announce_certificate(control: Control, tls: Arc<Tls>) {
             tracing::debug!(%error, "this replica's certificate is not announced yet");
         }
         if announced.is_ok_and(|done| done) {
-            // Its end is the end of the process.
+            // The channel closes only when the process exits.
             if shown.changed().await.is_err() {
                 return;
             }
@@ -226,13 +228,13 @@ pub(crate) async fn announce_certificate(control: Control, tls: Arc<Tls>) {
     }
 }
 
-/// Logs what an operator wants to know of the group, once each time it changes: who leads, and, on the leader, which
-/// replicas do not answer. Raft's own account of it, a dozen lines a second, stays out of the log.
-pub(crate) async fn tell_changes(replica: Replica) {
+/// Logs leader changes and, on the leader, peers that stop responding. Each change is logged once, in place of Raft's
+/// own messages (a dozen lines per second).
+pub(crate) async fn log_raft_changes(replica: Replica) {
     let mut leader = None;
     let mut silent = BTreeSet::new();
     loop {
-        tokio::time::sleep(GROUP_LOOK).await;
+        tokio::time::sleep(STATUS_INTERVAL).await;
         let status = replica.status();
         if leader != Some(status.leader) {
             match status.leader {

@@ -1,8 +1,8 @@
-//! The keys of this replica's authorities on disk, and what its listeners trust and show.
+//! [`FileKeyStore`] stores this replica's intermediate CA keys on disk and updates its listeners' TLS settings.
 //!
-//! What never lives here: plain keys (`palyra_control` seals them), and the decision what to install. Invariants:
-//! each file is replaced as a whole; a crash at any point leaves a folder from which the replica starts: the
-//! certificate of a new authority is written while its key is stored beside the old one.
+//! Keys arrive already encrypted, and `palyra_control` decides which CA to install. Each file is replaced atomically.
+//! The replica can start after a crash at any point, because a new CA's key is saved next to the old key before the new
+//! certificate is written.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::files::{self, FilesError};
 use crate::kek::KekStore;
 use crate::tls::Tls;
 
-/// [`KeyStore`] over the data folder and the listeners.
+/// A [`KeyStore`] that writes to the data directory and updates the listeners' certificates.
 pub(crate) struct FileKeyStore {
     dir: PathBuf,
     cluster_id: String,
@@ -51,7 +51,7 @@ impl FileKeyStore {
         let name = installed.authority.key().spki_sha256();
         let key = self.dir.join(layout::AUTHORITY_KEY);
         if let Some(before) = before.filter(|before| *before != name) {
-            // What the old authority issued is good still, and its list of revoked certificates has to be signed.
+            // Keep the old CA's key: its certificates are still valid, so its revocation list must still be signed.
             self.save(&before, &files::read(&key)?)?;
             self.save(&name, &installed.key_sealed)?;
         }
@@ -68,7 +68,7 @@ impl FileKeyStore {
     }
 }
 
-/// Replaces a file, unless it says the same already.
+/// Replaces a file unless it already has these contents.
 fn update(path: &Path, contents: &[u8], mode: u32) -> Result<(), FilesError> {
     if files::read(path).is_ok_and(|before| before == contents) {
         return Ok(());

@@ -1,9 +1,9 @@
-//! How much of messages that are still on their way one connection may have in memory.
+//! Limits the memory that one connection can use for partly received gRPC messages.
 //!
-//! A message is decoded when it is whole, and who sends all of it but the last byte has the rest kept for as long as
-//! the connection lives. Flow control does not help: what was taken from the wire makes room for more. Invariant: of
-//! one connection at most [`LARGE`] messages that are longer than [`SMALL`] are kept in part; one more is refused, and
-//! not waited for, because what waits takes the connection's window from those that would make room.
+//! A message is decoded only when it is complete, so a peer that withholds the last byte pins the rest in memory. Flow
+//! control does not help, because reading from the wire reopens the window. [`LimitedBody`] allows at most [`LARGE`]
+//! incomplete messages longer than [`SMALL`] per connection. A further one is rejected, not delayed: a waiting stream
+//! would use up the connection window that the other streams need to finish.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,19 +19,19 @@ use tonic::body::Body;
 use crate::listener::Peer;
 use crate::status;
 
-/// Large messages that one connection may be sending at one time.
+/// The maximum number of large messages that one connection may send concurrently.
 pub(crate) const LARGE: usize = 16;
-/// Up to this many bytes a message is no large one.
+/// Messages longer than this many bytes count as large.
 const SMALL: usize = 16 * 1024;
 
-/// A request whose messages are held to that.
+/// Wraps the request's body so that its large messages count towards the connection's limit.
 pub(crate) fn hold(request: http::Request<Body>, served_by: u64) -> http::Request<Body> {
     let Some(peer) = request.extensions().get::<Arc<Peer>>() else {
         return request;
     };
     let places = Arc::clone(&peer.large);
     request.map(|inner| {
-        Body::new(Gated {
+        Body::new(LimitedBody {
             inner,
             places,
             place: None,
@@ -41,7 +41,7 @@ pub(crate) fn hold(request: http::Request<Body>, served_by: u64) -> http::Reques
     })
 }
 
-struct Gated {
+struct LimitedBody {
     inner: Body,
     places: Arc<Semaphore>,
     place: Option<OwnedSemaphorePermit>,
@@ -49,7 +49,7 @@ struct Gated {
     served_by: u64,
 }
 
-impl Gated {
+impl LimitedBody {
     fn look_at(&mut self, data: &[u8]) -> Result<(), Status> {
         self.message.take(data);
         if !self.message.is_large_and_partial() {
@@ -67,7 +67,7 @@ impl Gated {
     }
 }
 
-impl HttpBody for Gated {
+impl HttpBody for LimitedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -93,15 +93,15 @@ impl HttpBody for Gated {
     }
 }
 
-/// Where a stream of messages stands. Each begins with a flag and four bytes of its length (gRPC over HTTP/2,
-/// "Length-Prefixed-Message").
+/// Parser state for a gRPC message stream. Each message starts with a flag byte and a four-byte length (gRPC over
+/// HTTP/2, "Length-Prefixed-Message").
 #[derive(Default)]
 struct Message {
     header: [u8; 5],
-    /// Bytes of the header that came.
+    /// The number of header bytes received so far.
     got: usize,
     length: usize,
-    /// Bytes of the message that did not come.
+    /// The number of message bytes still to come.
     left: usize,
 }
 
@@ -139,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    /// What a peer sends, piece by piece.
+    /// A request body that yields the given chunks in order.
     struct Pieces(VecDeque<Bytes>);
 
     impl HttpBody for Pieces {
@@ -161,8 +161,8 @@ mod tests {
         bytes
     }
 
-    fn gated(bytes: &[u8], size: usize, places: &Arc<Semaphore>) -> Gated {
-        Gated {
+    fn limited(bytes: &[u8], size: usize, places: &Arc<Semaphore>) -> LimitedBody {
+        LimitedBody {
             inner: Body::new(Pieces(bytes.chunks(size).map(Bytes::copy_from_slice).collect())),
             places: Arc::clone(places),
             place: None,
@@ -171,18 +171,18 @@ mod tests {
         }
     }
 
-    async fn next(body: &mut Gated) -> Option<Result<Frame<Bytes>, Status>> {
+    async fn next(body: &mut LimitedBody) -> Option<Result<Frame<Bytes>, Status>> {
         poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
     }
 
     #[tokio::test]
-    async fn a_large_message_has_a_place_until_it_is_whole() {
+    async fn large_message_holds_permit_until_complete() {
         let places = Arc::new(Semaphore::new(1));
         let mut sent = message(SMALL);
         sent.extend(message(SMALL + 1));
         sent.extend(message(0));
         for size in [1_000, 7_777, sent.len()] {
-            let mut body = gated(&sent, size, &places);
+            let mut body = limited(&sent, size, &places);
             let (mut came, mut held) = (0, false);
             while let Some(frame) = next(&mut body).await {
                 came += frame.unwrap().data_ref().unwrap().len();
@@ -194,17 +194,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_too_many_is_refused_and_small_ones_go_on() {
+    async fn large_message_over_limit_is_rejected_but_small_messages_pass() {
         let places = Arc::new(Semaphore::new(1));
-        let mut first = gated(&message(SMALL * 2), 1_000, &places);
+        let mut first = limited(&message(SMALL * 2), 1_000, &places);
         next(&mut first).await.unwrap().unwrap();
-        let mut second = gated(&message(SMALL * 2), 1_000, &places);
+        let mut second = limited(&message(SMALL * 2), 1_000, &places);
         let refused = next(&mut second).await.unwrap().unwrap_err();
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-        let mut small = gated(&message(SMALL), 1_000, &places);
+        let mut small = limited(&message(SMALL), 1_000, &places);
         next(&mut small).await.unwrap().unwrap();
         drop(first);
-        let mut third = gated(&message(SMALL * 2), 1_000, &places);
+        let mut third = limited(&message(SMALL * 2), 1_000, &places);
         next(&mut third).await.unwrap().unwrap();
     }
 }

@@ -1,0 +1,301 @@
+//! [`ConnectionLimiter`] limits QUIC handshakes and connections: in total, per source address and per identity.
+//!
+//! A connection stops counting when its [`ConnectionPermit`] is dropped. When more than a few handshakes are in
+//! progress, a client must validate its address first, so spoofed addresses cannot lock other clients out.
+
+use std::collections::{HashMap, VecDeque};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use palyra_control::network_of;
+use palyra_quic::Fault;
+use tokio_util::sync::CancellationToken;
+
+use super::Limits;
+
+/// The admission decision for an incoming connection attempt.
+pub(super) enum Admission {
+    /// The handshake may begin.
+    Enter(Handshake),
+    /// The client must first validate its address (QUIC Retry).
+    Prove,
+    /// A limit is reached. The string names the limit.
+    Full(&'static str),
+}
+
+/// Counts a listener's connections and handshakes, and enforces their limits.
+pub(super) struct ConnectionLimiter {
+    limits: Mutex<Limits>,
+    taken: Mutex<Usage>,
+}
+
+#[derive(Default)]
+struct Usage {
+    connections: usize,
+    handshakes: usize,
+    by_source: HashMap<IpAddr, SourceUsage>,
+    by_identity: HashMap<String, VecDeque<(u64, CancellationToken)>>,
+    next: u64,
+}
+
+/// The connections and handshakes of one source address.
+#[derive(Default)]
+struct SourceUsage {
+    connections: usize,
+    handshakes: usize,
+}
+
+impl ConnectionLimiter {
+    pub(super) fn new(limits: Limits) -> Arc<ConnectionLimiter> {
+        Arc::new(ConnectionLimiter {
+            limits: Mutex::new(limits),
+            taken: Mutex::default(),
+        })
+    }
+
+    /// Sets the limits for new connections. Open connections are not affected.
+    pub(super) fn set_limits(&self, limits: Limits) {
+        *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = limits;
+    }
+
+    fn limits(&self) -> Limits {
+        *self.limits.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Usage> {
+        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Decides whether to admit a connection attempt when its first datagram arrives.
+    pub(super) fn admit(self: &Arc<Self>, source: IpAddr, is_proved: bool) -> Admission {
+        let source = network_of(source);
+        let limits = self.limits();
+        let mut taken = self.lock();
+        if taken.handshakes >= limits.handshakes {
+            return Admission::Full("limits.handshakes are under way");
+        }
+        if taken.handshakes >= limits.retry_above && !is_proved {
+            return Admission::Prove;
+        }
+        let source_usage = taken
+            .by_source
+            .get(&source)
+            .map_or(0, |source_usage| source_usage.handshakes);
+        // Reserve a quarter for other sources, so one that never completes handshakes cannot block everyone.
+        if source_usage >= limits.handshakes - limits.handshakes / 4 {
+            return Admission::Full("the source has three quarters of limits.handshakes under way");
+        }
+        taken.handshakes += 1;
+        taken.by_source.entry(source).or_default().handshakes += 1;
+        Admission::Enter(Handshake {
+            limiter: Arc::clone(self),
+            source,
+        })
+    }
+}
+
+/// A permit for one handshake in progress, released on drop.
+pub(super) struct Handshake {
+    limiter: Arc<ConnectionLimiter>,
+    source: IpAddr,
+}
+
+impl Handshake {
+    /// Exchanges the permit of a completed handshake for a connection permit.
+    pub(super) fn done(self) -> Result<ConnectionPermit, Fault> {
+        let limiter = &self.limiter;
+        let mut taken = limiter.lock();
+        if taken.connections >= limiter.limits().connections {
+            return Err(Fault::TooManyConnections { of: "this replica" });
+        }
+        let source_usage = taken.by_source.entry(self.source).or_default();
+        if source_usage.connections >= limiter.limits().per_source {
+            return Err(Fault::TooManyConnections { of: "this source" });
+        }
+        source_usage.connections += 1;
+        taken.connections += 1;
+        taken.next += 1;
+        let id = taken.next;
+        drop(taken);
+        Ok(ConnectionPermit {
+            limiter: Arc::clone(limiter),
+            source: self.source,
+            identity: None,
+            id,
+            replaced: CancellationToken::new(),
+        })
+    }
+}
+
+impl Drop for Handshake {
+    fn drop(&mut self) {
+        let mut taken = self.limiter.lock();
+        taken.handshakes -= 1;
+        if let Some(source_usage) = taken.by_source.get_mut(&self.source) {
+            source_usage.handshakes -= 1;
+        }
+        forget_idle(&mut taken, self.source);
+    }
+}
+
+fn forget_idle(taken: &mut Usage, source: IpAddr) {
+    let is_idle = |source_usage: &SourceUsage| source_usage.connections == 0 && source_usage.handshakes == 0;
+    if taken.by_source.get(&source).is_some_and(is_idle) {
+        taken.by_source.remove(&source);
+    }
+}
+
+/// A permit for one open connection, released on drop.
+pub(super) struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
+    source: IpAddr,
+    /// The peer's identity, once it is known.
+    identity: Option<String>,
+    id: u64,
+    replaced: CancellationToken,
+}
+
+impl ConnectionPermit {
+    /// Counts the connection towards `identity`. Call this only after admission, so that a revoked certificate cannot
+    /// evict the valid one's connections. At the limit, the identity's oldest connection is evicted, so a reconnecting
+    /// node need not wait for its dead connections to time out.
+    pub(super) fn belongs_to(&mut self, identity: String) {
+        let mut taken = self.limiter.lock();
+        let same = taken.by_identity.entry(identity.clone()).or_default();
+        same.push_back((self.id, self.replaced.clone()));
+        if same.len() > self.limiter.limits().per_identity
+            && let Some((_, oldest)) = same.pop_front()
+        {
+            oldest.cancel();
+        }
+        drop(taken);
+        self.identity = Some(identity);
+    }
+
+    /// Completes when a newer connection of the same identity evicts this connection.
+    pub(super) async fn replaced(&self) {
+        self.replaced.cancelled().await;
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let mut taken = self.limiter.lock();
+        taken.connections -= 1;
+        if let Some(source_usage) = taken.by_source.get_mut(&self.source) {
+            source_usage.connections -= 1;
+        }
+        forget_idle(&mut taken, self.source);
+        if let Some(identity) = &self.identity
+            && let Some(same) = taken.by_identity.get_mut(identity)
+        {
+            same.retain(|(id, _)| *id != self.id);
+            if same.is_empty() {
+                taken.by_identity.remove(identity);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const THERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+
+    fn limiter() -> Arc<ConnectionLimiter> {
+        ConnectionLimiter::new(Limits {
+            connections: 3,
+            per_identity: 1,
+            per_source: 2,
+            streams: 4,
+            handshakes: 8,
+            retry_above: 2,
+            handshake: Duration::from_secs(1),
+            idle: Duration::from_secs(1),
+            keepalive: Duration::from_secs(1),
+            message: 1024,
+        })
+    }
+
+    fn enter(limiter: &Arc<ConnectionLimiter>, source: IpAddr) -> Handshake {
+        match limiter.admit(source, true) {
+            Admission::Enter(handshake) => handshake,
+            Admission::Prove => panic!("it was proved"),
+            Admission::Full(why) => panic!("{why}"),
+        }
+    }
+
+    #[test]
+    fn changed_limits_count_already_open_connections() {
+        let limiter = limiter();
+        let connect = || match limiter.admit(HERE, true) {
+            Admission::Enter(handshake) => handshake.done().ok(),
+            _ => None,
+        };
+        let open = connect().unwrap();
+        limiter.set_limits(Limits {
+            connections: 1,
+            ..limiter.limits()
+        });
+        assert!(connect().is_none());
+        drop(open);
+        assert!(connect().is_some());
+    }
+
+    #[test]
+    fn address_validation_is_required_above_handshake_threshold() {
+        let limiter = limiter();
+        let held: Vec<Handshake> = (0..2).map(|_| enter(&limiter, HERE)).collect();
+        assert!(matches!(limiter.admit(THERE, false), Admission::Prove));
+        assert!(matches!(limiter.admit(THERE, true), Admission::Enter(_)));
+        drop(held);
+        assert!(matches!(limiter.admit(THERE, false), Admission::Enter(_)));
+    }
+
+    #[test]
+    fn one_source_cannot_use_all_handshake_permits() {
+        let limiter = limiter();
+        let _held: Vec<Handshake> = (0..6).map(|_| enter(&limiter, HERE)).collect();
+        assert!(matches!(limiter.admit(HERE, true), Admission::Full(_)));
+        let _others: Vec<Handshake> = (0..2).map(|_| enter(&limiter, THERE)).collect();
+        assert!(
+            matches!(limiter.admit(THERE, true), Admission::Full(_)),
+            "there are eight"
+        );
+    }
+
+    #[test]
+    fn connection_permits_are_limited_and_released_on_drop() {
+        let limiter = limiter();
+        let first = enter(&limiter, HERE).done().unwrap();
+        let _second = enter(&limiter, HERE).done().unwrap();
+        let refused = enter(&limiter, HERE).done().err().unwrap();
+        assert_eq!(refused, Fault::TooManyConnections { of: "this source" });
+        let _third = enter(&limiter, THERE).done().unwrap();
+        let refused = enter(&limiter, THERE).done().err().unwrap();
+        assert_eq!(refused, Fault::TooManyConnections { of: "this replica" });
+        drop(first);
+        enter(&limiter, HERE).done().unwrap();
+    }
+
+    #[test]
+    fn newest_connection_of_identity_evicts_oldest() {
+        let limiter = limiter();
+        let mut old = enter(&limiter, HERE).done().unwrap();
+        old.belongs_to("a".to_owned());
+        let mut new = enter(&limiter, THERE).done().unwrap();
+        assert!(
+            !old.replaced.is_cancelled(),
+            "whose the newer one is, is not known yet"
+        );
+        new.belongs_to("a".to_owned());
+        assert!(old.replaced.is_cancelled() && !new.replaced.is_cancelled());
+        drop((old, new));
+        let taken = limiter.lock();
+        assert!(taken.by_identity.is_empty() && taken.by_source.is_empty() && taken.handshakes == 0);
+    }
+}
