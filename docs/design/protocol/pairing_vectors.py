@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks pairing-vectors.json: written from pairing.md and the RFCs alone, without a line of Palyra.
 
-    python3 docs/protocol/pairing_vectors.py        (needs the package `cryptography`, for Argon2id and AES-GCM-SIV)
+    python3 docs/design/protocol/pairing_vectors.py        (needs the package `cryptography`, for Argon2id and AES-GCM-SIV)
 
 It is the second implementation of the protocol: if page, file and crates/pki ever disagree, either this or
 crates/pki/tests/vectors.rs says so. Slow and not constant-time: never use it with a real secret.
