@@ -1,9 +1,8 @@
-//! Operators and their roles.
+//! Operators and their roles. See [`Operator`] and [`Role`]; nodes and replicas have no role.
 //!
-//! What never lives here: nodes and replicas, which have no role but their kind.
-//! Invariants: one operator per name; there is always an active admin, and no entry takes the last one's last
-//! certificate; a removed operator's certificates are revoked in the same entry. [`crate::rights`] stops the work
-//! of an operator who is removed or demoted.
+//! Invariants: names are unique; there is always an active admin, and no entry revokes the last admin's last
+//! certificate; the entry that removes an operator also revokes its certificates. [`crate::rights`] stops the work of
+//! an operator who is removed or demoted.
 
 mod capacity;
 mod company;
@@ -29,107 +28,106 @@ use crate::read::Read;
 pub use crate::shares::SetLimit;
 use crate::tables;
 
-/// What an operator may do. Each role includes the ones below it; greater is more.
+/// An operator's permissions. Roles are ordered, and each includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
-    /// Reads.
+    /// Has read-only access.
     Viewer = 0,
-    /// Pairs, dispatches, revokes devices.
+    /// Also pairs nodes, submits jobs and revokes devices.
     Operator = 1,
-    /// Changes operators and replicas.
+    /// Also manages operators and replicas.
     Admin = 2,
 }
 
 named!(Role);
 
-/// Whether an operator is let in.
+/// Whether an operator has access to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum OperatorStatus {
-    /// Let in.
+    /// The operator has access.
     Active = 0,
-    /// Not any more.
+    /// The operator's access was revoked.
     Removed = 1,
 }
 
 named!(OperatorStatus);
 
-/// A human or a tool that acts through CLI or API.
+/// A person or program that uses the cluster through the CLI or the API.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Operator {
-    /// `[a-z0-9][a-z0-9._-]{0,62}`.
+    /// The operator's name, matching `[a-z0-9][a-z0-9._-]{0,62}`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// What it may do.
+    /// The operator's role.
     #[prost(enumeration = "Role", tag = "2")]
     pub role: i32,
-    /// Whether it is let in.
+    /// Whether the operator is active or removed.
     #[prost(enumeration = "OperatorStatus", tag = "3")]
     pub status: i32,
-    /// When it was added.
+    /// When the operator was added.
     #[prost(uint64, tag = "4")]
     pub created_at: u64,
-    /// Actor who added it.
+    /// The actor that added the operator.
     #[prost(string, tag = "5")]
     pub created_by: String,
-    /// When it was removed; 0 when it was not.
+    /// When the operator was removed; 0 while active.
     #[prost(uint64, tag = "6")]
     pub removed_at: u64,
-    /// Set for a person of the company sign-in.
+    /// The single sign-on identity, if the operator signs in with a company account.
     #[prost(message, optional, tag = "7")]
     pub company: Option<CompanyIdentity>,
 }
 
 impl Operator {
-    /// Whether it is let in by certificates, and so holds the cluster's roots and needs no provider.
+    /// Whether the operator is active and uses certificates (so holds the root CAs), not the company sign-in.
     #[must_use]
     pub fn uses_certificates(&self) -> bool {
         self.status() == OperatorStatus::Active && self.company.is_none()
     }
 }
 
-/// Lets an operator in, with its first certificate. A removed name may come back. Actor: admin. Reply:
-/// `Done`.
+/// Adds an operator with a first certificate. May reuse a removed operator's name. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AddOperator {
-    /// The name.
+    /// The new operator's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The role.
+    /// The new operator's role.
     #[prost(enumeration = "Role", tag = "2")]
     pub role: i32,
-    /// The certificate.
+    /// The new operator's first certificate.
     #[prost(message, required, tag = "3")]
     pub certificate: NewCertificate,
 }
 
-/// Lets an admin in for whom somebody on a replica's machine asked, because no admin can get in. A removed name may
-/// come back. Actor: replica. Reply: `Done`.
+/// Adds an admin at the request of a local user on a replica's machine, for when all admins are locked out. May reuse a
+/// removed operator's name. Actor: replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RecoverAdmin {
-    /// The name; no operator that is let in has it.
+    /// The new admin's name, which no active operator may have.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its first certificate.
+    /// The new admin's first certificate.
     #[prost(message, required, tag = "2")]
     pub certificate: NewCertificate,
-    /// Who asked: user and host. Not empty.
+    /// The user and host that made the request. Must not be empty.
     #[prost(string, tag = "3")]
     pub asked_by: String,
 }
 
-/// Shuts an operator out and revokes its certificates. Actor: admin. Reply: `Done` or `Stopped`.
+/// Removes an operator and revokes its certificates. Actor: admin. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RemoveOperator {
-    /// The name.
+    /// The name of the operator to remove.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Why; may be empty.
+    /// The reason for the removal; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
@@ -137,7 +135,7 @@ pub struct RemoveOperator {
 /// Changes an operator's role. Actor: admin. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetRole {
-    /// The name.
+    /// The operator's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The new role.
@@ -151,7 +149,7 @@ pub fn operator(r: &dyn Read, name: &str) -> Option<Operator> {
     tables::OPERATORS.get(r, name)
 }
 
-/// All operators by name, removed ones too.
+/// All operators, including removed ones, ordered by name.
 #[must_use]
 pub fn operators(r: &dyn Read) -> Vec<Operator> {
     tables::OPERATORS.list(r, (), usize::MAX)

@@ -1,13 +1,13 @@
-//! Approvals, which people decide, and grants, which they give: permission to run one run.
+//! Approvals and grants. An [`Approval`] is a question that a person decides; a [`Grant`] permits one run.
 //!
-//! What never lives here: what a pairing or a run is. A pairing request opens an approval and its decision
-//! closes it (`pairing`); a run uses a grant (`leases`). Invariants: an approval is decided once, before its
-//! end; nobody allows what they asked for, or the request of a code that they minted, while four eyes are
-//! required (refusing it they may); a grant is active only by an approval that allows it; a grant starts one
-//! run, once, before its end; a decision covers nothing of another operator, tool or session, nothing that is
-//! riskier, and nothing once it ends, its asker is removed or who decided may not decide any more; an
-//! approval of a grant that waits or stands is in the due index, no other is; every pending pairing request
-//! has a pending approval under its own id; a grant with a [`GrantScope`] starts only the run that its approval showed.
+//! Each pending pairing request (`pairing`) has a pending approval with the same id. Runs (`runs`) use grants.
+//!
+//! Invariants: an approval is decided once, before it expires. Under the four-eyes rule, operators may deny but not
+//! allow their own request, or a pairing with a code that they minted. A grant becomes active only through an allowed
+//! approval, and starts one run, once, before it expires; with a [`GrantScope`], only the run that the approver saw. A
+//! standing decision never covers another operator, tool or session, or a higher risk. It stops applying when it
+//! expires, its requester is removed or its approver loses the right to decide. The due index holds exactly the pending
+//! and standing approvals of grants.
 
 mod approved_run;
 mod decide;
@@ -43,7 +43,7 @@ pub use crate::commands::approvals::{Action, Command};
 use crate::ids::Id;
 use crate::runs::StartRun;
 
-/// What an approval is about.
+/// The kind of request that an approval decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -53,293 +53,292 @@ pub enum Subject {
     Pairing = 0,
     /// A grant.
     Grant = 1,
-    /// A schedule of runs, which names its approval.
+    /// A schedule of runs. The schedule stores the approval's id.
     Schedule = 2,
 }
 
 named!(Subject);
 
-/// How much is at stake, as the asking side says.
+/// The risk level of a request, as stated by the requester.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Risk {
-    /// Little.
+    /// Low risk.
     Low = 0,
-    /// Something.
+    /// Medium risk.
     Medium = 1,
-    /// Much.
+    /// High risk.
     High = 2,
-    /// Everything.
+    /// The highest risk level.
     Critical = 3,
 }
 
 named!(Risk);
 
-/// Where an approval stands.
+/// The state of an approval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum ApprovalState {
-    /// Waits for a person.
+    /// Waiting for a person to decide.
     Pending = 0,
-    /// Somebody allowed it.
+    /// An approver allowed the request.
     Allowed = 1,
-    /// Somebody denied it.
+    /// An approver denied the request.
     Denied = 2,
     /// Nobody decided in time.
     Expired = 3,
-    /// What it was about went away, or a decision that stood was taken back.
+    /// The request was cancelled, or a standing decision was withdrawn.
     Withdrawn = 4,
 }
 
 named!(ApprovalState);
 
-/// What a decision covers.
+/// Which requests a decision covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Scope {
-    /// What was asked, and nothing else.
+    /// Only this request.
     Once = 0,
-    /// What the same operator asks for the same tool in the same session, until it ends.
+    /// Later requests by the same operator for the same tool in the same session, until the decision expires.
     Session = 1,
-    /// What the same operator asks for the same tool, until it ends.
+    /// Later requests by the same operator for the same tool, until the decision expires.
     Timeboxed = 2,
 }
 
 named!(Scope);
 
-/// What the person who decides is shown.
+/// The text and options shown to the approver.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Prompt {
-    /// One line.
+    /// A one-line title.
     #[prost(string, tag = "1")]
     pub title: String,
-    /// How much is at stake.
+    /// The risk level.
     #[prost(enumeration = "Risk", tag = "2")]
     pub risk: i32,
-    /// What will happen, in words.
+    /// A description of what will happen if the request is allowed.
     #[prost(string, tag = "3")]
     pub summary: String,
-    /// What can be chosen.
+    /// The choices offered to the approver.
     #[prost(message, repeated, tag = "4")]
     pub options: Vec<PromptOption>,
 }
 
-/// Something that can be chosen.
+/// A choice offered to the approver.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PromptOption {
     /// Short name, such as `allow-once`.
     #[prost(string, tag = "1")]
     pub id: String,
-    /// For people.
+    /// The text shown to the approver.
     #[prost(string, tag = "2")]
     pub label: String,
-    /// Whether it allows.
+    /// Whether this choice allows the request.
     #[prost(bool, tag = "3")]
     pub allow: bool,
-    /// What it covers.
+    /// Which requests this choice covers.
     #[prost(enumeration = "Scope", tag = "4")]
     pub scope: i32,
 }
 
-/// A question to a person.
+/// A request that a person must allow or deny.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Approval {
-    /// Names it. Of a pairing: the pairing request's id.
+    /// The approval's id. For a pairing, this equals the pairing request's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// What it is about.
+    /// The kind of request.
     #[prost(enumeration = "Subject", tag = "2")]
     pub subject: i32,
-    /// The pairing request, or the grant.
+    /// The id of the pairing request or grant.
     #[prost(message, required, tag = "3")]
     pub subject_id: Id,
-    /// What is shown.
+    /// The text and options shown to the approver.
     #[prost(message, required, tag = "4")]
     pub prompt: Prompt,
-    /// Where it stands.
+    /// The approval's state.
     #[prost(enumeration = "ApprovalState", tag = "5")]
     pub state: i32,
-    /// Who asked: the operator, or of a pairing the operator who minted its code.
+    /// The requesting operator; for a pairing, the operator who minted the code.
     #[prost(string, tag = "6")]
     pub requested_by: String,
-    /// When.
+    /// When the approval was requested.
     #[prost(uint64, tag = "7")]
     pub requested_at: u64,
-    /// First moment at which it cannot be decided any more.
+    /// The deadline for a decision (exclusive).
     #[prost(uint64, tag = "8")]
     pub expires_at: u64,
-    /// Actor who decided.
+    /// The actor that decided the approval.
     #[prost(string, tag = "9")]
     pub decided_by: String,
-    /// When; 0: nobody has.
+    /// When the approval was decided; 0 if undecided.
     #[prost(uint64, tag = "10")]
     pub decided_at: u64,
-    /// Why.
+    /// The reason for the decision.
     #[prost(string, tag = "11")]
     pub reason: String,
-    /// What the decision covers.
+    /// Which requests the decision covers.
     #[prost(enumeration = "Scope", tag = "12")]
     pub scope: i32,
-    /// First moment at which it covers nothing more; 0: it covers what was asked.
+    /// When a standing decision expires; 0 if the decision covers only this request.
     #[prost(uint64, tag = "13")]
     pub valid_until: u64,
-    /// The session that was asked for; may be empty.
+    /// The session named in the request; may be empty.
     #[prost(string, tag = "14")]
     pub session: String,
-    /// The tool; empty for a pairing.
+    /// The requested tool; empty for a pairing.
     #[prost(string, tag = "15")]
     pub tool: String,
-    /// Grants that rest on it.
+    /// The number of grants that depend on this approval.
     #[prost(uint64, tag = "16")]
     pub covered: u64,
-    /// It is allowed and covers more of what is asked still.
+    /// Whether this is a standing decision: allowed, and still covering further requests.
     #[prost(bool, tag = "17")]
     pub standing: bool,
-    /// First moment at which nothing can rest on it any more, and it may be forgotten; 0: it waits.
+    /// The time from which no grant can depend on the approval, so it may be deleted; 0 while pending.
     #[prost(uint64, tag = "18")]
     pub over_at: u64,
-    /// The tool's secrets when it was asked.
+    /// The tool's secrets at the time of the request.
     #[prost(message, repeated, tag = "23")]
     pub secrets: Vec<crate::vault::Usage>,
-    /// The run that is asked for. Without it the summary of a grant is the requester's own text.
+    /// The requested run. If `None`, a grant's summary is the requester's own text.
     #[prost(message, optional, boxed, tag = "30")]
     pub binding: Option<Box<GrantScope>>,
-    /// The requester's own text, when the summary is written from the run.
+    /// The requester's own text, if the summary was generated from the run.
     #[prost(string, tag = "31")]
     pub note: String,
 }
 
-/// Where a grant stands.
+/// The state of a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum GrantState {
-    /// Waits for its approval.
+    /// Waiting for its approval.
     Pending = 0,
-    /// Its run may be started.
+    /// The run may be started.
     Active = 1,
-    /// Its run was started.
+    /// The run was started.
     Used = 2,
-    /// Its approval was denied.
+    /// The approval was denied.
     Denied = 3,
-    /// Taken back, or its operator was removed.
+    /// The grant was revoked, or its operator was removed.
     Revoked = 4,
-    /// Nobody decided, or nobody started, in time.
+    /// The approval was not decided in time, or the run was not started in time.
     Expired = 5,
 }
 
 named!(GrantState);
 
-/// Permission to run one run.
+/// Permission to start one run.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Grant {
-    /// Names it.
+    /// The grant's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// The run.
+    /// The id of the permitted run.
     #[prost(message, required, tag = "2")]
     pub run_id: Id,
-    /// The tool.
+    /// The permitted tool.
     #[prost(string, tag = "3")]
     pub tool: String,
-    /// A session of the operator; may be empty.
+    /// The operator's session name; may be empty.
     #[prost(string, tag = "4")]
     pub session: String,
-    /// Name of the operator who asked, and alone may use it.
+    /// The name of the requesting operator. Only this operator may use the grant.
     #[prost(string, tag = "5")]
     pub requested_by: String,
-    /// The approval that it rests on.
+    /// The approval that the grant depends on.
     #[prost(message, required, tag = "6")]
     pub approval_id: Id,
-    /// Where it stands.
+    /// The grant's state.
     #[prost(enumeration = "GrantState", tag = "7")]
     pub state: i32,
-    /// When it was asked for.
+    /// When the grant was requested.
     #[prost(uint64, tag = "8")]
     pub created_at: u64,
-    /// First moment at which it starts nothing any more.
+    /// When the grant expires (exclusive).
     #[prost(uint64, tag = "9")]
     pub expires_at: u64,
-    /// Actor who ended it.
+    /// The actor that denied, revoked or expired the grant.
     #[prost(string, tag = "10")]
     pub ended_by: String,
-    /// Why.
+    /// The reason why the grant was denied, revoked or expired.
     #[prost(string, tag = "11")]
     pub reason: String,
-    /// Its approval was there before.
+    /// Whether an earlier standing decision covered the grant.
     #[prost(bool, tag = "12")]
     pub covered: bool,
-    /// When its run was started, also of one that was revoked later; 0: it was not.
+    /// When the run was started, even if the grant was revoked later; 0 if unused.
     #[prost(uint64, tag = "13")]
     pub used_at: u64,
-    /// When it became useless: used, denied, revoked or expired; 0: it is pending or active.
+    /// When the grant was used, denied, revoked or expired; 0 while pending or active.
     #[prost(uint64, tag = "14")]
     pub ended_at: u64,
-    /// The secrets that its run may use.
+    /// The secrets that the run may use.
     #[prost(message, repeated, tag = "19")]
     pub secrets: Vec<crate::vault::Usage>,
-    /// The run that it may start. Without it the grant is unbound: any parameters, any network.
+    /// The run that the grant may start. If `None`, the grant is unbound: any parameters, any network.
     #[prost(message, optional, boxed, tag = "30")]
     pub binding: Option<Box<GrantScope>>,
 }
 
-/// What approvals are held to; there is one, or the defaults.
+/// The cluster-wide approval policy. Defaults apply until an admin sets it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Policy {
-    /// Nobody allows what they asked for.
+    /// The four-eyes rule: operators may not allow their own requests.
     #[prost(bool, tag = "1")]
     pub four_eyes: bool,
-    /// How long an approval of a grant waits, in milliseconds.
+    /// How long a grant's approval waits for a decision, in milliseconds.
     #[prost(uint64, tag = "2")]
     pub timeout: u64,
-    /// Longest validity of a decision that covers more than what was asked, in milliseconds; 0: there are
-    /// none.
+    /// The maximum lifetime of a standing decision, in milliseconds; 0 disables standing decisions.
     #[prost(uint64, tag = "3")]
     pub max_timebox: u64,
-    /// When it was set; 0: never.
+    /// When the policy was set; 0 if never.
     #[prost(uint64, tag = "4")]
     pub set_at: u64,
-    /// Actor who set it.
+    /// The actor that set the policy.
     #[prost(string, tag = "5")]
     pub set_by: String,
-    /// Whether unbound grants are refused. In [`SetPolicy`], none keeps the current setting, because older clients
+    /// Whether unbound grants are rejected. In [`SetPolicy`], `None` keeps the current setting, because older clients
     /// send the whole policy without this field.
     #[prost(bool, optional, tag = "6")]
     pub forbid_unbound: Option<bool>,
 }
 
-/// The grant of a run.
+/// Index entry that maps a run to its grant.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct GrantOfRun {
-    /// Its id.
+    /// The grant's id.
     #[prost(message, required, tag = "1")]
     pub grant_id: Id,
 }
 
-/// Counters of approvals and grants; there is one.
+/// Cluster-wide counters of approvals and grants.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Totals {
-    /// Approvals that wait.
+    /// The number of pending approvals.
     #[prost(uint64, tag = "1")]
     pub pending: u64,
-    /// Approvals that are kept.
+    /// The number of stored approvals.
     #[prost(uint64, tag = "2")]
     pub approvals: u64,
-    /// Grants that are kept.
+    /// The number of stored grants.
     #[prost(uint64, tag = "3")]
     pub grants: u64,
 }
 
-/// Asks for a grant: active at once when a decision of earlier covers it (and then never beyond that
-/// decision's end), else it waits for an approval of its own. A run has one grant; another may be asked for
-/// once the first can start nothing and never did. Actor: operator. Reply: `GrantCreated`.
+/// Requests a grant. If a standing decision covers it, the grant is active at once and expires no later than that
+/// decision; otherwise it waits for its own approval. A run has one grant, which can be replaced only if it was never
+/// used and is now unusable. Actor: operator. Reply: `GrantCreated`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CreateGrant {
     /// The grant's id.
@@ -348,93 +347,93 @@ pub struct CreateGrant {
     /// The run's id.
     #[prost(message, required, tag = "2")]
     pub run_id: Id,
-    /// The tool.
+    /// The tool to run.
     #[prost(string, tag = "3")]
     pub tool: String,
-    /// A session of the operator; may be empty.
+    /// The operator's session name; may be empty.
     #[prost(string, tag = "4")]
     pub session: String,
-    /// How long the run may be started, from now; 0: `limits::GRANT_TTL`.
+    /// How long from now the run may be started; 0 means `limits::GRANT_TTL`.
     #[prost(uint64, tag = "5")]
     pub ttl_ms: u64,
-    /// The requester's note to the approver. It binds nothing.
+    /// The requester's note to the approver. It does not restrict the run.
     #[prost(string, tag = "6")]
     pub summary: String,
-    /// How much is at stake.
+    /// The risk level shown to the approver.
     #[prost(enumeration = "Risk", tag = "7")]
     pub risk: i32,
-    /// Id of the approval, should one be needed.
+    /// The id for the approval, if one is needed.
     #[prost(message, required, tag = "8")]
     pub approval_id: Id,
-    /// The run that the grant is bound to, with the id and tool above; none for an unbound grant. Level 5.
+    /// The run to bind the grant to, with the id and tool above; `None` for an unbound grant. Needs feature level 5.
     #[prost(message, optional, boxed, tag = "9")]
     pub run: Option<Box<StartRun>>,
 }
 
-/// Takes a grant back: one that waits, one that is active, or one that was used, whose run goes on unless it
-/// is cancelled, too. Again: does nothing but cancel. Actor: operator. Reply: `Done`.
+/// Revokes a pending, active or used grant. A started run continues unless `cancel_run` is set. Repeating the command
+/// only cancels the run. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeGrant {
-    /// The grant.
+    /// The grant to revoke.
     #[prost(message, required, tag = "1")]
     pub grant_id: Id,
-    /// Why.
+    /// The reason for the revocation.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// Cancel the run that it started, too.
+    /// Also cancel the run that the grant started.
     #[prost(bool, tag = "3")]
     pub cancel_run: bool,
 }
 
-/// Decides an approval of a grant; that of a pairing is decided by the pairing's own commands. While four
-/// eyes are required, who asked may deny and not allow. Actor: operator. Reply: `Done`.
+/// Allows or denies a grant's approval. Pairings have their own commands. Under the four-eyes rule, the requester may
+/// deny but not allow. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Decide {
-    /// The approval.
+    /// The approval to decide.
     #[prost(message, required, tag = "1")]
     pub approval_id: Id,
-    /// Whether it is allowed.
+    /// True to allow the request, false to deny it.
     #[prost(bool, tag = "2")]
     pub allow: bool,
-    /// What the decision covers.
+    /// Which requests the decision covers.
     #[prost(enumeration = "Scope", tag = "3")]
     pub scope: i32,
-    /// How long, of one that covers more; 0: an hour.
+    /// The lifetime of a standing decision in milliseconds; 0 means one hour.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
-    /// Why.
+    /// The reason for the decision.
     #[prost(string, tag = "5")]
     pub reason: String,
 }
 
-/// Ends those approvals, standing decisions and grants of the lists whose time has passed; others are left
-/// alone. Actor: system or a replica. Reply: `Counted`.
+/// Expires the listed approvals, standing decisions and grants that are past their deadline, and ignores the rest.
+/// Actor: system or a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Expire {
-    /// At most `limits::EXPIRE_BATCH`.
+    /// The approvals to expire, at most `limits::EXPIRE_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub approvals: Vec<Id>,
-    /// At most `limits::EXPIRE_BATCH`.
+    /// The grants to expire, at most `limits::EXPIRE_BATCH`.
     #[prost(message, repeated, tag = "2")]
     pub grants: Vec<Id>,
 }
 
-/// Sets what approvals are held to from now on; what waits keeps its time. Actor: admin. Reply: `Done`.
+/// Sets the approval policy. Pending approvals keep their deadlines. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetPolicy {
-    /// Time and actor are set by apply.
+    /// The new policy. Apply fills in `set_at` and `set_by`.
     #[prost(message, required, tag = "1")]
     pub policy: Policy,
 }
 
-/// Takes back an approval of a grant that waits, or a decision that stands: nothing more is covered, and what
-/// rests on it and was not used is revoked. Actor: operator. Reply: `Done`.
+/// Withdraws a grant's pending approval or a standing decision, and revokes the unused grants that depend on it. Actor:
+/// operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Withdraw {
-    /// The approval.
+    /// The approval to withdraw.
     #[prost(message, required, tag = "1")]
     pub approval_id: Id,
-    /// Why.
+    /// The reason for the withdrawal.
     #[prost(string, tag = "2")]
     pub reason: String,
 }

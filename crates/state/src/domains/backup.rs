@@ -1,6 +1,6 @@
-//! Backups: their schedule, what is known of the newest one, and what a restore does to the state.
+//! Backups: the [`Schedule`], the record of the newest backup, and the state change made by a restore.
 //!
-//! What never lives here: files. Invariant: the newest backup on record never gets older.
+//! This module never touches files. Invariant: the newest recorded backup is never replaced by an older one.
 
 mod readmit;
 mod restore;
@@ -21,22 +21,22 @@ use crate::tables;
 /// Milliseconds until a failed step of a scheduled backup is retried, unless the schedule's interval is shorter.
 pub const RETRY: u64 = 5 * MINUTE;
 
-/// When backups are written, and where to.
+/// When and where backups are written.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Schedule {
     /// Milliseconds between two backups.
     #[prost(uint64, tag = "1")]
     pub every: u64,
-    /// An absolute folder, or `s3://BUCKET/PREFIX`.
+    /// An absolute directory path, or `s3://BUCKET/PREFIX`.
     #[prost(string, tag = "2")]
     pub target: String,
-    /// How many files stay; 0: all.
+    /// The number of backup files to keep; 0 keeps all.
     #[prost(uint32, tag = "3")]
     pub keep: u32,
-    /// Milliseconds between two trial restores; 0: none.
+    /// Milliseconds between two trial restores; 0 disables them.
     #[prost(uint64, tag = "4")]
     pub trial_every: u64,
-    /// URL of the store; empty: AWS.
+    /// The URL of the S3 service; empty means AWS.
     #[prost(string, tag = "5")]
     pub s3_endpoint: String,
     /// The bucket's region.
@@ -45,7 +45,7 @@ pub struct Schedule {
     /// Id of the access key.
     #[prost(string, tag = "7")]
     pub s3_access_key: String,
-    /// Its secret, sealed under the KEK.
+    /// The access key's secret, sealed under the KEK.
     #[prost(bytes = "bytes", tag = "8")]
     pub s3_secret_sealed: Bytes,
     /// The session token of temporary credentials, sealed under the KEK; may be empty. From feature level 5.
@@ -60,7 +60,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Bucket and prefix, when the target is no folder.
+    /// The bucket and prefix, if the target is an S3 URL.
     #[must_use]
     pub fn bucket(&self) -> Option<(&str, &str)> {
         let path = self.target.strip_prefix("s3://")?;
@@ -75,7 +75,7 @@ impl Schedule {
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Step {
-    /// Producing and storing a sound file. If this fails, there is no new backup.
+    /// Producing and storing a valid file. If this fails, there is no new backup.
     Write = 0,
     /// Running the trial restore. A trial that runs and finds damage is a failure of [`Step::Write`].
     Trial = 1,
@@ -85,42 +85,42 @@ pub enum Step {
 
 named!(Step);
 
-/// One file.
+/// A backup file.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Backup {
-    /// The last log entry that it holds.
+    /// The index of the last log entry in the backup.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// When it was taken, in the log's time.
+    /// When the backup was taken, by the log's clock.
     #[prost(uint64, tag = "2")]
     pub taken_at: u64,
-    /// Where it lies, for people.
+    /// The file's location, for display.
     #[prost(string, tag = "3")]
     pub location: String,
-    /// Its bytes.
+    /// The file's size in bytes.
     #[prost(uint64, tag = "4")]
     pub size: u64,
 }
 
-/// What the cluster knows of its backups; there is one.
+/// The cluster-wide backup schedule and status.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Backups {
-    /// The schedule.
+    /// The backup schedule, if any.
     #[prost(message, optional, tag = "1")]
     pub schedule: Option<Schedule>,
-    /// Log index of the entry that set it, or made it due.
+    /// The log index of the entry that set the schedule or made it due.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
-    /// When it last ran to its end, or failed; 0: not yet.
+    /// When the last scheduled backup finished or failed; 0 if none has.
     #[prost(uint64, tag = "3")]
     pub scheduled_at: u64,
-    /// Why that run failed; empty when it did not.
+    /// Why the last scheduled backup failed; empty if it succeeded.
     #[prost(string, tag = "4")]
     pub failure: String,
-    /// The newest backup that was stored, by the schedule or by hand.
+    /// The newest stored backup, scheduled or manual.
     #[prost(message, optional, tag = "5")]
     pub newest: Option<Backup>,
-    /// When a trial restore passed last.
+    /// When a trial restore last passed.
     #[prost(uint64, tag = "6")]
     pub tried_at: u64,
     /// When an admin last asked for a backup.
@@ -129,8 +129,8 @@ pub struct Backups {
     /// The step that `failure` is about. From feature level 5.
     #[prost(enumeration = "Step", tag = "8")]
     pub failed_step: i32,
-    /// Log index of the first rekey to a KEK that has not been exported; 0: none. The newest file before this index is
-    /// not pruned, because the exported key opens no later one. From feature level 5.
+    /// The log index of the first rekey to a KEK that was not exported, or 0. The newest file before this index is not
+    /// pruned, because the exported key cannot decrypt later files. From feature level 5.
     #[prost(uint64, tag = "9")]
     pub unexported_since: u64,
 }
@@ -153,7 +153,7 @@ impl Backups {
         Some(self.scheduled_at + pause)
     }
 
-    /// Whether the schedule's next file gets a trial restore. Its first one does, which proves the target.
+    /// Whether the next scheduled backup gets a trial restore. The first always does, to verify the target.
     #[must_use]
     pub fn is_trial_due(&self, now: u64) -> bool {
         let every = self.schedule.as_ref().map_or(0, |schedule| schedule.trial_every);
@@ -166,34 +166,34 @@ impl Backups {
 /// Replaces or removes the schedule. Actor: admin who may issue credentials. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SetSchedule {
-    /// The new one.
+    /// The new schedule; `None` turns scheduled backups off.
     #[prost(message, optional, tag = "1")]
     pub schedule: Option<Schedule>,
 }
 
-/// Records that a backup is handed to an admin. Actor: admin. Reply: `Done`.
+/// Records that an admin downloads a backup. Actor: admin. Reply: `Done`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Export {}
 
-/// Records what became of a backup. Actor: replica or admin. Reply: `Done`.
+/// Records the outcome of a backup. Actor: replica or admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Record {
-    /// The file that is stored; none after a failure.
+    /// The stored file; `None` after a failure.
     #[prost(message, optional, tag = "1")]
     pub backup: Option<Backup>,
-    /// Whether it has passed a trial restore.
+    /// Whether the backup passed a trial restore.
     #[prost(bool, tag = "2")]
     pub tried: bool,
-    /// [`Backups::revision`] of the schedule that ran; 0 for a backup by hand.
+    /// [`Backups::revision`] of the schedule that ran; 0 for a manual backup.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// What went wrong in that run.
+    /// The error message, if a step failed.
     #[prost(string, tag = "4")]
     pub failure: String,
     /// The step that `failure` is about. From feature level 5.
     #[prost(enumeration = "Step", tag = "5")]
     pub failed_step: i32,
-    /// Whether this retries the trial or the pruning of a backup that is on record, which does not postpone the next
+    /// Whether this is a retry of the trial or the pruning of a recorded backup. A retry does not postpone the next
     /// backup. From feature level 5.
     #[prost(bool, tag = "6")]
     pub is_retry: bool,
@@ -213,7 +213,7 @@ pub(crate) fn needs_level_5(command: &crate::Command) -> bool {
     }
 }
 
-/// What the cluster knows of its backups.
+/// The backup schedule and status.
 #[must_use]
 pub fn backups(r: &dyn Read) -> Backups {
     tables::BACKUPS.get(r, ()).unwrap_or_default()

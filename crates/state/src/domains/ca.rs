@@ -1,11 +1,10 @@
-//! The cluster's authorities: its roots, the issuing authority of each replica, who has acknowledged which trust
-//! bundle, and the lists of revoked certificates.
+//! The cluster's PKI: root CAs ([`Root`]), each replica's intermediate CA ([`Authority`]), acknowledgements of the
+//! trust bundle, and revocation lists ([`Crl`]).
 //!
-//! What never lives here: plain private keys, and the reading of certificates (they arrive signed, as bytes).
-//! Invariants: there is always a root that is trusted and signs; a rotation of the root goes from `distribute` to
-//! `issue` to its end and back one phase at a time; the generation of the bundle and the step of the rotation never
-//! fall; an authority has a certificate under a root that is trusted, for as long as a certificate that it issued may
-//! be shown; a root's key is gone once the root is retired.
+//! This module holds no plaintext private keys and does not parse certificates; they arrive as signed bytes.
+//! Invariants: one trusted root always signs; a root rotation moves between `distribute`, `issue` and completion one
+//! phase at a time; the bundle generation and the rotation step never decrease; an intermediate CA has a certificate
+//! under a trusted root while any certificate that it issued is valid; retiring a root deletes its key.
 
 mod acknowledgements;
 mod issuance;
@@ -26,7 +25,7 @@ use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::tables::{self, Table};
 
-/// Where the rotation of the root stands.
+/// The phase of a root CA rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -34,27 +33,27 @@ use crate::tables::{self, Table};
 pub enum Phase {
     /// No rotation is under way: one root is trusted.
     Idle = 0,
-    /// Both roots are trusted, and everybody is told; the old one signs.
+    /// Both roots are trusted and the new trust bundle is being distributed. The old root signs.
     Distribute = 1,
-    /// Both roots are trusted; the new one signs, and authorities have a certificate under each.
+    /// Both roots are trusted and the new one signs. Intermediate CAs have a certificate under each.
     Issue = 2,
 }
 
 named!(Phase);
 
-/// Where the authorities stand; there is one.
+/// The cluster-wide state of the root CAs and their rotation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Ca {
-    /// Counts changes of the set of trusted roots, from 1.
+    /// The trust bundle's generation, from 1. Increases when the set of trusted roots changes.
     #[prost(uint64, tag = "1")]
     pub generation: u64,
-    /// Counts changes of phase, from 1: what replicas acknowledge.
+    /// Increases with each phase change, from 1. Replicas acknowledge this number.
     #[prost(uint64, tag = "2")]
     pub step: u64,
-    /// The phase of the root's rotation.
+    /// The phase of the root rotation.
     #[prost(enumeration = "Phase", tag = "3")]
     pub phase: i32,
-    /// The root that signs.
+    /// The number of the root that signs.
     #[prost(uint32, tag = "4")]
     pub issuing: u32,
     /// The other root that is trusted during a rotation: the new one in `distribute`, the old one in `issue`.
@@ -63,22 +62,22 @@ pub struct Ca {
     /// The number that the next root gets.
     #[prost(uint32, tag = "6")]
     pub next_root: u32,
-    /// Since when the phase is what it is.
+    /// When the current phase began.
     #[prost(uint64, tag = "7")]
     pub phase_since: u64,
-    /// Actor who began the rotation; empty when there is none.
+    /// The actor that began the rotation; empty if there is no rotation.
     #[prost(string, tag = "8")]
     pub begun_by: String,
-    /// Devices that are trusted.
+    /// The number of trusted devices.
     #[prost(uint64, tag = "9")]
     pub devices: u64,
-    /// Those that have acknowledged this generation.
+    /// The number of trusted devices that have acknowledged this generation.
     #[prost(uint64, tag = "10")]
     pub devices_acked: u64,
 }
 
 impl Ca {
-    /// The numbers of the trusted roots, the one that signs first.
+    /// The numbers of the trusted roots, with the signing root first.
     #[must_use]
     pub fn trusted(&self) -> Vec<u32> {
         if self.phase() == Phase::Idle {
@@ -89,58 +88,58 @@ impl Ca {
     }
 }
 
-/// A root of the cluster.
+/// A root CA of the cluster.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Root {
-    /// Given once, from 1.
+    /// The root's sequence number, from 1. Never reused.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Its certificate, DER.
+    /// The root certificate, in DER.
     #[prost(bytes = "bytes", tag = "2")]
     pub der: Bytes,
-    /// Its key, sealed under the cluster's KEK; empty once it is retired.
+    /// The private key, sealed under the cluster's KEK; empty once the root is retired.
     #[prost(bytes = "bytes", tag = "3")]
     pub key_sealed: Bytes,
-    /// When it was added.
+    /// When the root was added.
     #[prost(uint64, tag = "4")]
     pub added_at: u64,
-    /// Actor who added it.
+    /// The actor that added the root.
     #[prost(string, tag = "5")]
     pub added_by: String,
-    /// When it stopped being trusted; 0 while it is.
+    /// When the root was retired; 0 while it is trusted.
     #[prost(uint64, tag = "6")]
     pub retired_at: u64,
-    /// Log index of the last entry that its list of revoked certificates has to reflect; 0 when there is none.
+    /// The log index of the last entry that the root's CRL must reflect; 0 if there is none.
     #[prost(uint64, tag = "7")]
     pub revoked_index: u64,
 }
 
 impl Root {
-    /// SHA-256 of its certificate.
+    /// The SHA-256 of the root certificate.
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.der)
     }
 }
 
-/// Where an authority stands.
+/// The status of an intermediate CA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum AuthorityStatus {
-    /// Its replica issues with it.
+    /// The replica issues certificates with this CA.
     Active = 0,
-    /// Issues nothing any more; what it issued is good until it expires.
+    /// The CA has stopped issuing. Its certificates stay valid until they expire.
     Retiring = 1,
 }
 
 named!(AuthorityStatus);
 
-/// The certificate of an authority under one root.
+/// An intermediate CA's certificate under one root.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AuthorityCertificate {
-    /// The root that signed it.
+    /// The number of the root that signed the certificate.
     #[prost(uint32, tag = "1")]
     pub root: u32,
     /// The certificate, DER.
@@ -148,160 +147,159 @@ pub struct AuthorityCertificate {
     pub der: Bytes,
 }
 
-/// The key with which a replica issues, and its certificates: one under each trusted root, the same key in all.
+/// A replica's intermediate CA: one key, with a certificate under each trusted root.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Authority {
     /// The replica that holds the key.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// Counts the authorities of the replica, from 1.
+    /// The CA's sequence number on its replica, from 1.
     #[prost(uint32, tag = "2")]
     pub number: u32,
-    /// Where it stands.
+    /// Whether the CA is active or retiring.
     #[prost(enumeration = "AuthorityStatus", tag = "3")]
     pub status: i32,
-    /// Its certificates, at most one per root.
+    /// The CA's certificates, at most one per root.
     #[prost(message, repeated, tag = "4")]
     pub certificates: Vec<AuthorityCertificate>,
-    /// When it was recorded.
+    /// When the CA was recorded.
     #[prost(uint64, tag = "5")]
     pub created_at: u64,
-    /// Since when it is what it is.
+    /// When the status last changed.
     #[prost(uint64, tag = "6")]
     pub since: u64,
-    /// End of the certificate that it issued with the latest end; 0 when it issued none.
+    /// The latest expiry of any certificate that the CA issued; 0 if it issued none.
     #[prost(uint64, tag = "7")]
     pub last_not_after: u64,
-    /// When an operator asked for a new one in its place; 0 when none did.
+    /// When an operator requested this CA's rotation; 0 if not requested.
     #[prost(uint64, tag = "8")]
     pub rotation_asked_at: u64,
-    /// How many certificates it issued.
+    /// The number of certificates that the CA issued.
     #[prost(uint64, tag = "9")]
     pub issued: u64,
-    /// Log index of the last entry that its list of revoked certificates has to reflect; 0 when there is none.
+    /// The log index of the last entry that the CA's CRL must reflect; 0 if there is none.
     #[prost(uint64, tag = "10")]
     pub revoked_index: u64,
 }
 
 impl Authority {
-    /// Its certificate under a root.
+    /// The CA's certificate under the given root.
     #[must_use]
     pub fn under(&self, root: u32) -> Option<&AuthorityCertificate> {
         self.certificates.iter().find(|one| one.root == root)
     }
 }
 
-/// What a device, an operator or a replica acknowledged.
+/// An acknowledgement from a device, an operator or a replica.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Ack {
-    /// The generation of the bundle that it holds durably; of a replica, the step that it has taken.
+    /// The trust bundle generation that is stored durably; for a replica, the rotation step that it completed.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// When that was written down.
+    /// When the acknowledgement was recorded.
     #[prost(uint64, tag = "2")]
     pub at: u64,
 }
 
-/// A certificate that was revoked, for the list of its issuer, until it expires.
+/// A revoked certificate, kept for its issuer's CRL until it expires.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokedCertificate {
     /// Serial number, big endian.
     #[prost(bytes = "bytes", tag = "1")]
     pub serial: Bytes,
-    /// When it was revoked.
+    /// When the certificate was revoked.
     #[prost(uint64, tag = "2")]
     pub revoked_at: u64,
-    /// Its end.
+    /// When the certificate expires.
     #[prost(uint64, tag = "3")]
     pub not_after: u64,
-    /// The certificate.
+    /// The certificate's fingerprint.
     #[prost(message, required, tag = "4")]
     pub fingerprint: Fingerprint,
-    /// Whom it names.
+    /// The certificate's subject.
     #[prost(string, tag = "5")]
     pub subject: String,
 }
 
-/// A signed list of revoked certificates (RFC 5280), of one authority or one root.
+/// A signed certificate revocation list (RFC 5280) of one intermediate or root CA.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Crl {
-    /// The replica whose authority signed it; 0 for a root.
+    /// The replica whose intermediate CA signed the list; 0 for a root.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// The number of the authority or root.
+    /// The number of the intermediate or root CA.
     #[prost(uint32, tag = "2")]
     pub number: u32,
     /// The list, DER.
     #[prost(bytes = "bytes", tag = "3")]
     pub der: Bytes,
-    /// Its CRL number: the log index that it reflects.
+    /// The CRL number, which is the log index that the list reflects.
     #[prost(uint64, tag = "4")]
     pub crl_number: u64,
-    /// Good from.
+    /// When the list becomes valid.
     #[prost(uint64, tag = "5")]
     pub this_update: u64,
-    /// A newer one is out by then.
+    /// The time by which a newer list is published.
     #[prost(uint64, tag = "6")]
     pub next_update: u64,
-    /// How many certificates it lists.
+    /// The number of certificates in the list.
     #[prost(uint32, tag = "7")]
     pub entries: u32,
-    /// How many it leaves out because there are too many.
+    /// The number of revoked certificates omitted because the list is full.
     #[prost(uint32, tag = "8")]
     pub left_out: u32,
 }
 
-/// Begins a rotation of the root: from here on both are trusted. Actor: admin. Reply: `Done`.
+/// Begins a root rotation, after which both roots are trusted. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct BeginRoot {
     /// The new root's certificate, DER.
     #[prost(bytes = "bytes", tag = "1")]
     pub der: Bytes,
-    /// Its key, sealed.
+    /// The new root's private key, sealed.
     #[prost(bytes = "bytes", tag = "2")]
     pub key_sealed: Bytes,
-    /// Why; may be empty.
+    /// The reason for the rotation; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
 
-/// Goes on to the next phase. Refused while somebody has not acknowledged the present one, unless forced. Actor:
-/// admin. Reply: `Done`.
+/// Advances the root rotation by one phase. Unless forced, it is rejected while acknowledgements of the current phase
+/// are missing. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AdvanceRoot {
-    /// The phase that is left; another one means that somebody else was faster.
+    /// The expected current phase. A mismatch means that another caller changed the phase first.
     #[prost(enumeration = "Phase", tag = "1")]
     pub from: i32,
-    /// Also when somebody is left behind.
+    /// Advance even if acknowledgements are missing.
     #[prost(bool, tag = "2")]
     pub force: bool,
-    /// Why; required when forced.
+    /// The reason for advancing; required with `force`.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
 
-/// Goes back one phase; from the first, the rotation is given up. Actor: admin. Reply: `Done`.
+/// Moves the root rotation back one phase, or aborts it from the first phase. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevertRoot {
-    /// The phase that is left.
+    /// The expected current phase.
     #[prost(enumeration = "Phase", tag = "1")]
     pub from: i32,
-    /// Why; may be empty.
+    /// The reason for reverting; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Records the certificate of an authority's key under a further trusted root. Actor: a replica or system. Reply:
-/// `Done`.
+/// Records an intermediate CA's certificate under another trusted root. Actor: a replica or system. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CertifyAuthority {
     /// The replica that holds the key.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// Which of its authorities.
+    /// The intermediate CA's number on that replica.
     #[prost(uint32, tag = "2")]
     pub number: u32,
-    /// The root that signed.
+    /// The number of the root that signed the certificate.
     #[prost(uint32, tag = "3")]
     pub root: u32,
     /// The certificate, DER.
@@ -309,16 +307,16 @@ pub struct CertifyAuthority {
     pub der: Bytes,
 }
 
-/// Gives a replica a new authority; the one before issues no more. Actor: that replica. Reply: `Done`.
+/// Gives a replica a new intermediate CA and stops the previous one issuing. Actor: that replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RotateAuthority {
-    /// The replica.
+    /// The replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// The number that follows the active one's.
+    /// The new CA's number: the active CA's number plus one.
     #[prost(uint32, tag = "2")]
     pub number: u32,
-    /// The root that signed: the one that signs now.
+    /// The root that signed the certificate, which must be the current signing root.
     #[prost(uint32, tag = "3")]
     pub root: u32,
     /// The certificate, DER.
@@ -326,34 +324,33 @@ pub struct RotateAuthority {
     pub der: Bytes,
 }
 
-/// Asks a replica for a new authority; it makes one by itself, as soon as it runs. Actor: admin. Reply: `Counted`.
+/// Asks a replica to rotate its intermediate CA, which it does once it is running. Actor: admin. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AskRotation {
-    /// The replica; 0: all members.
+    /// The replica's id; 0 means all members.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// Why; may be empty.
+    /// The reason for the rotation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Forgets an authority that issues no more and whose last certificate has expired. Actor: system or a replica.
-/// Reply: `Done`.
+/// Deletes a retiring intermediate CA whose last certificate has expired. Actor: system or a replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RetireAuthority {
-    /// The replica.
+    /// The replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// Which of its authorities.
+    /// The intermediate CA's number on that replica.
     #[prost(uint32, tag = "2")]
     pub number: u32,
 }
 
-/// Says who holds a generation of the bundle durably. Whoever is not trusted, or has said so before, is passed
-/// over. Actor: a replica. Reply: `Counted`.
+/// Records which devices and operators have durably stored a trust bundle generation. Untrusted holders and repeated
+/// acknowledgements are ignored. Actor: a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Acknowledge {
-    /// The generation.
+    /// The acknowledged generation of the trust bundle.
     #[prost(uint64, tag = "1")]
     pub generation: u64,
     /// Devices, at most `limits::ACK_BATCH`.
@@ -364,28 +361,27 @@ pub struct Acknowledge {
     pub operators: Vec<String>,
 }
 
-/// Says that a replica has taken a step: it trusts and shows what the state says, and has it on disk. Actor: that
-/// replica. Reply: `Done`.
+/// Records that a replica completed a rotation step: it trusts and presents the certificates for that step, and has
+/// stored them on disk. Actor: that replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ReplicaReady {
-    /// The replica.
+    /// The replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// The step.
+    /// The completed step; see [`Ca::step`].
     #[prost(uint64, tag = "2")]
     pub step: u64,
 }
 
-/// Publishes a list of revoked certificates in place of an older one. Actor: the replica that signed it. Reply:
-/// `Done`.
+/// Publishes a CRL, replacing the issuer's previous one. Actor: the replica that signed it. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PublishCrl {
-    /// The list.
+    /// The new revocation list.
     #[prost(message, required, tag = "1")]
     pub crl: Crl,
 }
 
-/// Where the authorities stand; all zero before the cluster is born.
+/// The state of the root CAs; all zero before bootstrap.
 #[must_use]
 pub fn ca(r: &dyn Read) -> Ca {
     tables::CA.get(r, ()).unwrap_or_default()
@@ -397,38 +393,38 @@ pub fn root(r: &dyn Read, number: u32) -> Option<Root> {
     tables::ROOTS.get(r, number)
 }
 
-/// All roots that are kept, oldest first, retired ones too.
+/// All stored roots, including retired ones, oldest first.
 #[must_use]
 pub fn roots(r: &dyn Read) -> Vec<Root> {
     tables::ROOTS.list(r, (), usize::MAX)
 }
 
-/// The roots that are trusted, the one that signs first.
+/// The trusted roots, with the signing root first.
 #[must_use]
 pub fn trusted_roots(r: &dyn Read) -> Vec<Root> {
     let trusted = ca(r).trusted();
     trusted.into_iter().filter_map(|number| root(r, number)).collect()
 }
 
-/// One authority; number 0 means the replica's first.
+/// One of a replica's intermediate CAs. Number 0 means the first.
 #[must_use]
 pub fn authority(r: &dyn Read, replica_id: u64, number: u32) -> Option<Authority> {
     tables::AUTHORITIES.get(r, (replica_id, number.max(1)))
 }
 
-/// All authorities, by replica and number.
+/// All intermediate CAs, ordered by replica and number.
 #[must_use]
 pub fn authorities(r: &dyn Read) -> Vec<Authority> {
     tables::AUTHORITIES.list(r, (), usize::MAX)
 }
 
-/// The authorities of a replica, by number.
+/// A replica's intermediate CAs, ordered by number.
 #[must_use]
 pub fn authorities_of(r: &dyn Read, replica_id: u64) -> Vec<Authority> {
     tables::AUTHORITIES.list(r, replica_id, usize::MAX)
 }
 
-/// The authority with which a replica issues.
+/// The intermediate CA that a replica currently issues with.
 #[must_use]
 pub fn active_authority(r: &dyn Read, replica_id: u64) -> Option<Authority> {
     authorities_of(r, replica_id)
@@ -436,19 +432,19 @@ pub fn active_authority(r: &dyn Read, replica_id: u64) -> Option<Authority> {
         .find(|one| one.status() == AuthorityStatus::Active)
 }
 
-/// What a device acknowledged.
+/// A device's latest trust bundle acknowledgement.
 #[must_use]
 pub fn device_ack(r: &dyn Read, device_id: Id) -> Option<Ack> {
     tables::DEVICE_ACKS.get(r, device_id)
 }
 
-/// What an operator acknowledged.
+/// An operator's latest trust bundle acknowledgement.
 #[must_use]
 pub fn operator_ack(r: &dyn Read, name: &str) -> Option<Ack> {
     tables::MEMBER_ACKS.get(r, (OPERATOR, name))
 }
 
-/// The step that a replica has taken.
+/// The latest rotation step that a replica has completed.
 #[must_use]
 pub fn replica_step(r: &dyn Read, replica_id: u64) -> u64 {
     let id = replica_id.to_string();
@@ -457,19 +453,19 @@ pub fn replica_step(r: &dyn Read, replica_id: u64) -> u64 {
         .map_or(0, |ack| ack.number)
 }
 
-/// The list that an authority, or for replica 0 a root, has published.
+/// The CRL published by an intermediate CA, or by a root if `replica_id` is 0.
 #[must_use]
 pub fn crl(r: &dyn Read, replica_id: u64, number: u32) -> Option<Crl> {
     tables::CRLS.get(r, (replica_id, number))
 }
 
-/// All published lists.
+/// All published CRLs.
 #[must_use]
 pub fn crls(r: &dyn Read) -> Vec<Crl> {
     tables::CRLS.list(r, (), usize::MAX)
 }
 
-/// Certificates of an issuer that are revoked and end after `now`, those that end last first, at most `limit`.
+/// Up to `limit` revoked certificates of an issuer that expire after `now`, latest expiry first.
 #[must_use]
 pub fn revoked_of(
     r: &dyn Read,
@@ -494,13 +490,13 @@ pub fn revoked_of(
     found
 }
 
-/// How many certificates of an issuer were issued and end after `now`. It looks at each: as many as there are nodes.
+/// Counts an issuer's certificates that expire after `now`. This is a scan, linear in the number of nodes.
 #[must_use]
 pub fn count_issued(r: &dyn Read, replica_id: u64, number: u32, now: u64) -> u64 {
     count_after(r, &tables::ISSUED, (replica_id, number), now)
 }
 
-/// How many certificates of an issuer are revoked and end after `now`.
+/// Counts an issuer's revoked certificates that expire after `now`.
 #[must_use]
 pub fn count_revoked(r: &dyn Read, replica_id: u64, number: u32, now: u64) -> u64 {
     count_after(r, &tables::REVOKED, (replica_id, number), now)
@@ -524,7 +520,7 @@ fn count_after<V: prost::Message + Default>(
     count
 }
 
-/// Kinds in the keys of acknowledgements.
+/// The key prefix of an operator's acknowledgement.
 pub(crate) const OPERATOR: u32 = 1;
-/// See [`OPERATOR`].
+/// The key prefix of a replica's acknowledgement.
 pub(crate) const REPLICA: u32 = 2;

@@ -1,8 +1,8 @@
-//! The cluster itself: its identity, its replicas, and the tokens by which others join.
+//! The cluster's identity ([`Cluster`]), its replicas ([`Replica`]) and join tokens ([`JoinToken`]).
 //!
-//! What never lives here: Raft membership (openraft's own) and plain keys (the root key arrives sealed).
-//! Invariants: a cluster is born once; a replica id is given once and never again; a join token admits one
-//! replica; a removed replica stays removed; the feature level never falls.
+//! Raft membership is stored by openraft, not here, and the root key arrives sealed. Invariants: a cluster is
+//! bootstrapped once; a replica id is never reused; a join token admits one replica; a removed replica stays removed;
+//! the feature level never decreases.
 
 mod rules;
 
@@ -17,10 +17,10 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::{limits, tables};
 
-/// The cluster's identity; there is one.
+/// The cluster's identity. There is one such record.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Cluster {
-    /// Given at genesis.
+    /// The id assigned at bootstrap.
     #[prost(message, required, tag = "1")]
     pub cluster_id: Id,
     /// Authority part of every SPIFFE id in the cluster.
@@ -32,10 +32,10 @@ pub struct Cluster {
     /// Root key, sealed under the cluster's KEK.
     #[prost(bytes = "bytes", tag = "4")]
     pub root_key_sealed: Bytes,
-    /// Time of genesis.
+    /// When the cluster was bootstrapped.
     #[prost(uint64, tag = "5")]
     pub created_at: u64,
-    /// What every replica understands.
+    /// The feature level, which every replica supports.
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
     /// The id that the next replica gets.
@@ -43,10 +43,10 @@ pub struct Cluster {
     pub next_replica_id: u64,
 }
 
-/// Where a replica can be reached; each is `host:port`, empty when it does not listen.
+/// A replica's listener addresses. Each is `host:port`, or empty if that listener is off.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Addresses {
-    /// Replica to replica.
+    /// Traffic between replicas.
     #[prost(string, tag = "1")]
     pub peer: String,
     /// gRPC for nodes and operators.
@@ -66,7 +66,7 @@ pub struct Addresses {
     pub quic: String,
 }
 
-/// Where a replica stands.
+/// The membership status of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -76,63 +76,62 @@ pub enum ReplicaStatus {
     Allocated = 0,
     /// Has its certificates; not in the Raft group yet.
     Joining = 1,
-    /// In the group without a vote.
+    /// A non-voting member of the Raft group.
     Learner = 2,
-    /// In the group with a vote.
+    /// A voting member of the Raft group.
     Voter = 3,
-    /// Gone for good.
+    /// Permanently removed.
     Removed = 4,
 }
 
 named!(ReplicaStatus);
 
-/// A `palyrad` process of the group.
+/// A `palyrad` process in the Raft group.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Replica {
-    /// Never reused.
+    /// The replica's id. Never reused.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Unique among replicas that are not removed.
+    /// The replica's name, unique among replicas that are not removed.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Where it stands.
+    /// The replica's membership status.
     #[prost(enumeration = "ReplicaStatus", tag = "3")]
     pub status: i32,
-    /// Where it can be reached.
+    /// The replica's listener addresses.
     #[prost(message, required, tag = "4")]
     pub addresses: Addresses,
-    /// Certificate of its issuing authority, DER; empty until admitted.
+    /// The certificate of the replica's intermediate CA (DER); empty until admitted.
     #[prost(bytes = "bytes", tag = "5")]
     pub authority_cert_der: Bytes,
-    /// The certificate that it shows; zero until admitted.
+    /// The fingerprint of the certificate that the replica presents; zero until admitted.
     #[prost(message, required, tag = "6")]
     pub certificate: Fingerprint,
-    /// When its id was given.
+    /// When the replica's id was allocated.
     #[prost(uint64, tag = "7")]
     pub joined_at: u64,
-    /// When it was removed; 0 when it was not.
+    /// When the replica was removed; 0 if it was not.
     #[prost(uint64, tag = "8")]
     pub removed_at: u64,
-    /// Feature level that its binary understands, as it said last; 0 when it said none: see
-    /// [`Replica::understands`].
+    /// The feature level that the replica last reported; 0 if it reported none. See [`Replica::understands`].
     #[prost(uint32, tag = "9")]
     pub feature_level: u32,
-    /// The `max_staleness` by which it serves nodes, as it said last, in milliseconds; 0 when it said none.
+    /// The `max_staleness` for serving nodes that the replica last reported, in milliseconds; 0 if it reported none.
     #[prost(uint64, tag = "20")]
     pub max_staleness_ms: u64,
-    /// End of the certificate that it says it shows; 0 when it said nothing since it was admitted.
+    /// The expiry of the certificate that the replica last announced; 0 if it announced none since admission.
     #[prost(uint64, tag = "40")]
     pub certificate_not_after: u64,
 }
 
 impl Replica {
-    /// The feature level that it understands.
+    /// The highest feature level that the replica supports.
     #[must_use]
     pub fn understands(&self) -> u32 {
         self.feature_level.max(limits::FIRST_FEATURE_LEVEL)
     }
 
-    /// Admitted and not removed: it may act.
+    /// Whether the replica is admitted and not removed, and so may issue commands.
     #[must_use]
     pub fn is_member(&self) -> bool {
         matches!(
@@ -142,31 +141,31 @@ impl Replica {
     }
 }
 
-/// Lets one replica join.
+/// A single-use token that lets one replica join.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct JoinToken {
-    /// Names the token; not secret.
+    /// The token's id, which is not secret.
     #[prost(message, required, tag = "1")]
     pub id: Id,
     /// The secret's key, sealed under the cluster's KEK.
     #[prost(bytes = "bytes", tag = "2")]
     pub secret_key_sealed: Bytes,
-    /// The only replica name that it is good for.
+    /// The only replica name that may join with this token.
     #[prost(string, tag = "3")]
     pub name: String,
-    /// First moment at which it is not good any more.
+    /// When the token expires (exclusive).
     #[prost(uint64, tag = "4")]
     pub expires_at: u64,
-    /// Replica id that it was used for; 0 while it is not used.
+    /// The id of the replica that used the token; 0 while unused.
     #[prost(uint64, tag = "5")]
     pub used_by: u64,
-    /// Actor who minted it.
+    /// The actor that minted the token.
     #[prost(string, tag = "6")]
     pub issued_by: String,
-    /// When it was minted.
+    /// When the token was minted.
     #[prost(uint64, tag = "7")]
     pub created_at: u64,
-    /// When it was revoked; 0 when it was not.
+    /// When the token was revoked; 0 if it was not.
     #[prost(uint64, tag = "8")]
     pub revoked_at: u64,
 }
@@ -185,7 +184,7 @@ impl JoinToken {
         }
     }
 
-    /// Whether it can still admit a replica.
+    /// Whether the token can still admit a replica.
     #[must_use]
     pub fn can_admit(&self, r: &dyn Read, now: u64) -> bool {
         matches!(self.state(r, now), "open" | "joining")
@@ -203,38 +202,38 @@ impl JoinToken {
     }
 }
 
-/// Revokes a join token, and removes a replica that it has not admitted yet. Actor: admin. Reply: `Done`.
+/// Revokes a join token, and removes its replica if that is not admitted yet. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeJoinToken {
     /// The token's id.
     #[prost(message, required, tag = "1")]
     pub token_id: Id,
-    /// Why; may be empty.
+    /// The reason for the revocation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Says which certificate a replica shows now. Actor: that replica. Reply: `Done`.
+/// Records which certificate a replica now presents. Actor: that replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AnnounceCertificate {
-    /// The replica.
+    /// The replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
     /// SHA-256 of the certificate's DER.
     #[prost(message, required, tag = "2")]
     pub certificate: Fingerprint,
-    /// Valid until, exclusive.
+    /// When the certificate expires (exclusive).
     #[prost(uint64, tag = "3")]
     pub not_after: u64,
 }
 
-/// The birth of a cluster: replica 1, and the first operator, an admin. Actor: system. Reply: `Done`.
+/// Bootstraps a cluster with replica 1 and the first operator, an admin. Actor: system. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Genesis {
     /// The new cluster's id.
     #[prost(message, required, tag = "1")]
     pub cluster_id: Id,
-    /// Its trust domain.
+    /// The cluster's SPIFFE trust domain.
     #[prost(string, tag = "2")]
     pub trust_domain: String,
     /// Root certificate, DER.
@@ -249,7 +248,7 @@ pub struct Genesis {
     /// Where replica 1 can be reached.
     #[prost(message, required, tag = "6")]
     pub addresses: Addresses,
-    /// Replica 1's issuing authority, DER.
+    /// Replica 1's intermediate CA certificate, DER.
     #[prost(bytes = "bytes", tag = "7")]
     pub authority_cert_der: Bytes,
     /// Replica 1's certificate.
@@ -263,7 +262,7 @@ pub struct Genesis {
     pub operator_certificate: NewCertificate,
 }
 
-/// Makes a join token. Actor: admin. Reply: `TokenMinted`.
+/// Creates a join token. Actor: admin. Reply: `TokenMinted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MintJoinToken {
     /// The token's id.
@@ -272,50 +271,49 @@ pub struct MintJoinToken {
     /// Key of the secret, sealed.
     #[prost(bytes = "bytes", tag = "2")]
     pub secret_key_sealed: Bytes,
-    /// The replica's name.
+    /// The name of the replica that may join.
     #[prost(string, tag = "3")]
     pub name: String,
-    /// Life in milliseconds; 0: one hour.
+    /// The token's lifetime in milliseconds; 0 means one hour.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
 }
 
-/// Consumes a token and gives a replica id. Actor: the serving replica. Reply: `ReplicaAllocated`.
+/// Consumes a join token and allocates a replica id. Actor: the serving replica. Reply: `ReplicaAllocated`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AllocateReplica {
-    /// The token that was proved.
+    /// The token whose secret the joining replica has proved it holds.
     #[prost(message, required, tag = "1")]
     pub token_id: Id,
     /// The new replica's name.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Where it can be reached.
+    /// The new replica's addresses.
     #[prost(message, required, tag = "3")]
     pub addresses: Addresses,
 }
 
-/// Records a new replica's certificates; it is `joining` from then on. Actor: the serving replica. Reply:
-/// `Done`.
+/// Records a new replica's certificates and marks it `joining`. Actor: the serving replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AdmitReplica {
-    /// From `AllocateReplica`.
+    /// The id returned by `AllocateReplica`.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// Its issuing authority, DER.
+    /// The replica's intermediate CA certificate, DER.
     #[prost(bytes = "bytes", tag = "2")]
     pub authority_cert_der: Bytes,
-    /// Its own certificate.
+    /// The replica's own certificate.
     #[prost(message, required, tag = "3")]
     pub certificate: NewCertificate,
-    /// The root that signed both; 0: the first.
+    /// The number of the root that signed both certificates; 0 means the first root.
     #[prost(uint32, tag = "10")]
     pub root: u32,
 }
 
-/// Records what became of a replica in the Raft group. Actor: system or a replica. Reply: `Done`.
+/// Records a change of a replica's role in the Raft group. Actor: system or a replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetReplicaStatus {
-    /// The replica.
+    /// The replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
     /// `joining`, `learner` or `voter`.
@@ -323,33 +321,32 @@ pub struct SetReplicaStatus {
     pub status: i32,
 }
 
-/// Changes where a replica can be reached, and what it understands. Actor: that replica, system, or an admin.
-/// Reply: `Done`.
+/// Updates a replica's addresses and supported feature level. Actor: that replica, system, or an admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct UpdateReplicaAddresses {
-    /// The replica.
+    /// The replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// All its addresses.
+    /// All of the replica's addresses.
     #[prost(message, required, tag = "2")]
     pub addresses: Addresses,
-    /// Feature level that its binary understands; 0: as it was.
+    /// The feature level that the replica's binary supports; 0 leaves it unchanged.
     #[prost(uint32, tag = "3")]
     pub feature_level: u32,
-    /// Its `max_staleness`, in milliseconds; 0: as it was.
+    /// The replica's `max_staleness` in milliseconds; 0 leaves it unchanged.
     #[prost(uint64, tag = "10")]
     pub max_staleness_ms: u64,
 }
 
-/// Removes a replica for good. Actor: admin. Reply: `Done`.
+/// Removes a replica permanently. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RemoveReplica {
-    /// The replica.
+    /// The replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
 }
 
-/// Raises the feature level, to at most what every member understands. Actor: system or admin. Reply: `Done`.
+/// Raises the feature level, up to the highest that all members support. Actor: system or admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RaiseFeatureLevel {
     /// The new level.
@@ -357,20 +354,20 @@ pub struct RaiseFeatureLevel {
     pub level: u32,
 }
 
-/// The cluster, once it is born.
+/// The cluster's identity; `None` before bootstrap.
 #[must_use]
 pub fn cluster(r: &dyn Read) -> Option<Cluster> {
     tables::CLUSTER.get(r, ())
 }
 
-/// Of a [`Cluster`], what every entry looks at.
+/// The one field of [`Cluster`] that every entry reads, decoded without the rest.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Level {
     #[prost(uint32, tag = "6")]
     feature_level: u32,
 }
 
-/// The cluster's feature level: a rule that came with a later one holds from then on.
+/// The cluster's feature level. A rule introduced at a level applies once the cluster reaches that level.
 pub(crate) fn level(r: &dyn Read) -> u32 {
     let born = tables::CLUSTER.part::<Level>(r, ());
     born.map_or(limits::FIRST_FEATURE_LEVEL, |born| born.feature_level)
@@ -383,8 +380,8 @@ pub fn has_level_5(r: &dyn Read) -> bool {
     level(r) >= 5
 }
 
-/// Refuses a command that needs a higher feature level than the cluster has: replicas that do not understand it
-/// would halt at its entry. Whoever proposes asks this first; apply asks it too.
+/// Rejects a command that needs a higher feature level than the cluster has, because older replicas would halt on its
+/// entry. Proposers check this first, and apply checks it again.
 ///
 /// # Errors
 /// [`Code::FeatureMissing`].
@@ -399,7 +396,7 @@ pub fn check_level(r: &dyn Read, command: &crate::Command) -> Result<(), Reject>
     ))
 }
 
-/// The feature level that every member understands, when it is above the cluster's: what the leader raises it to.
+/// The highest feature level that all members support, if above the cluster's. The leader raises the level to it.
 #[must_use]
 pub fn next_feature_level(r: &dyn Read) -> Option<u32> {
     let has = cluster(r)?.feature_level;
@@ -414,7 +411,7 @@ pub fn replica(r: &dyn Read, id: u64) -> Option<Replica> {
     tables::REPLICAS.get(r, id)
 }
 
-/// All replicas by id, removed ones too.
+/// All replicas, including removed ones, in id order.
 #[must_use]
 pub fn replicas(r: &dyn Read) -> Vec<Replica> {
     tables::REPLICAS.list(r, (), usize::MAX)

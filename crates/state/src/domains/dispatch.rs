@@ -1,9 +1,9 @@
-//! Dispatches: one invocation of one capability on one node.
+//! Dispatches (jobs, to users). A [`Dispatch`] is one invocation of one capability on one node.
 //!
-//! Payload and result lie beside the record, so that a change of state does not write them again.
-//! Invariants: a dispatch ends exactly once; only its node, in the epoch that it is bound to, may end it with
-//! a result; `once` work is never delivered in two epochs; every open dispatch is in the device's queue and
-//! the deadline index, no ended one is; a node is given no more at a time than it has slots (`slots`).
+//! Payload and result are stored separately, so that a state change does not rewrite them. Invariants: a dispatch
+//! finishes exactly once; only its node, in the session that it is assigned to, may report a result; `once` work is
+//! never delivered in two sessions; the device's queue and the deadline index hold exactly the unfinished dispatches; a
+//! node never runs more dispatches than it has slots (`slots`).
 
 mod attempts;
 mod bulk;
@@ -31,36 +31,36 @@ use bytes::Bytes;
 
 pub use crate::nodes::Effect;
 
-/// Where a dispatch stands.
+/// The state of a dispatch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum State {
-    /// Waits for a session.
+    /// Waiting to be assigned to a node session.
     Queued = 0,
-    /// Bound to a session.
+    /// Assigned to a node session.
     Dispatched = 1,
-    /// Waits for the person at the machine.
+    /// Waiting for the person at the machine to confirm.
     AwaitingLocalMediation = 2,
-    /// Ended with a result.
+    /// Finished with a result.
     Succeeded = 3,
-    /// Ended with an error.
+    /// Finished with an error.
     Failed = 4,
-    /// The deadline came first.
+    /// The deadline passed before the dispatch finished.
     TimedOut = 5,
-    /// The node refused it.
+    /// The node refused to run the dispatch.
     Rejected = 6,
-    /// An operator, or a revocation, took it back.
+    /// Cancelled by an operator or by a revocation.
     Cancelled = 7,
-    /// A `once` dispatch whose session ended: it is not known whether it ran.
+    /// The node's session was lost, and it is unknown whether this `once` dispatch ran.
     SessionLost = 8,
-    /// Bound, and wanted back: the node has to say what became of it.
+    /// Assigned to a node; cancellation was requested and the node has not reported the outcome yet.
     Cancelling = 9,
 }
 
 impl State {
-    /// All of them.
+    /// All states.
     pub const ALL: [State; 10] = [
         State::Queued,
         State::Dispatched,
@@ -74,25 +74,25 @@ impl State {
         State::SessionLost,
     ];
 
-    /// Stable text form.
+    /// The state's stable name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 
-    /// From the text form.
+    /// Parses a state's name.
     #[must_use]
     pub fn parse(text: &str) -> Option<State> {
         State::ALL.into_iter().find(|state| state.as_str() == text)
     }
 
-    /// Whether it has ended.
+    /// Whether the dispatch has finished.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         !self.is_bound() && self != State::Queued
     }
 
-    /// Whether it is with its node, and takes a slot there.
+    /// Whether the dispatch is assigned to its node and occupies a slot there.
     #[must_use]
     pub fn is_bound(self) -> bool {
         matches!(
@@ -102,60 +102,60 @@ impl State {
     }
 }
 
-/// Why a dispatch failed or was refused, in the node's words.
+/// The error that a node reported for a failed or rejected dispatch.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Failure {
-    /// Short and stable, such as `exit_status`.
+    /// A short, stable error code, such as `exit_status`.
     #[prost(string, tag = "1")]
     pub code: String,
-    /// For people.
+    /// A human-readable message.
     #[prost(string, tag = "2")]
     pub message: String,
 }
 
-/// One invocation.
+/// One invocation of a capability on a node.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Dispatch {
-    /// Names it.
+    /// The dispatch's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// The node.
+    /// The node that runs the dispatch.
     #[prost(message, required, tag = "2")]
     pub device_id: Id,
-    /// The capability.
+    /// The name of the invoked capability.
     #[prost(string, tag = "3")]
     pub capability: String,
-    /// As the capability declared it at submission.
+    /// The capability's declared effect at submission time.
     #[prost(enumeration = "Effect", tag = "4")]
     pub effect: i32,
-    /// Where it stands.
+    /// The dispatch's state.
     #[prost(enumeration = "State", tag = "5")]
     pub state: i32,
-    /// Session that it is bound to; 0 while it is queued.
+    /// The epoch of the assigned session; 0 while queued.
     #[prost(uint64, tag = "6")]
     pub epoch: u64,
-    /// Replica that holds that session; 0 while it is queued.
+    /// The replica that holds the assigned session; 0 while queued.
     #[prost(uint64, tag = "7")]
     pub replica_id: u64,
-    /// How often it was delivered.
+    /// The number of deliveries so far.
     #[prost(uint32, tag = "8")]
     pub attempt: u32,
-    /// When it was accepted.
+    /// When the dispatch was accepted.
     #[prost(uint64, tag = "9")]
     pub submitted_at: u64,
-    /// First moment at which it is too late.
+    /// When the dispatch times out (exclusive).
     #[prost(uint64, tag = "10")]
     pub deadline_at: u64,
-    /// Actor who submitted it.
+    /// The actor that submitted the dispatch.
     #[prost(string, tag = "11")]
     pub submitted_by: String,
-    /// When it ended; 0 while it is open.
+    /// When the dispatch finished; 0 while unfinished.
     #[prost(uint64, tag = "12")]
     pub ended_at: u64,
-    /// Why it failed or was refused.
+    /// Why the dispatch failed or was rejected.
     #[prost(message, optional, tag = "13")]
     pub error: Option<Failure>,
-    /// Why it was cancelled.
+    /// Why the dispatch was cancelled.
     #[prost(string, tag = "14")]
     pub reason: String,
     /// Size of the payload in bytes.
@@ -164,192 +164,192 @@ pub struct Dispatch {
     /// Size of the result in bytes.
     #[prost(uint32, tag = "16")]
     pub result_size: u32,
-    /// How urgent it is.
+    /// The dispatch's priority class.
     #[prost(enumeration = "Priority", tag = "17")]
     pub priority: i32,
-    /// Log index at which it was accepted: the order within a class.
+    /// The log index of the submission, which orders dispatches within a priority class.
     #[prost(uint64, tag = "18")]
     pub order: u64,
-    /// While it waits for its next attempt: the first moment for it; 0 when it may run at once.
+    /// During a retry backoff, the earliest time of the next attempt; 0 if it may run at once.
     #[prost(uint64, tag = "19")]
     pub not_before: u64,
-    /// When it is run again; absent for `once` work.
+    /// The retry policy; `None` for `once` work.
     #[prost(message, optional, tag = "20")]
     pub retry: Option<Retry>,
     /// Earlier attempts, oldest first, at most `limits::ATTEMPTS_KEPT`.
     #[prost(message, repeated, tag = "21")]
     pub attempts: Vec<Attempt>,
-    /// Who has to act, while somebody has to.
+    /// The confirmation that the dispatch is waiting for, if any.
     #[prost(message, optional, tag = "22")]
     pub mediation: Option<Mediation>,
-    /// A result that came after the end.
+    /// A result that arrived after the dispatch had finished.
     #[prost(message, optional, tag = "23")]
     pub late: Option<Late>,
-    /// Bytes of the last lines that the program wrote.
+    /// The size in bytes of the program's last output lines.
     #[prost(uint32, tag = "24")]
     pub tail_size: u32,
-    /// Who wanted it back while it was with its node.
+    /// The cancellation request, if one was made while the dispatch was assigned to its node.
     #[prost(message, optional, tag = "25")]
     pub cancel: Option<CancelAsked>,
-    /// When the present attempt was bound.
+    /// When the current attempt was assigned.
     #[prost(uint64, tag = "26")]
     pub assigned_at: u64,
-    /// The node itself said how it ended.
+    /// Whether the node itself reported the outcome.
     #[prost(bool, tag = "27")]
     pub reported: bool,
-    /// The schedule that started it; empty for others.
+    /// The schedule that started the dispatch; empty if there is none.
     #[prost(string, tag = "60")]
     pub schedule: String,
 }
 
-/// Counters of dispatches; there is one.
+/// Cluster-wide counters of dispatches.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Totals {
-    /// Those that have not ended.
+    /// The number of unfinished dispatches.
     #[prost(uint64, tag = "1")]
     pub open: u64,
-    /// Their payload bytes.
+    /// The total payload bytes of unfinished dispatches.
     #[prost(uint64, tag = "2")]
     pub open_bytes: u64,
-    /// Ended ones that are kept.
+    /// The number of finished dispatches that are still stored.
     #[prost(uint64, tag = "3")]
     pub finished: u64,
-    /// Their payload and result bytes.
+    /// The total payload and result bytes of stored finished dispatches.
     #[prost(uint64, tag = "4")]
     pub finished_bytes: u64,
-    /// None of them ended earlier: where forgetting looks for the oldest.
+    /// A lower bound on their finish times. Pruning starts its search for the oldest dispatch here.
     #[prost(uint64, tag = "5")]
     pub finished_oldest: u64,
 }
 
-/// Asks a node to do something; bound to its live session, or queued. Actor: operator. Reply: `Submitted`.
+/// Submits a dispatch, which is assigned to the node's live session or queued. Actor: operator. Reply: `Submitted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Submit {
     /// The dispatch's id.
     #[prost(message, required, tag = "1")]
     pub dispatch_id: Id,
-    /// The node.
+    /// The node that is to run the dispatch.
     #[prost(message, required, tag = "2")]
     pub device_id: Id,
-    /// The capability.
+    /// The name of the capability to invoke.
     #[prost(string, tag = "3")]
     pub capability: String,
-    /// At most `limits::PAYLOAD` bytes.
+    /// The input, at most `limits::PAYLOAD` bytes.
     #[prost(bytes = "bytes", tag = "4")]
     pub payload: Bytes,
-    /// Deadline, counted from acceptance; 0: 30 s; at most 24 h.
+    /// The timeout, counted from acceptance; 0 means 30 s. At most 24 h.
     #[prost(uint64, tag = "5")]
     pub timeout_ms: u64,
-    /// How urgent it is.
+    /// The dispatch's priority class.
     #[prost(enumeration = "Priority", tag = "6")]
     pub priority: i32,
-    /// Most attempts, of those that the capability declares; 0: as declared. `once` work has one.
+    /// Lowers the capability's declared maximum of attempts; 0 keeps it. `once` work has one attempt.
     #[prost(uint32, tag = "7")]
     pub max_attempts: u32,
-    /// The access policy's verdict, while one is in force.
+    /// The access policy's decision, if a policy is in force.
     #[prost(message, optional, boxed, tag = "8")]
     pub policy_decision: Option<Box<crate::policy::PolicyDecision>>,
 }
 
-/// How the node ended a dispatch.
+/// The outcome of a dispatch, as reported by its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Outcome {
-    /// With a result.
+    /// The dispatch produced a result.
     Succeeded = 0,
-    /// With an error.
+    /// The dispatch failed with an error.
     Failed = 1,
-    /// It did not begin.
+    /// The node did not start the dispatch.
     Rejected = 2,
-    /// It was stopped, or had not begun, because it was taken back.
+    /// The dispatch was stopped, or never started, because it was cancelled.
     Cancelled = 3,
 }
 
 named!(Outcome);
 
-/// Ends a dispatch with the node's outcome, or makes it wait for its next attempt. Of a dispatch that had ended
-/// without one it is noted as late, once. Actor: that node. Reply: `Done`, or `Late`.
+/// Finishes a dispatch with the node's outcome, or schedules a retry. If the dispatch already finished without an
+/// outcome, this is recorded once as a late result. Actor: that node. Reply: `Done`, or `Late`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Complete {
-    /// The dispatch.
+    /// The dispatch's id.
     #[prost(message, required, tag = "1")]
     pub dispatch_id: Id,
-    /// Session in which the node has it.
+    /// The epoch of the session in which the node holds the dispatch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// How it ended.
+    /// The outcome of the attempt.
     #[prost(enumeration = "Outcome", tag = "3")]
     pub outcome: i32,
-    /// At most `limits::PAYLOAD` bytes.
+    /// The output, at most `limits::PAYLOAD` bytes.
     #[prost(bytes = "bytes", tag = "4")]
     pub result: Bytes,
-    /// Why it failed or was refused.
+    /// Why the dispatch failed or was rejected.
     #[prost(message, optional, tag = "5")]
     pub error: Option<Failure>,
     /// The last lines that the program wrote, at most `limits::LOG_TAIL` bytes.
     #[prost(bytes = "bytes", tag = "6")]
     pub log_tail: Bytes,
-    /// The attempt that it is of; 0: the present one.
+    /// The attempt that this outcome belongs to; 0 means the current attempt.
     #[prost(uint32, tag = "7")]
     pub attempt: u32,
 }
 
-/// Says that a person must act first. Actor: that node. Reply: `Done`.
+/// Reports that a dispatch is waiting for a person to confirm it. Actor: that node. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AwaitMediation {
-    /// The dispatch.
+    /// The dispatch's id.
     #[prost(message, required, tag = "1")]
     pub dispatch_id: Id,
-    /// Session in which the node has it.
+    /// The epoch of the session in which the node holds the dispatch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// What they are asked.
+    /// The question shown to the person.
     #[prost(string, tag = "3")]
     pub prompt: String,
-    /// Their machine, as it calls itself.
+    /// The host name that the machine reports.
     #[prost(string, tag = "4")]
     pub host: String,
 }
 
-/// Says that the person agreed. Actor: that node. Reply: `Done`.
+/// Reports that the person confirmed the dispatch. Actor: that node. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ResumeFromMediation {
-    /// The dispatch.
+    /// The dispatch's id.
     #[prost(message, required, tag = "1")]
     pub dispatch_id: Id,
-    /// Session in which the node has it.
+    /// The epoch of the session in which the node holds the dispatch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
 }
 
-/// Takes an open dispatch back: at once while it waits. One that is with its node is `cancelling` until the node says
-/// what became of it, or `limits::CANCEL_PATIENCE` is over. Actor: operator. Reply: `Done`.
+/// Cancels a dispatch. A queued one is cancelled at once. An assigned one stays `cancelling` until the node reports the
+/// outcome or `limits::CANCEL_PATIENCE` elapses. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Cancel {
-    /// The dispatch.
+    /// The dispatch's id.
     #[prost(message, required, tag = "1")]
     pub dispatch_id: Id,
-    /// Why; may be empty.
+    /// The reason for the cancellation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Ends those of the list whose deadline has passed; others are left alone. Actor: system or a replica.
+/// Times out the listed dispatches that are past their deadline, and ignores the rest. Actor: system or a replica.
 /// Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Expire {
-    /// At most `limits::EXPIRE_BATCH`.
+    /// The dispatches to time out, at most `limits::EXPIRE_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub ids: Vec<Id>,
 }
 
-/// Lets those of the list run whose wait for the next attempt is over; others are left alone. Actor: system or a
+/// Makes the listed dispatches runnable if their retry backoff has elapsed, and ignores the rest. Actor: system or a
 /// replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Wake {
-    /// At most `limits::EXPIRE_BATCH`.
+    /// The dispatches to wake, at most `limits::EXPIRE_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub ids: Vec<Id>,
 }
@@ -366,33 +366,33 @@ pub fn totals(r: &dyn Read) -> Totals {
     tables::DISPATCH_TOTALS.get(r, ()).unwrap_or_default()
 }
 
-/// How many dispatches of this device have not ended.
+/// The number of unfinished dispatches of this device.
 #[must_use]
 pub fn open_count(r: &dyn Read, device_id: Id) -> u32 {
     queue_length(r, device_id).open
 }
 
-/// How many dispatches of a device have not ended.
+/// Counters of a device's unfinished dispatches.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct QueueLength {
-    /// Not ended.
+    /// The number of unfinished dispatches.
     #[prost(uint32, tag = "1")]
     pub open: u32,
-    /// Of these, with the node.
+    /// The number of unfinished dispatches that are assigned to the node.
     #[prost(uint32, tag = "2")]
     pub bound: u32,
-    /// Bytes of the payloads of all of them.
+    /// The total payload bytes of the unfinished dispatches.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
 }
 
-/// How many dispatches of one capability of a device have not ended.
+/// Counters of the unfinished dispatches of one capability on one device.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Load {
-    /// With the node.
+    /// The number assigned to the node.
     #[prost(uint32, tag = "1")]
     pub bound: u32,
-    /// Waiting, for a slot or for their next attempt.
+    /// The number waiting for a slot or for a retry.
     #[prost(uint32, tag = "2")]
     pub waiting: u32,
 }

@@ -1,7 +1,7 @@
-//! Egress: the policy in force, the devices that are trusted as proxies, and what proxies report.
+//! Egress control: the cluster's egress [`Policy`], the devices trusted as a [`Proxy`], and the proxies' reports.
 //!
-//! What never lives here: the verdict on a request (`allowlist`). Invariants: without a policy nothing is allowed; a
-//! proxy acts only while its attestation counts, and only on a lease that asked for the network.
+//! Individual requests are checked in `allowlist`. Invariants: without a policy, nothing is allowed; a proxy acts only
+//! while its attestation is valid, and only for a lease whose run requested network access.
 
 mod rules;
 
@@ -19,24 +19,24 @@ use crate::reject::{Code, Reject};
 use crate::runs::{self, Lease, Run};
 use crate::{tables, workers};
 
-/// The cause of a quarantine under which the worker's other leases finish.
+/// The quarantine cause that lets the worker's other leases finish.
 pub(crate) const QUARANTINE_CAUSE: &str = "egress_violation";
-/// The feature level that brought proxies.
+/// The feature level that introduced proxies.
 pub(crate) const LEVEL: u32 = 4;
 
 /// The egress policy of all proxies.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Policy {
-    /// Counts changes; 0 before the first.
+    /// Increases with each change; 0 before the first.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// In canonical form.
+    /// The rules, in canonical form.
     #[prost(message, required, tag = "2")]
     pub allowlist: Allowlist,
-    /// When it was set.
+    /// When the policy was set.
     #[prost(uint64, tag = "3")]
     pub set_at: u64,
-    /// Actor who set it.
+    /// The actor that set the policy.
     #[prost(string, tag = "4")]
     pub set_by: String,
 }
@@ -44,56 +44,56 @@ pub struct Policy {
 /// A device that is trusted as a proxy.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Proxy {
-    /// The device.
+    /// The proxy's device id.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Its name in certificates, bindings and `required_egress`.
+    /// The proxy's name, as used in certificates, egress bindings and `required_egress`.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// SHA-256 of the programs that it may run.
+    /// The SHA-256 of each binary that the proxy may run.
     #[prost(message, repeated, tag = "3")]
     pub builds: Vec<Digest>,
-    /// The next attestation signs this.
+    /// The nonce that the next attestation must sign.
     #[prost(message, required, tag = "4")]
     pub nonce: Digest,
-    /// The program that it attested last.
+    /// The SHA-256 of the binary that the proxy last attested.
     #[prost(message, required, tag = "5")]
     pub build: Digest,
-    /// The key of its certificate and bindings; empty before the first attestation.
+    /// The public key of the proxy's certificate and egress bindings; empty before the first attestation.
     #[prost(bytes = "bytes", tag = "6")]
     pub public_key: Bytes,
-    /// Where workers connect.
+    /// The address that workers connect to.
     #[prost(string, tag = "7")]
     pub address: String,
-    /// The end of its attestation.
+    /// When the proxy's attestation expires.
     #[prost(uint64, tag = "8")]
     pub attested_until: u64,
 }
 
-/// A proxy's claim to act on a lease.
+/// Identifies the lease that a proxy claims to be serving.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Claim {
-    /// The proxy's device.
+    /// The proxy's device id.
     #[prost(message, required, tag = "1")]
     pub proxy_id: Id,
-    /// The lease.
+    /// The lease's id.
     #[prost(message, required, tag = "2")]
     pub lease_id: Id,
-    /// The fence that the worker named.
+    /// The fencing token that the worker presented.
     #[prost(uint64, tag = "3")]
     pub fence: u64,
 }
 
-/// Replaces the policy. Actor: admin. Reply: `PolicySet`.
+/// Replaces the egress policy. Actor: admin. Reply: `PolicySet`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetPolicy {
     /// The new rules.
     #[prost(message, required, tag = "1")]
     pub allowlist: Allowlist,
-    /// The version that it replaces; without it, any.
+    /// If set, the command is rejected unless this is the current version.
     #[prost(uint64, optional, tag = "2")]
     pub expected_version: Option<u64>,
-    /// Why; may be empty.
+    /// The reason for the change; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
@@ -101,106 +101,106 @@ pub struct SetPolicy {
 /// Trusts a device as a proxy, or replaces its builds. Actor: an admin who may issue credentials. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct TrustProxy {
-    /// The device.
+    /// The device to trust.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// A short name, which never changes.
+    /// The proxy's short name, which never changes.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// SHA-256 of the programs that it may run.
+    /// The SHA-256 of each binary that the proxy may run.
     #[prost(message, repeated, tag = "3")]
     pub builds: Vec<Digest>,
-    /// Random, for its first attestation.
+    /// A random nonce for the proxy's first attestation.
     #[prost(message, required, tag = "4")]
     pub nonce: Digest,
 }
 
-/// Ends the trust in a proxy. Actor: admin. Reply: `Done`.
+/// Stops trusting a proxy. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RemoveProxy {
-    /// The proxy.
+    /// The proxy's name.
     #[prost(string, tag = "1")]
     pub name: String,
 }
 
-/// Attests a proxy's build. Actor: its node. Reply: `Done`.
+/// Records a proxy's attestation of the binary that it runs. Actor: the proxy's node. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AttestProxy {
-    /// The proxy's device.
+    /// The proxy's device id.
     #[prost(message, required, tag = "1")]
     pub proxy_id: Id,
-    /// SHA-256 of its program.
+    /// The SHA-256 of the proxy's binary.
     #[prost(message, required, tag = "2")]
     pub build: Digest,
-    /// Where workers connect.
+    /// The address that workers connect to.
     #[prost(string, tag = "3")]
     pub address: String,
     /// SubjectPublicKeyInfo of a P-256 key.
     #[prost(bytes = "bytes", tag = "4")]
     pub public_key: Bytes,
-    /// Over [`ATTESTATION_LABEL`] and [`statement`].
+    /// The signature over [`ATTESTATION_LABEL`] and [`statement`].
     #[prost(bytes = "bytes", tag = "5")]
     pub signature: Bytes,
-    /// Random, from the replica.
+    /// A random nonce for the next attestation, generated by the replica.
     #[prost(message, required, tag = "6")]
     pub next_nonce: Digest,
 }
 
-/// Journals a refused request. Actor: the proxy's node. Reply: `Done`.
+/// Records a denied egress request in the journal. Actor: the proxy's node. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Refuse {
-    /// The lease that asked.
+    /// The lease that made the request.
     #[prost(message, required, tag = "1")]
     pub claim: Claim,
-    /// Of the request.
+    /// The request's URL scheme.
     #[prost(string, tag = "2")]
     pub scheme: String,
-    /// Of the request.
+    /// The request's host.
     #[prost(string, tag = "3")]
     pub host: String,
-    /// Of the request.
+    /// The request's port.
     #[prost(uint32, tag = "4")]
     pub port: u32,
-    /// The refusal's code.
+    /// The error code of the denial.
     #[prost(string, tag = "5")]
     pub code: String,
-    /// The rule that refused.
+    /// The rule that denied the request.
     #[prost(string, tag = "6")]
     pub rule: String,
-    /// Whether the run fails and its worker is quarantined.
+    /// Whether this is a violation, which fails the run and quarantines its worker.
     #[prost(bool, tag = "7")]
     pub counts: bool,
-    /// The cause, with the address or second name that was refused.
+    /// The cause, including the address or other host name that was denied.
     #[prost(string, tag = "8")]
     pub cause: String,
 }
 
-/// Journals the first use of a secret's version by a lease. Actor: the proxy's node. Reply: `Done`.
+/// Records a lease's first use of a secret version in the journal. Actor: the proxy's node. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct UseSecret {
-    /// The lease.
+    /// The lease that used the secret.
     #[prost(message, required, tag = "1")]
     pub claim: Claim,
-    /// The secret.
+    /// The secret's name.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Its version.
+    /// The secret's version.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// The host that it is sent to.
+    /// The host that the secret is sent to.
     #[prost(string, tag = "4")]
     pub host: String,
 }
 
 impl Proxy {
-    /// Whether its device was revoked or removed.
+    /// Whether the proxy's device was revoked or removed.
     #[must_use]
     pub fn is_revoked(&self, r: &dyn Read) -> bool {
         identity::device(r, self.device_id).is_none_or(|device| device.status() != DeviceStatus::Trusted)
     }
 
-    /// Whether `required_egress` lets workers use it. A key that signs by hand carries no traffic, so its workers use
-    /// any proxy.
+    /// Whether `required_egress` lets workers use this proxy. A key that signs bindings manually carries no traffic, so
+    /// if such a key is admitted, every proxy is.
     #[must_use]
     pub fn is_admitted(&self, r: &dyn Read) -> bool {
         let policy = workers::policy(r).unwrap_or_default();
@@ -211,7 +211,7 @@ impl Proxy {
                 .any(|key| policy.admits_proxy(&key.name))
     }
 
-    /// Whether its attestation counts.
+    /// Whether the proxy's attestation is valid at `now`.
     #[must_use]
     pub fn is_attested(&self, r: &dyn Read, now: u64) -> bool {
         now < self.attested_until && self.builds.contains(&self.build) && !self.is_revoked(r)
@@ -231,11 +231,11 @@ impl Claim {
         Ok((lease, run))
     }
 
-    /// The lease and its run, if the proxy may report on them. That lasts until the lease's deadline, so that a tool
-    /// cannot outrun its refusal by exiting.
+    /// The lease and its run, if the proxy may report on them. Reports are accepted until the lease's deadline, so that
+    /// a tool cannot escape a violation by exiting first.
     ///
     /// # Errors
-    /// As [`Claim::check`].
+    /// The same as [`Claim::check`].
     pub fn check_report(&self, r: &dyn Read, now: u64) -> Result<(Lease, Run), Reject> {
         let proxy = proxy(r, self.proxy_id).filter(|proxy| proxy.is_attested(r, now));
         let proxy = proxy.ok_or_else(|| Reject::new(Code::ProxyUnattested, [&self.proxy_id]))?;
@@ -254,20 +254,20 @@ impl Claim {
 }
 
 impl UseSecret {
-    /// The entry of `Lease::secrets_used` that stands for this use.
+    /// The entry in `Lease::secrets_used` that records this use.
     #[must_use]
     pub fn entry(&self) -> String {
         format!("{}@{}", self.name, self.version)
     }
 }
 
-/// The policy in force.
+/// The current egress policy.
 #[must_use]
 pub fn policy(r: &dyn Read) -> Policy {
     tables::EGRESS_POLICY.get(r, ()).unwrap_or_default()
 }
 
-/// The proxy that a device is.
+/// The device's proxy record, if it is trusted as a proxy.
 #[must_use]
 pub fn proxy(r: &dyn Read, device_id: Id) -> Option<Proxy> {
     tables::EGRESS_PROXIES.get(r, device_id)
@@ -279,7 +279,7 @@ pub fn proxies(r: &dyn Read) -> Vec<Proxy> {
     tables::EGRESS_PROXIES.list(r, (), usize::MAX)
 }
 
-/// The proxy that a device is, if it may run this build.
+/// The device's proxy record, if the proxy may run this build.
 ///
 /// # Errors
 /// [`Code::ProxyUntrusted`].
@@ -289,7 +289,7 @@ pub fn trusted(r: &dyn Read, device_id: Id, build: Digest) -> Result<Proxy, Reje
         .ok_or_else(|| Reject::new(Code::ProxyUntrusted, [&device_id, &build]))
 }
 
-/// The workers' policy with the keys of the proxies, which check bindings like the keys that an admin listed.
+/// Adds the proxies' keys to the worker policy, so that they verify egress bindings like keys listed by an admin.
 pub(crate) fn with_proxy_keys(r: &dyn Read, mut policy: workers::Policy) -> workers::Policy {
     let trusted = proxies(r).into_iter().filter(|proxy| !proxy.is_revoked(r));
     policy

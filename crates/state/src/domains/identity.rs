@@ -1,10 +1,9 @@
-//! Devices and certificates: who is trusted, and by which key.
+//! The registry of devices ([`Device`]) and certificates ([`Certificate`]): which identities and keys are trusted.
 //!
-//! What never lives here: private keys, and the making of certificates (they arrive signed).
-//! Invariants: a certificate is recorded before anybody is given it; it and the ones before it work until it is
-//! first used, and from then on it alone; a device's counter never goes down; a revoked device stays revoked, all its
-//! certificates are revoked in the same entry, and it has no session and no open dispatch; a public key
-//! belongs to one device; a device that is removed is forgotten, but what it was known by stays refused.
+//! This module holds no private keys and signs nothing. Invariants: a certificate is recorded before it is handed out;
+//! the holder's older certificates stay valid until the new one is first used; a device's counter never decreases;
+//! revoking a device is permanent, and the same entry revokes its certificates, closes its session and cancels its
+//! dispatches; a public key belongs to one device; a removed device's id and keys stay banned.
 
 mod bans;
 mod renewal;
@@ -25,15 +24,15 @@ use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::tables;
 
-/// Whether a device is let in.
+/// Whether a device has access to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum DeviceStatus {
-    /// Let in.
+    /// The device has access.
     Trusted = 0,
-    /// Never again.
+    /// The device's access is permanently revoked.
     Revoked = 1,
 }
 
@@ -42,62 +41,62 @@ named!(DeviceStatus);
 /// A machine that was paired.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Device {
-    /// The device id; the node has the same.
+    /// The device id, which is also the node's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// Whether it is let in.
+    /// Whether the device is trusted or revoked.
     #[prost(enumeration = "DeviceStatus", tag = "2")]
     pub status: i32,
-    /// What it calls itself, or the operator named it.
+    /// The device's name, chosen by the machine or by an operator.
     #[prost(string, tag = "3")]
     pub name: String,
-    /// When its pairing was approved.
+    /// When the device's pairing was approved.
     #[prost(uint64, tag = "4")]
     pub paired_at: u64,
-    /// Actor who approved it.
+    /// The actor that approved the pairing.
     #[prost(string, tag = "5")]
     pub paired_by: String,
-    /// When it was revoked; 0 when it was not.
+    /// When the device was revoked; 0 if it was not.
     #[prost(uint64, tag = "6")]
     pub revoked_at: u64,
-    /// Actor who revoked it.
+    /// The actor that revoked the device.
     #[prost(string, tag = "7")]
     pub revoked_by: String,
-    /// Why it was revoked.
+    /// Why the device was revoked.
     #[prost(string, tag = "8")]
     pub reason: String,
-    /// SHA-256 of the SubjectPublicKeyInfo of its newest certificate.
+    /// The SHA-256 of the SubjectPublicKeyInfo of the device's newest certificate.
     #[prost(message, required, tag = "9")]
     pub spki: Fingerprint,
     /// Log index of the revocation; 0 when there is none.
     #[prost(uint64, tag = "10")]
     pub revoked_index: u64,
-    /// The counter of its newest renewal or recovery; never goes down. The node keeps the same number, so that two
-    /// machines with one data folder betray themselves.
+    /// The counter of the latest renewal or recovery; never decreases. The node stores the same number, so two machines
+    /// with copies of one data directory can be detected.
     #[prost(uint64, tag = "20")]
     pub counter: u64,
-    /// Address that the newest renewal or recovery came from.
+    /// The address that the latest renewal or recovery came from.
     #[prost(string, tag = "21")]
     pub counter_source: String,
-    /// When it was.
+    /// When the latest renewal or recovery took place.
     #[prost(uint64, tag = "22")]
     pub counter_at: u64,
-    /// Why it is suspected to be two machines, while it is.
+    /// Set while the device is suspected of being cloned.
     #[prost(message, optional, tag = "23")]
     pub suspicion: Option<CloneSuspicion>,
-    /// The newest request of an operator that it change its certificate.
+    /// The latest operator request to rotate the device's certificate.
     #[prost(message, optional, tag = "24")]
     pub rotation: Option<Rotation>,
-    /// When it last recovered after its certificate had run out; 0 when it never did.
+    /// When the device last recovered from an expired certificate; 0 if never.
     #[prost(uint64, tag = "25")]
     pub recovered_at: u64,
-    /// The next renewal is taken whatever its counter: an operator said that the machine is the only one, or it was
-    /// paired anew.
+    /// Accept the next renewal regardless of its counter. Set when an operator clears a clone suspicion or the device
+    /// is paired again.
     #[prost(bool, tag = "26")]
     pub resync: bool,
 }
 
-/// Whom a certificate names.
+/// The kind of a certificate's holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -113,19 +112,19 @@ pub enum CertificateKind {
 
 named!(CertificateKind);
 
-/// Where a certificate stands. Expiry is not a status: it follows from the clock.
+/// The status of a certificate. Expiry is not stored here; it is computed from the clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum CertificateStatus {
-    /// The one in use.
+    /// The certificate is in use.
     Active = 0,
-    /// A newer one is in use; this one works no more.
+    /// Invalid because a newer certificate is in use.
     Superseded = 1,
-    /// Works no more.
+    /// Invalid because it was revoked.
     Revoked = 2,
-    /// Works, and was not used yet: until then the one before it works too.
+    /// Valid but not used yet. The previous certificate stays valid until this one is first used.
     Issued = 3,
 }
 
@@ -140,7 +139,7 @@ pub struct Certificate {
     /// Serial number, big endian.
     #[prost(bytes = "bytes", tag = "2")]
     pub serial: Bytes,
-    /// Whom it names.
+    /// The kind of holder.
     #[prost(enumeration = "CertificateKind", tag = "3")]
     pub kind: i32,
     /// Device id, operator name, or replica id.
@@ -149,75 +148,75 @@ pub struct Certificate {
     /// The certificate, DER.
     #[prost(bytes = "bytes", tag = "5")]
     pub der: Bytes,
-    /// Valid from.
+    /// When the certificate becomes valid.
     #[prost(uint64, tag = "6")]
     pub not_before: u64,
-    /// Valid until, exclusive.
+    /// When the certificate expires (exclusive).
     #[prost(uint64, tag = "7")]
     pub not_after: u64,
-    /// Replica whose authority signed it; 0 for the root.
+    /// The replica whose intermediate CA signed the certificate; 0 for the root CA.
     #[prost(uint64, tag = "8")]
     pub authority: u64,
-    /// Where it stands.
+    /// The certificate's status.
     #[prost(enumeration = "CertificateStatus", tag = "9")]
     pub status: i32,
-    /// When it was recorded.
+    /// When the certificate was recorded.
     #[prost(uint64, tag = "10")]
     pub issued_at: u64,
-    /// Pairing request that it came from, if it came from one.
+    /// The pairing request that produced the certificate, if any.
     #[prost(message, optional, tag = "11")]
     pub pairing_id: Option<Id>,
-    /// SHA-256 of its SubjectPublicKeyInfo.
+    /// The SHA-256 of the certificate's SubjectPublicKeyInfo.
     #[prost(message, required, tag = "12")]
     pub spki: Fingerprint,
-    /// Log index of the entry that recorded it, which orders a holder's certificates; 0 for one that was its holder's
-    /// only one from the beginning.
+    /// The log index at which the certificate was recorded, which orders a holder's certificates; 0 if it was the
+    /// holder's only certificate from the start.
     #[prost(uint64, tag = "20")]
     pub issued_index: u64,
-    /// When it was first used; 0 when it was not, or was in use from the beginning.
+    /// When the certificate was first used; 0 if unused, or active from the start.
     #[prost(uint64, tag = "21")]
     pub used_at: u64,
-    /// When a newer one took its place; 0 when none did.
+    /// When a newer certificate superseded this one; 0 if none has.
     #[prost(uint64, tag = "22")]
     pub superseded_at: u64,
-    /// The device's counter with it; 0 for the first one.
+    /// The device's renewal counter for this certificate; 0 for the first certificate.
     #[prost(uint64, tag = "23")]
     pub counter: u64,
-    /// Which of its signer's authorities, or which root; 0: the first.
+    /// The number of the signing intermediate or root CA; 0 means the first.
     #[prost(uint32, tag = "35")]
     pub authority_number: u32,
 }
 
 impl Certificate {
-    /// Who signed it: the replica, or 0 for a root, and the number of its authority or of the root.
+    /// The issuer: the replica id (0 for a root CA) and the CA's number.
     #[must_use]
     pub fn issuer(&self) -> (u64, u32) {
         (self.authority, self.authority_number.max(1))
     }
 }
 
-/// A certificate as a command brings it, signed and not yet recorded.
+/// A signed certificate that a command carries and that is not recorded yet.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct NewCertificate {
     /// The certificate, DER; its SHA-256 becomes the fingerprint.
     #[prost(bytes = "bytes", tag = "1")]
     pub der: Bytes,
-    /// SHA-256 of its SubjectPublicKeyInfo.
+    /// The SHA-256 of the certificate's SubjectPublicKeyInfo.
     #[prost(message, required, tag = "2")]
     pub spki: Fingerprint,
     /// Serial number, big endian.
     #[prost(bytes = "bytes", tag = "3")]
     pub serial: Bytes,
-    /// Valid from.
+    /// When the certificate becomes valid.
     #[prost(uint64, tag = "4")]
     pub not_before: u64,
-    /// Valid until, exclusive.
+    /// When the certificate expires (exclusive).
     #[prost(uint64, tag = "5")]
     pub not_after: u64,
-    /// Replica whose authority signed it; 0 for the root.
+    /// The replica whose intermediate CA signed the certificate; 0 for the root CA.
     #[prost(uint64, tag = "6")]
     pub authority: u64,
-    /// Which of its signer's authorities, or which root; 0: the first.
+    /// The number of the signing intermediate or root CA; 0 means the first.
     #[prost(uint32, tag = "35")]
     pub authority_number: u32,
 }
@@ -230,7 +229,7 @@ impl NewCertificate {
     }
 }
 
-/// The name of a device, also after it was removed.
+/// The name of a device, even if it was removed.
 #[must_use]
 pub fn device_name(r: &dyn Read, id: Id) -> Option<String> {
     device(r, id)
@@ -241,119 +240,117 @@ pub fn device_name(r: &dyn Read, id: Id) -> Option<String> {
 /// The device that a public key belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct KeyOwner {
-    /// The device.
+    /// The device's id.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
 }
 
-/// Revokes a device: certificates, session, open dispatches and a pending pairing end in this entry.
-/// Revoking it again changes nothing and is answered. Actor: operator. Reply: `Revoked`.
+/// Revokes a device. The same entry revokes its certificates and closes its session, open dispatches and any pending
+/// pairing. Idempotent. Actor: operator. Reply: `Revoked`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeDevice {
-    /// The device.
+    /// The device to revoke.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Why; may be empty.
+    /// The reason for the revocation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Gives a device another name, revoked or not. Others may have the same. Actor: operator. Reply: `Done`.
+/// Renames a device, even a revoked one. Names need not be unique. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RenameDevice {
-    /// The device.
+    /// The device to rename.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// What it is called from now on. Not empty.
+    /// The new name. Must not be empty.
     #[prost(string, tag = "2")]
     pub name: String,
 }
 
-/// Forgets a revoked device: its record and its node. Its id and its keys stay refused, see [`Ban`], and its
-/// certificates until they expire; what it finished ages out as all finished work does. Removing it again changes
-/// nothing and is answered. Actor: operator. Reply: `Revoked`, of the revocation.
+/// Deletes a revoked device's record and node. Its id and keys stay banned (see [`Ban`]), its certificates stay revoked
+/// until they expire, and its finished work is pruned as usual. Idempotent. Actor: operator. Reply: `Revoked`, which
+/// describes the revocation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RemoveDevice {
-    /// The device.
+    /// The device to remove.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Why; may be empty.
+    /// The reason for the removal; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// Revoke it in the same entry, if it is not.
+    /// Revoke the device first if it is still trusted.
     #[prost(bool, tag = "3")]
     pub revoke: bool,
 }
 
-/// Forgets of a removed device what it is refused by, too: a machine with its id or keys may pair again. Actor: admin.
-/// Reply: `Done`.
+/// Deletes a removed device's ban, so that a machine with its id or keys may pair again. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PurgeDevice {
-    /// The device.
+    /// The removed device.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Why; may be empty.
+    /// The reason for lifting the ban; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// Also while a certificate of it has not expired.
+    /// Purge even if one of the device's certificates has not expired.
     #[prost(bool, tag = "3")]
     pub force: bool,
 }
 
-/// Records a device's next certificate; the present one works until the next is used. The same key under the same
-/// counter is answered again; another key under a counter that was used makes the device suspected to be two
-/// machines. Actor: that node. Reply: `Renewed`.
+/// Records a device's next certificate; the current one stays valid until the next is used. Repeating a counter with
+/// the same key returns the same certificate. Repeating it with another key marks the device as a suspected clone.
+/// Actor: that node. Reply: `Renewed`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RenewCertificate {
-    /// The device.
+    /// The device that renews.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
     /// The new certificate.
     #[prost(message, required, tag = "2")]
     pub certificate: NewCertificate,
-    /// One more than the counter that the node holds; from 1.
+    /// The node's stored counter plus one; starts at 1.
     #[prost(uint64, tag = "3")]
     pub counter: u64,
-    /// Address that it came from.
+    /// The address that the request came from.
     #[prost(string, tag = "4")]
     pub source: String,
 }
 
-/// Uses the certificate that it comes with, and does nothing else: the ones before it end. Actor: operator. Reply:
-/// `Done`.
+/// A no-op that counts as a use of the caller's certificate, superseding older ones. Actor: operator. Reply: `Done`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct ConfirmCertificate {}
 
-/// Asks a device to change its certificate and key now. While a request is open, another changes nothing. Actor:
-/// operator. Reply: `RotationRequested`.
+/// Asks a device to replace its certificate and key now. Does nothing if a request is already open. Actor: operator.
+/// Reply: `RotationRequested`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RotateDevice {
-    /// The device.
+    /// The device that must rotate.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Why; may be empty.
+    /// The reason for the rotation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// Within which time it should be in use, after which it is overdue; 0: a day.
+    /// Milliseconds until the rotation is overdue unless the new certificate is in use; 0 means one day.
     #[prost(uint64, tag = "3")]
     pub deadline_ms: u64,
 }
 
-/// Records the next certificate of a device whose certificates have run out. The serving replica has verified that
-/// the request is signed with the key of `shown`. Counter and refusals as of a renewal; a device that is suspected
-/// to be two machines recovers not at all. Actor: replica. Reply: `Renewed`.
+/// Records the next certificate of a device whose certificates have expired. The serving replica has verified that the
+/// request is signed with the key of `shown`. The counter is checked as in a renewal, and a suspected clone cannot
+/// recover. Actor: replica. Reply: `Renewed`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RecoverDevice {
-    /// The device.
+    /// The device that recovers.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
     /// The new certificate.
     #[prost(message, required, tag = "2")]
     pub certificate: NewCertificate,
-    /// One more than the counter that the node holds; from 1.
+    /// The node's stored counter plus one; starts at 1.
     #[prost(uint64, tag = "3")]
     pub counter: u64,
-    /// Address that it came from.
+    /// The address that the request came from.
     #[prost(string, tag = "4")]
     pub source: String,
     /// The certificate whose key signed the request.
@@ -361,22 +358,21 @@ pub struct RecoverDevice {
     pub shown: Fingerprint,
 }
 
-/// Says that a suspected device is one machine after all. Its next renewal is taken whatever its counter. Actor:
-/// operator. Reply: `Done`.
+/// Clears a clone suspicion and accepts the next renewal regardless of its counter. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ClearClone {
-    /// The device.
+    /// The suspected device.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Why; may be empty.
+    /// The reason for clearing the suspicion; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Sets what the whole cluster holds certificates to. Actor: admin. Reply: `Done`.
+/// Sets the cluster-wide certificate policy. Actor: admin. Reply: `Done`.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct SetPolicy {
-    /// How long after its certificate's end a device may recover by itself; 0: never.
+    /// How long after its certificate expires a device may recover without pairing again; 0 disables recovery.
     #[prost(uint64, tag = "1")]
     pub recovery_ms: u64,
 }
@@ -384,19 +380,19 @@ pub struct SetPolicy {
 /// Revokes one certificate of an operator. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeOperatorCertificate {
-    /// The certificate.
+    /// The fingerprint of the certificate to revoke.
     #[prost(message, required, tag = "1")]
     pub fingerprint: Fingerprint,
-    /// Why; may be empty.
+    /// The reason for the revocation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Records an operator's next certificate; the present one works until the next is used. Actor: that operator, or an
-/// admin. Reply: `Done`.
+/// Records an operator's next certificate; the current one stays valid until the next is used. Actor: that operator, or
+/// an admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RenewOperatorCertificate {
-    /// The operator.
+    /// The operator's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The new certificate.
@@ -410,7 +406,7 @@ pub fn device(r: &dyn Read, id: Id) -> Option<Device> {
     tables::DEVICES.get(r, id)
 }
 
-/// Devices by id, at most `limit`, from the one after `after` on.
+/// Up to `limit` devices in id order, starting after `after`.
 #[must_use]
 pub fn devices(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Device> {
     tables::DEVICES.page(r, (), after, limit)
@@ -422,14 +418,14 @@ pub fn devices_by_prefix(r: &dyn Read, prefix: &str, limit: usize) -> Vec<Device
     tables::DEVICES.by_id_prefix(r, prefix, limit)
 }
 
-/// Devices of this name by id, at most `limit`, from the one after `after` on.
+/// Up to `limit` devices with this name, in id order, starting after `after`.
 #[must_use]
 pub fn devices_by_name(r: &dyn Read, name: &str, after: Option<Id>, limit: usize) -> Vec<Device> {
     let ids = tables::DEVICES_BY_NAME.ids(r, tables::Text(name), after, limit);
     ids.into_iter().filter_map(|id| device(r, id)).collect()
 }
 
-/// The device that a public key belongs to, revoked or not, by SHA-256 of its SubjectPublicKeyInfo.
+/// The device, revoked or not, that owns the public key with this SubjectPublicKeyInfo hash.
 #[must_use]
 pub fn device_of_key(r: &dyn Read, spki: Fingerprint) -> Option<Id> {
     tables::DEVICE_KEYS.get(r, spki).map(|owner| owner.device_id)
@@ -441,7 +437,7 @@ pub fn certificate_by_fingerprint(r: &dyn Read, fingerprint: Fingerprint) -> Opt
     tables::CERTIFICATES.get(r, fingerprint)
 }
 
-/// The certificates that are kept for a holder, oldest first.
+/// A holder's stored certificates, oldest first.
 #[must_use]
 pub fn certificates_of(r: &dyn Read, kind: CertificateKind, subject: &str) -> Vec<Certificate> {
     let mut found: Vec<Certificate> = tables::CERTIFICATES_OF

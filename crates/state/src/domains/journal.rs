@@ -1,10 +1,9 @@
-//! The journal: one row for each thing that happened, hash-chained, in the same entry as the thing itself.
+//! The journal: a hash-chained history with one [`Row`] per event, written in the same log entry as the event.
 //!
-//! What never lives here: secrets and payloads. A refused command writes no row; replicas report denied calls
-//! afterwards, with [`RecordDenials`].
-//! Invariants: cursors strictly increase; each row's hash covers the row before it and every field; trimming
-//! takes the oldest rows of a [`Class`], so old audit rows have holes between them, and no row is missing after
-//! [`complete_after`]. Actions are stable strings, because followers and auditors match on them.
+//! Rows never contain secrets or payloads. A rejected command writes no row; replicas report denied calls afterwards
+//! with [`RecordDenials`]. Invariants: cursors strictly increase; a row's hash covers all its fields and the previous
+//! row; trimming removes the oldest rows of a [`Class`], so there are gaps between old audit rows but none after
+//! [`complete_after`]. Action names are stable, because feed readers and auditors match on them.
 
 pub mod audience;
 mod chain;
@@ -39,39 +38,39 @@ pub struct Cursor {
     /// Log index of the entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Place within the entry, from 0.
+    /// The row's position within the entry, from 0.
     #[prost(uint32, tag = "2")]
     pub ordinal: u32,
 }
 
-/// One thing that happened.
+/// One event in the journal.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Row {
     /// Log index of the entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Place within the entry, from 0.
+    /// The row's position within the entry, from 0.
     #[prost(uint32, tag = "2")]
     pub ordinal: u32,
-    /// Time of the state.
+    /// The state machine's clock at the event, in milliseconds.
     #[prost(uint64, tag = "3")]
     pub at_ms: u64,
-    /// Who asked, as `Actor` prints itself.
+    /// The command's actor, in the `Display` form of `Actor`.
     #[prost(string, tag = "4")]
     pub actor: String,
-    /// What happened, such as `pairing.approved`.
+    /// The kind of event, such as `pairing.approved`.
     #[prost(string, tag = "5")]
     pub action: String,
-    /// To what: an id or a name.
+    /// The id or name of the object that the event is about.
     #[prost(string, tag = "6")]
     pub subject: String,
-    /// Under which request.
+    /// The id of the request that caused the event.
     #[prost(message, required, tag = "7")]
     pub request_id: Id,
-    /// More, by name; at most `limits::DETAILS`, each value at most `limits::DETAIL_VALUE` bytes.
+    /// Named details: at most `limits::DETAILS`, each value at most `limits::DETAIL_VALUE` bytes.
     #[prost(btree_map = "string, string", tag = "8")]
     pub detail: BTreeMap<String, String>,
-    /// Hash of the row before; zero for the first.
+    /// The hash of the previous row; zero for the first.
     #[prost(message, required, tag = "9")]
     pub prev_hash: Digest,
     /// Hash of this row.
@@ -80,7 +79,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// Where the row is.
+    /// The row's position in the journal.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         Cursor {
@@ -89,14 +88,14 @@ impl Row {
         }
     }
 
-    /// A detail; empty when there is none of that name.
+    /// The value of the named detail; empty if the row has none.
     #[must_use]
     pub fn detail(&self, name: &str) -> &str {
         self.detail.get(name).map_or("", String::as_str)
     }
 }
 
-/// The details that name what a row is about, beside its subject: a job's node, a lease's run, and so on.
+/// The detail keys that name objects related to a row's subject, such as a job's node or a lease's run.
 pub const RELATED: [&str; 9] = [
     "approval", "device", "grant", "job", "lease", "operator", "run", "schedule", "work",
 ];
@@ -112,7 +111,7 @@ pub fn has_prefix(action: &str, prefixes: &str) -> bool {
     prefixes.peek().is_none() || prefixes.any(|prefix| action.starts_with(prefix))
 }
 
-/// The `message` detail of the row that ends a job or run. Below level 5 it is empty, and so is left out.
+/// The `message` detail for the final row of a job or run. Below feature level 5 it is empty, and so omitted.
 pub(crate) fn failure_message(r: &dyn Read, message: Option<&String>) -> String {
     message
         .filter(|_| crate::cluster::has_level_5(r))
@@ -120,21 +119,21 @@ pub(crate) fn failure_message(r: &dyn Read, message: Option<&String>) -> String 
         .unwrap_or_default()
 }
 
-/// What a reader of the journal finds after its cursor.
+/// The result of reading the journal after a cursor.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Rows {
-    /// Rows in order; none when the reader has seen all.
+    /// The rows in order; empty if the reader is up to date.
     Rows(Vec<Row>),
     /// Rows after the reader's cursor were trimmed.
     Gap {
-        /// The row from which on none is missing.
+        /// The first row after the gap.
         first: Cursor,
     },
 }
 
-/// Rows after `after`, at most `limit`, or the gap when some of them were trimmed.
+/// Up to `limit` rows after `after`, or a gap if some of them were trimmed.
 ///
-/// After a gap, a reader goes on at [`complete_after`], or reads the older audit rows with [`held_after`].
+/// After a gap, resume at [`complete_after`], or read the older audit rows with [`held_after`].
 #[must_use]
 pub fn rows_after(r: &dyn Read, after: Cursor, limit: usize) -> Rows {
     let trimmed = complete_after(r);
@@ -146,20 +145,20 @@ pub fn rows_after(r: &dyn Read, after: Cursor, limit: usize) -> Rows {
     Rows::Rows(read_after(r, after, limit))
 }
 
-/// The rows after `after` that are still held, at most `limit`. The caller reports gaps.
+/// Up to `limit` stored rows after `after`, skipping trimmed ones. The caller must report any gaps.
 #[must_use]
 pub fn held_after(r: &dyn Read, after: Cursor, limit: usize) -> Vec<Row> {
     read_after(r, after, limit)
 }
 
-/// The cursor of the first row held after `after`; zero when there is none.
+/// The cursor of the first stored row after `after`; zero if there is none.
 #[must_use]
 pub fn first_after(r: &dyn Read, after: Cursor) -> Cursor {
     let first: Option<Link> = read_after(r, after, 1).pop();
     first.as_ref().map(Link::cursor).unwrap_or_default()
 }
 
-/// The newest row that was trimmed, from which [`rows_after`] finds no gap; zero when none was.
+/// The cursor of the newest trimmed row, after which [`rows_after`] finds no gap; zero if nothing was trimmed.
 #[must_use]
 pub fn complete_after(r: &dyn Read) -> Cursor {
     meta(r).journal_trimmed
@@ -185,7 +184,7 @@ pub fn last_rows(r: &dyn Read, count: usize) -> Vec<Row> {
     rows
 }
 
-/// Turns what an entry said into rows, writes them, and trims a few old ones.
+/// Turns the events that an entry emitted into rows, stores them, and trims a few old rows.
 pub(crate) fn append(txn: &mut Txn<'_>, meta: &mut Meta) -> Vec<Row> {
     let mut rows = Vec::new();
     for (ordinal, draft) in (0u32..).zip(txn.take_drafts()) {
@@ -225,7 +224,7 @@ pub(crate) fn append(txn: &mut Txn<'_>, meta: &mut Meta) -> Vec<Row> {
     rows
 }
 
-/// How many rows are held. The fault harness has a way to make them few: nobody reads 200,000 away in a test.
+/// The maximum number of stored rows. The fault harness can lower it, since a test cannot produce 200,000 rows.
 fn rows_held() -> u64 {
     if palyra_fault::planted("journal-short") {
         2_000
@@ -234,7 +233,7 @@ fn rows_held() -> u64 {
     }
 }
 
-/// What trimming reads of a row.
+/// The fields of a row that trimming reads.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Link {
     #[prost(uint64, tag = "1")]
@@ -254,8 +253,8 @@ impl Link {
     }
 }
 
-/// Trimming below level 5, where all rows share one limit. It takes out as many as came, for one entry can bring a
-/// thousand, and some more, so that the next entries need not look for the oldest.
+/// Trims the journal below feature level 5, where all rows share one limit. Removes as many rows as the entry added
+/// (possibly a thousand) plus a margin, so that the next entries need not trim.
 fn trim(txn: &mut Txn<'_>, meta: &mut Meta, added: u64) {
     let surplus = meta.journal_rows.saturating_sub(rows_held()).min(added);
     if surplus == 0 {
@@ -272,7 +271,7 @@ fn trim(txn: &mut Txn<'_>, meta: &mut Meta, added: u64) {
     meta.journal_first = oldest.get(count).map(Link::cursor).unwrap_or_default();
 }
 
-/// What `P` declares of the rows after `after`, at most `limit` of them.
+/// Up to `limit` rows after `after`, decoding only the fields that `P` declares.
 fn read_after<P: prost::Message + Default>(r: &dyn Read, after: Cursor, limit: usize) -> Vec<P> {
     let table = tables::JOURNAL.parts::<P>();
     let mut from = table.key((after.index, after.ordinal));
@@ -309,14 +308,14 @@ mod tests {
     }
 
     #[test]
-    fn trimming_leaves_a_chain_that_verifies_and_a_gap_that_is_seen() {
+    fn trimmed_journal_verifies_and_reports_gap() {
         let mut state = MemRead::new();
         for index in 1..=5 {
             entry(&mut state, index, 30, None);
         }
         assert_eq!(verify_all(&state).unwrap().rows, 150);
         let seen = Cursor { index: 2, ordinal: 0 };
-        // Pretend that the journal is full: this entry's rows push the oldest out, and some more.
+        // Pretend that the journal is full, so this entry trims the oldest rows plus a margin.
         entry(&mut state, 6, 2, Some(limits::JOURNAL_ROWS));
         let held: Vec<Row> = read_after(&state, Cursor::default(), 100);
         assert_eq!(held[0].cursor(), Cursor { index: 3, ordinal: 6 });
@@ -344,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_rows_are_found_at_both_ends() {
+    fn verify_detects_rows_missing_at_start_middle_or_end() {
         let mut state = MemRead::new();
         for index in 1..=3 {
             entry(&mut state, index, 2, None);
@@ -368,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_cannot_be_read_or_lie_elsewhere_are_found() {
+    fn verify_detects_corrupt_or_misplaced_rows() {
         let mut state = MemRead::new();
         for index in 1..=3 {
             entry(&mut state, index, 2, None);
@@ -380,7 +379,7 @@ mod tests {
         let broken = verify_all(&cut).unwrap_err();
         assert_eq!(broken.cursor, Cursor { index: 2, ordinal: 1 });
         assert_eq!(broken.problem, "it cannot be read");
-        // Between the same neighbours, so that the chain alone does not show it.
+        // Move the row but keep its neighbours, so that the hash chain alone cannot detect the move.
         let mut moved = state.clone();
         let elsewhere = tables::JOURNAL.key((2u64, 7u32));
         moved.absorb(&BTreeMap::from([(key, None), (elsewhere, Some(row))]));
@@ -389,10 +388,10 @@ mod tests {
         assert_eq!(broken.problem, "it is not where it says");
     }
 
-    /// The fault harness has its own copy of the definition, and pins the same row to the same hash
+    /// The fault harness has its own implementation, and pins this row to the same hash
     /// (`jepsen/check/src/journal/tests.rs`).
     #[test]
-    fn the_hash_of_a_row_is_pinned() {
+    fn row_hash_matches_pinned_value() {
         let detail = [("generation", "2"), ("platform", "linux/x86_64")];
         let row = Row {
             index: 258,
@@ -411,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn last_rows_come_in_order() {
+    fn last_rows_are_returned_oldest_first() {
         let mut state = MemRead::new();
         entry(&mut state, 1, 3, None);
         entry(&mut state, 2, 2, None);

@@ -1,27 +1,26 @@
-//! What `-l` and `--label` select by: the selectors of kubectl, over the labels that nodes have.
+//! Label selectors for `-l` and `--label`, with kubectl's syntax. See [`Selector`].
 //!
-//! | written | a node matches when its label |
+//! | syntax | a node matches if the label |
 //! |---|---|
-//! | `role=web`, `role==web` | is that |
-//! | `role!=web` | is something else, or missing |
-//! | `role in (web, db)` | is one of these |
-//! | `role notin (web, db)` | is none of these, or missing |
-//! | `role`, `!role` | is there, is missing |
+//! | `role=web`, `role==web` | has that value |
+//! | `role!=web` | has another value, or is missing |
+//! | `role in (web, db)` | has one of these values |
+//! | `role notin (web, db)` | has none of these values, or is missing |
+//! | `role`, `!role` | is present, is missing |
 //!
-//! A comma means *and*. Labels here may have any text: a backslash takes the meaning from the sign behind it, and is
-//! itself before anything else.
-//! Invariant: a selector, written out, reads as itself.
+//! A comma means *and*. Labels may contain any text: a backslash escapes a following special character, and is literal
+//! before anything else. Invariant: formatting a selector and parsing it again gives the same selector.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 
-/// Which nodes are meant. The one without requirements means all.
+/// Selects nodes by their labels. An empty selector matches every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selector {
     requirements: Vec<Requirement>,
 }
 
-/// What is asked of one label.
+/// A condition on one label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Requirement {
     key: String,
@@ -48,10 +47,10 @@ impl Requirement {
 }
 
 impl Selector {
-    /// Reads a selector.
+    /// Parses a selector.
     ///
     /// # Errors
-    /// Says what is wrong, and how it is written.
+    /// A message that describes the mistake and the correct syntax.
     pub fn parse(text: &str) -> Result<Selector, String> {
         let mut rest = Rest(characters(text));
         let mut requirements = Vec::new();
@@ -60,25 +59,25 @@ impl Selector {
             if rest.0.is_empty() {
                 return Ok(Selector { requirements });
             }
-            // The comma.
+            // Skip the comma.
             rest.0.remove(0);
         }
     }
 
-    /// Adds what another one asks.
+    /// Adds the requirements of another selector.
     #[must_use]
     pub fn and(mut self, other: Selector) -> Selector {
         self.requirements.extend(other.requirements);
         self
     }
 
-    /// Whether it asks for nothing, and so means all.
+    /// Whether the selector is empty, and so matches every node.
     #[must_use]
     pub fn is_all(&self) -> bool {
         self.requirements.is_empty()
     }
 
-    /// Whether a node with these labels is meant.
+    /// Whether these labels satisfy the selector.
     #[must_use]
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         self.matches_with(|key| labels.get(key).map(String::as_str))
@@ -91,8 +90,8 @@ impl Selector {
             .all(|asked| asked.matches(value_of(&asked.key)))
     }
 
-    /// The labels that it asks for by name and value: all nodes that are meant have them. Where a label is to have two
-    /// values at once, one of them.
+    /// The `name=value` requirements, which every matching node has as labels. If the selector requires two values for
+    /// one label, only one is returned.
     #[must_use]
     pub fn equalities(&self) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
@@ -106,7 +105,7 @@ impl Selector {
         all
     }
 
-    /// The labels that it names, when it asks for nothing but names with a value each.
+    /// The selector as a label map, if it consists only of compatible `name=value` requirements.
     #[must_use]
     pub fn as_labels(&self) -> Option<BTreeMap<String, String>> {
         let plain = |asked: &Requirement| matches!(&asked.test, Test::In(values) if values.len() == 1);
@@ -116,7 +115,7 @@ impl Selector {
 }
 
 impl From<BTreeMap<String, String>> for Selector {
-    /// Who has all of these labels.
+    /// A selector that requires all of these labels.
     fn from(labels: BTreeMap<String, String>) -> Selector {
         let requirements = labels.into_iter().map(|(key, value)| Requirement {
             key,
@@ -148,7 +147,7 @@ impl fmt::Display for Selector {
     }
 }
 
-/// A name or a value as it is written.
+/// Displays a label name or value with its special characters escaped.
 struct Plain<'a>(&'a str);
 
 impl fmt::Display for Plain<'_> {
@@ -175,12 +174,12 @@ impl fmt::Display for Set<'_> {
     }
 }
 
-/// Whether a character means something in a selector.
+/// Whether a character is special in selector syntax.
 fn is_sign(c: char) -> bool {
     c.is_whitespace() || "\\,()=!<>".contains(c)
 }
 
-/// A character, and whether it has its meaning: one behind a backslash has none.
+/// A character, and whether it is unescaped and so can act as syntax.
 type Character = (char, bool);
 
 fn characters(text: &str) -> Vec<Character> {
@@ -197,7 +196,7 @@ fn characters(text: &str) -> Vec<Character> {
     all
 }
 
-/// A text without the white space around it.
+/// Strips leading and trailing unescaped white space.
 fn trimmed(mut text: &[Character]) -> &[Character] {
     let is_space = |(c, means): &Character| *means && c.is_whitespace();
     while let Some((_, rest)) = text.split_first().filter(|(first, _)| is_space(first)) {
@@ -213,7 +212,7 @@ fn told(text: &[Character]) -> String {
     trimmed(text).iter().map(|(c, _)| *c).collect()
 }
 
-/// The name of a label.
+/// Parses a label name.
 fn key(text: &[Character]) -> Result<String, String> {
     let text = trimmed(text);
     let shown = told(text);
@@ -230,18 +229,18 @@ fn key(text: &[Character]) -> Result<String, String> {
     }
 }
 
-/// What is left to read.
+/// The input that remains to be parsed.
 struct Rest(Vec<Character>);
 
 impl Rest {
-    /// Takes everything before the first of `ends` that has its meaning.
+    /// Consumes everything before the first unescaped character in `ends`.
     fn until(&mut self, ends: &str) -> Vec<Character> {
         let end = self.0.iter().position(|(c, means)| *means && ends.contains(*c));
         let rest = self.0.split_off(end.unwrap_or(self.0.len()));
         std::mem::replace(&mut self.0, rest)
     }
 
-    /// Takes one requirement, up to its comma.
+    /// Consumes one requirement, up to the next comma.
     fn requirement(&mut self) -> Result<Requirement, String> {
         let mut head = self.until(",=(");
         match self.0.first() {
@@ -278,7 +277,7 @@ impl Rest {
         }
     }
 
-    /// The values of `in` and `notin`, behind their name and word.
+    /// Parses the value list of `in` or `notin`. `head` holds the label name and that keyword.
     fn set(&mut self, head: &[Character]) -> Result<Requirement, String> {
         let said = told(head);
         let wrong =
@@ -314,7 +313,7 @@ impl Rest {
     }
 }
 
-/// The name of a label that stands alone: two words are more likely a forgotten sign.
+/// Parses a bare label name. Two words are rejected, since the user probably forgot an operator.
 fn one_word(text: &[Character]) -> Result<String, String> {
     let text = trimmed(text);
     if text.iter().any(|(c, means)| *means && c.is_whitespace()) {

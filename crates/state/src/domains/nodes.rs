@@ -1,10 +1,9 @@
-//! Nodes: what the paired machines can do, and which replica holds the session of each.
+//! Nodes: each paired machine's capabilities and status ([`Node`]), and the replica that holds its [`Session`].
 //!
-//! What never lives here: heartbeats (they stay in the memory of the replica that holds the connection) and
-//! trust (that is `identity`).
-//! Invariants: a node has at most one session; epochs of a node strictly increase, for an epoch is the log
-//! index of its attach; a session ends by the next attach, by a detach that names its epoch, or by
-//! revocation; a status that time alone changes is in the index of due nodes, no other is.
+//! Heartbeats stay in the memory of the connected replica, and trust is in `identity`. Invariants: a node has at most
+//! one session; its epochs strictly increase, because an epoch is the log index of the attach; a session is closed by
+//! the next attach, a detach that names its epoch, or revocation; the due index holds exactly the nodes whose status
+//! will change with time.
 
 mod cordon;
 mod rules;
@@ -24,13 +23,13 @@ use crate::ids::Id;
 use crate::read::Read;
 use crate::tables;
 
-/// What happens when a capability is run twice.
+/// Whether a capability is safe to run twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Effect {
-    /// Must not be run twice: when it is not known whether it ran, the dispatch ends as `session_lost`.
+    /// Must not run twice. If it is unknown whether the dispatch ran, it finishes as `session_lost`.
     Once = 0,
     /// May be run again.
     Idempotent = 1,
@@ -41,34 +40,34 @@ named!(Effect);
 /// Something that a node can be asked to do.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Capability {
-    /// Unique on its node, `[a-z0-9][a-z0-9._-]{0,62}`.
+    /// The capability's name, unique on its node and matching `[a-z0-9][a-z0-9._-]{0,62}`.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// What happens when it is run twice.
+    /// Whether the capability is safe to run twice.
     #[prost(enumeration = "Effect", tag = "2")]
     pub effect: i32,
-    /// How long the node lets it run, in milliseconds; 0: until the deadline.
+    /// How long the node lets one invocation run, in milliseconds; 0 means until the dispatch's deadline.
     #[prost(uint64, tag = "3")]
     pub timeout_ms: u64,
-    /// How many at once; 0: no limit of its own.
+    /// The maximum number of concurrent invocations; 0 means only the node's limit applies.
     #[prost(uint32, tag = "4")]
     pub max_concurrency: u32,
-    /// A person at the machine must agree.
+    /// Whether a person at the machine must confirm each invocation.
     #[prost(bool, tag = "5")]
     pub local_mediation: bool,
-    /// For people.
+    /// A human-readable description.
     #[prost(string, tag = "6")]
     pub description: String,
-    /// How many dispatches may wait for it; 0: as many as for the node.
+    /// The maximum number of waiting dispatches; 0 means only the node's limit applies.
     #[prost(uint32, tag = "7")]
     pub queue_limit: u32,
-    /// Attempts in all when it is idempotent; 0: one, and what its session lost moves on. See `dispatch::Retry`.
+    /// The maximum attempts if idempotent; with 0, only a lost session causes a retry. See `dispatch::Retry`.
     #[prost(uint32, tag = "8")]
     pub max_attempts: u32,
-    /// Wait before the second attempt, in milliseconds; doubles with each further one.
+    /// The backoff before the second attempt, in milliseconds. Doubles with each attempt.
     #[prost(uint64, tag = "9")]
     pub backoff_ms: u64,
-    /// After what it is tried again; none: after what may pass by itself.
+    /// The failures to retry; if empty, transient failures are retried.
     #[prost(string, repeated, tag = "10")]
     pub retry_on: Vec<String>,
 }
@@ -82,13 +81,13 @@ pub struct Session {
     /// Replica that holds the connection.
     #[prost(uint64, tag = "2")]
     pub replica_id: u64,
-    /// When it was attached.
+    /// When the session was attached.
     #[prost(uint64, tag = "3")]
     pub attached_at: u64,
     /// `stream`, `quic` or `poll`.
     #[prost(string, tag = "4")]
     pub transport: String,
-    /// Why it is not on the transport that the node would rather use; empty when it is.
+    /// Why the node is not using its preferred transport; empty if it is.
     #[prost(string, tag = "30")]
     pub fallback: String,
 }
@@ -105,53 +104,53 @@ pub struct Node {
     /// Version of the agent.
     #[prost(string, tag = "3")]
     pub agent_version: String,
-    /// What it can do, by name.
+    /// The node's capabilities, sorted by name.
     #[prost(message, repeated, tag = "4")]
     pub capabilities: Vec<Capability>,
-    /// Free labels.
+    /// User-defined labels.
     #[prost(btree_map = "string, string", tag = "5")]
     pub labels: BTreeMap<String, String>,
-    /// When it first registered.
+    /// When the node first registered.
     #[prost(uint64, tag = "6")]
     pub registered_at: u64,
-    /// Counts changes of its registration, from 1.
+    /// Increases with each change of the node's registration, from 1.
     #[prost(uint64, tag = "7")]
     pub generation: u64,
     /// The live session, if there is one.
     #[prost(message, optional, tag = "8")]
     pub session: Option<Session>,
-    /// Where it stands.
+    /// The node's status.
     #[prost(enumeration = "NodeStatus", tag = "9")]
     pub status: i32,
-    /// Since when.
+    /// When the status last changed.
     #[prost(uint64, tag = "10")]
     pub status_since: u64,
-    /// Why.
+    /// The reason for the current status.
     #[prost(string, tag = "11")]
     pub status_reason: String,
     /// Epoch of the newest session, live or ended; 0 when there was none.
     #[prost(uint64, tag = "12")]
     pub last_epoch: u64,
-    /// How long it may be offline before it counts as gone, in milliseconds; 0: as the cluster has it,
-    /// `limits::NEVER`: as long as it takes.
+    /// Milliseconds offline before the node is declared gone; 0 uses the cluster's default, `limits::NEVER` disables
+    /// this.
     #[prost(uint64, tag = "20")]
     pub lost_after: u64,
-    /// What the status rests on, one of each kind.
+    /// The conditions that explain the status, one of each kind.
     #[prost(message, repeated, tag = "21")]
     pub conditions: Vec<Condition>,
-    /// When it was last heard, as known at the end of its newest session; 0: never, or in the live one.
+    /// When the node was last seen, as recorded when its latest session closed; 0 if never or while connected.
     #[prost(uint64, tag = "22")]
     pub last_seen_at: u64,
-    /// When its status changes unless it attaches; 0: time changes nothing.
+    /// When the status will change unless the node attaches; 0 if it will not.
     #[prost(uint64, tag = "23")]
     pub due_at: u64,
-    /// How many dispatches it is given at a time; 0: `limits::BOUND_PER_DEVICE`.
+    /// The maximum number of concurrent dispatches; 0 means `limits::BOUND_PER_DEVICE`.
     #[prost(uint32, tag = "35")]
     pub max_concurrency: u32,
-    /// How many dispatches may wait for it; 0: `limits::OPEN_PER_DEVICE`.
+    /// The maximum number of waiting dispatches; 0 means `limits::OPEN_PER_DEVICE`.
     #[prost(uint32, tag = "36")]
     pub queue_limit: u32,
-    /// Set while the node takes no new work.
+    /// Set while the node is cordoned and gets no new work.
     #[prost(message, optional, boxed, tag = "40")]
     pub cordon: Option<Box<Cordoned>>,
 }
@@ -166,10 +165,10 @@ impl Node {
     }
 }
 
-/// Says what a node is and can do; the same again changes nothing. Actor: that node. Reply: `Registered`.
+/// Registers a node's platform, capabilities and labels. Idempotent. Actor: that node. Reply: `Registered`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Register {
-    /// The node.
+    /// The node's device id.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
     /// Operating system and architecture.
@@ -178,29 +177,29 @@ pub struct Register {
     /// Version of the agent.
     #[prost(string, tag = "3")]
     pub agent_version: String,
-    /// What it can do.
+    /// The capabilities that the node offers.
     #[prost(message, repeated, tag = "4")]
     pub capabilities: Vec<Capability>,
-    /// Free labels.
+    /// User-defined labels.
     #[prost(btree_map = "string, string", tag = "5")]
     pub labels: BTreeMap<String, String>,
-    /// How long it may be offline before it counts as gone, in milliseconds; 0: as the cluster has it,
-    /// `limits::NEVER`: as long as it takes.
+    /// Milliseconds offline before the node is declared gone; 0 uses the cluster's default, `limits::NEVER` disables
+    /// this.
     #[prost(uint64, tag = "10")]
     pub lost_after: u64,
-    /// How many dispatches it takes at a time; 0: as many as there may be.
+    /// The maximum number of concurrent dispatches; 0 means the highest allowed.
     #[prost(uint32, tag = "13")]
     pub max_concurrency: u32,
-    /// How many dispatches may wait for it; 0: as many as there may be.
+    /// The maximum number of waiting dispatches; 0 means the highest allowed.
     #[prost(uint32, tag = "14")]
     pub queue_limit: u32,
 }
 
-/// Begins a session; the one before it ends. Open dispatches move to it: see `dispatch`. Actor: that node.
+/// Opens a session, closes the previous one, and moves the open dispatches over (see `dispatch`). Actor: that node.
 /// Reply: `Attached`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Attach {
-    /// The node.
+    /// The node's device id.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
     /// Replica that holds the connection.
@@ -212,50 +211,49 @@ pub struct Attach {
     /// Dispatches that the node has begun, or has finished without an accepted result.
     #[prost(message, repeated, tag = "4")]
     pub held: Vec<Id>,
-    /// The attempt of each, in the same order; one that is missing or 0 is the present one.
+    /// The attempt number of each dispatch in `held`, in the same order. Missing or 0 means the current attempt.
     #[prost(uint32, repeated, tag = "9")]
     pub held_attempts: Vec<u32>,
-    /// Why it is not on the transport that the node would rather use; empty when it is.
+    /// Why the node is not using its preferred transport; empty if it is.
     #[prost(string, tag = "30")]
     pub fallback: String,
 }
 
-/// Ends a session, if it is still that one; otherwise nothing happens. A node that ends its own is offline, one
-/// whose session another ends is suspect. Actor: that node, its replica, or system. Reply: `Counted`.
+/// Closes a session if it is still the node's current one. The node becomes offline if it detaches itself, and suspect
+/// otherwise. Actor: that node, its replica, or system. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Detach {
-    /// The node.
+    /// The node's device id.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
     /// The session's epoch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Why: `disconnected`, `silent`, `draining`.
+    /// The reason for closing: `disconnected`, `silent` or `draining`.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
 
-/// Ends sessions that a lost replica held, at most `limit`. Actor: system or a replica. Reply: `Counted`;
-/// when it is `limit`, there may be more.
+/// Closes up to `limit` sessions that a lost replica held. Actor: system or a replica. Reply: `Counted`; a count equal
+/// to `limit` means that more may remain.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DetachReplica {
     /// The lost replica.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// How many, 1 to `limits::DETACH_BATCH`; 0: as many.
+    /// The maximum number of sessions to close, up to `limits::DETACH_BATCH`; 0 means that limit.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// Only sessions of this epoch or an older one; 0: all. Spares those that came back meanwhile.
+    /// Close only sessions up to this epoch, sparing nodes that have reconnected since; 0 closes all.
     #[prost(uint64, tag = "3")]
     pub up_to_epoch: u64,
-    /// Why.
+    /// The reason for closing the sessions.
     #[prost(string, tag = "4")]
     pub reason: String,
-    /// How long the nodes may take to come back before they are offline, in milliseconds; 0:
-    /// `limits::SUSPECT_FOR`.
+    /// Milliseconds that the nodes have to reconnect before they become offline; 0 means `limits::SUSPECT_FOR`.
     #[prost(uint64, tag = "5")]
     pub suspect_for: u64,
-    /// How long ago the replica was heard: no node of it was heard later. In milliseconds.
+    /// Milliseconds since the replica was last seen. None of its nodes was seen more recently.
     #[prost(uint64, tag = "6")]
     pub silent_for: u64,
 }
@@ -264,57 +262,57 @@ pub struct DetachReplica {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum How {
-    /// Without the node's saying so: it is suspect.
+    /// The session broke without notice, so the node becomes suspect.
     Lost = 0,
-    /// The node said that it goes: it is offline.
+    /// The node announced that it was leaving, so it becomes offline.
     Left = 1,
-    /// Its replica sent it to another one: it is online until it is late.
+    /// The replica redirected the node to another replica. It stays online unless it reconnects too late.
     Moving = 2,
 }
 
-/// The end of one session.
+/// Describes the closing of one session.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SessionEnd {
-    /// The node.
+    /// The node's device id.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
     /// The session's epoch; when the node has another session, nothing happens.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Why: `disconnected`, `silent`, `draining`.
+    /// The reason for closing: `disconnected`, `silent` or `draining`.
     #[prost(string, tag = "3")]
     pub reason: String,
-    /// How.
+    /// How the session ended, which decides the node's next status.
     #[prost(enumeration = "How", tag = "4")]
     pub how: i32,
-    /// How long ago the node was heard, in milliseconds.
+    /// Milliseconds since the node was last seen.
     #[prost(uint64, tag = "5")]
     pub silent_for: u64,
 }
 
-/// Ends sessions of one replica. Actor: that replica, or system. Reply: `Counted`.
+/// Closes a batch of one replica's sessions. Actor: that replica, or system. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DetachMany {
-    /// At most `limits::DETACH_BATCH`.
+    /// The sessions to close, at most `limits::DETACH_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub ends: Vec<SessionEnd>,
-    /// How long nodes may take to come back before they are offline, in milliseconds; 0: `limits::SUSPECT_FOR`.
+    /// Milliseconds that the nodes have to reconnect before they become offline; 0 means `limits::SUSPECT_FOR`.
     #[prost(uint64, tag = "2")]
     pub suspect_for: u64,
-    /// How long nodes that said nothing of it may be offline before they are gone, in milliseconds; 0:
-    /// `limits::LOST_AFTER`, `limits::NEVER`: as long as it takes.
+    /// Milliseconds offline before a node without its own setting is declared gone; 0 means `limits::LOST_AFTER`, and
+    /// `limits::NEVER` disables this.
     #[prost(uint64, tag = "3")]
     pub lost_after: u64,
 }
 
-/// Moves those of the list that are due to their next status: suspect to offline, offline to gone. Others are
-/// left alone. Actor: system or a replica. Reply: `Counted`.
+/// Moves the listed nodes that are due to their next status (suspect to offline, offline to gone), and ignores the
+/// rest. Actor: system or a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Lapse {
-    /// At most `limits::LAPSE_BATCH`.
+    /// The nodes to check, at most `limits::LAPSE_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub ids: Vec<Id>,
-    /// As in [`DetachMany`].
+    /// See [`DetachMany::lost_after`].
     #[prost(uint64, tag = "2")]
     pub lost_after: u64,
 }
@@ -325,42 +323,42 @@ pub fn node(r: &dyn Read, device_id: Id) -> Option<Node> {
     tables::NODES.get(r, device_id)
 }
 
-/// Nodes by device id, at most `limit`, from the one after `after` on.
+/// Up to `limit` nodes in device id order, starting after `after`.
 #[must_use]
 pub fn nodes(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Node> {
     tables::NODES.page(r, (), after, limit)
 }
 
-/// Device ids of the nodes whose session this replica holds, from the one after `after` on.
+/// The device ids of the nodes whose sessions this replica holds, starting after `after`.
 #[must_use]
 pub fn sessions_of(r: &dyn Read, replica_id: u64, after: Option<Id>, limit: usize) -> Vec<Id> {
     tables::SESSIONS_OF.ids(r, replica_id, after, limit)
 }
 
-/// Counters of the registry.
+/// Cluster-wide counters of nodes and devices.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Totals {
     /// Registered nodes.
     #[prost(uint64, tag = "1")]
     pub nodes: u64,
-    /// Those that are online.
+    /// The number of online nodes.
     #[prost(uint64, tag = "2")]
     pub online: u64,
     /// Devices, revoked ones included.
     #[prost(uint64, tag = "3")]
     pub devices: u64,
-    /// Those that are suspect.
+    /// The number of suspect nodes.
     #[prost(uint64, tag = "20")]
     pub suspect: u64,
-    /// Those that are gone.
+    /// The number of nodes with the status `gone`.
     #[prost(uint64, tag = "21")]
     pub gone: u64,
-    /// Devices that were removed and stay refused.
+    /// The number of removed devices that are still banned.
     #[prost(uint64, tag = "30")]
     pub bans: u64,
 }
 
-/// Counters of the registry.
+/// The counters of nodes and devices.
 #[must_use]
 pub fn totals(r: &dyn Read) -> Totals {
     tables::NODE_TOTALS.get(r, ()).unwrap_or_default()

@@ -1,10 +1,11 @@
-//! Pairing: codes that operators mint, attempts to use them, and the requests that operators decide.
+//! Pairing: an operator mints a [`Code`], a machine proves that it knows the code, and an operator decides the
+//! resulting [`Request`].
 //!
-//! What never lives here: PINs, tickets and keys. A code holds a sealed blob that only the edge can open.
-//! Invariants: an attempt is counted before it is answered; a code makes at most one request; at most
-//! `limits::CODES_OPEN` codes are open; an approved request has exactly one certificate, recorded in the same
-//! entry; a request waits with an approval of its own, and ends with it (`approvals`); `limits::FAILURES` unproved
-//! attempts within the window close pairing for everybody.
+//! PINs, tickets and keys are not stored in plaintext: a code holds a sealed blob that only the serving replica opens.
+//! Invariants: an attempt is counted before the machine gets a response; a code produces at most one request; at most
+//! `limits::CODES_OPEN` codes are open; an approved request has exactly one certificate, recorded in the same entry; a
+//! pending request has its own approval (`approvals`), closed with it; `limits::FAILURES` unproved attempts within the
+//! window suspend pairing for everybody.
 
 mod attempts;
 mod codes;
@@ -33,47 +34,47 @@ use crate::tables;
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Method {
-    /// Eight digits, by OPAQUE.
+    /// An eight-digit PIN, proved with OPAQUE.
     Pin = 0,
-    /// A 128-bit secret, by HMAC.
+    /// A 128-bit secret, proved with HMAC.
     Ticket = 1,
 }
 
 named!(Method);
 
-/// Where a code stands.
+/// The status of a pairing code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum CodeStatus {
-    /// May be tried.
+    /// The code can be used.
     Open = 0,
-    /// Made its request.
+    /// The code produced its pairing request.
     Used = 1,
-    /// Too many attempts.
+    /// The code was invalidated by too many failed attempts.
     Burned = 2,
-    /// Its time has passed.
+    /// The code has expired.
     Expired = 3,
-    /// An operator took it back.
+    /// An operator revoked the code.
     Revoked = 4,
 }
 
 named!(CodeStatus);
 
-/// An attempt that was counted and not given back.
+/// A pairing attempt that counts against the limits because it has not been proved correct.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Attempt {
-    /// Names it.
+    /// The attempt's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// When it began.
+    /// When the attempt began.
     #[prost(uint64, tag = "2")]
     pub at: u64,
-    /// The replica said that its proof was wrong.
+    /// Whether the replica reported a wrong proof.
     #[prost(bool, tag = "3")]
     pub failed: bool,
-    /// Device that it was for; a proof for another is refused.
+    /// The device id that the attempt is for. A proof for another id is rejected.
     #[prost(message, required, tag = "4")]
     pub device_id: Id,
 }
@@ -81,45 +82,45 @@ pub struct Attempt {
 /// An invitation: a PIN or a ticket.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Code {
-    /// Names it.
+    /// The code's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// Small number for people; shown as `C7`.
+    /// A short number for display, shown as `C7`.
     #[prost(uint32, tag = "2")]
     pub number: u32,
     /// PIN or ticket.
     #[prost(enumeration = "Method", tag = "3")]
     pub method: i32,
-    /// What the edge needs to check a proof, sealed under the cluster's KEK.
+    /// The data that the serving replica needs to check a proof, sealed under the cluster's KEK.
     #[prost(bytes = "bytes", tag = "4")]
     pub sealed: Bytes,
-    /// When it was minted.
+    /// When the code was minted.
     #[prost(uint64, tag = "5")]
     pub created_at: u64,
-    /// First moment at which it is not good any more.
+    /// When the code expires (exclusive).
     #[prost(uint64, tag = "6")]
     pub expires_at: u64,
-    /// Actor who minted it.
+    /// The actor that minted the code.
     #[prost(string, tag = "7")]
     pub issued_by: String,
-    /// Attempts counted against it; at most `limits::ATTEMPTS`.
+    /// The attempts counted against the code; at most `limits::ATTEMPTS`.
     #[prost(message, repeated, tag = "8")]
     pub attempts: Vec<Attempt>,
-    /// As it was last written; see [`code_status`] for what the clock makes of it.
+    /// The stored status. See [`code_status`] for the effective status at a given time.
     #[prost(enumeration = "CodeStatus", tag = "9")]
     pub status: i32,
     /// Name for the device, given by the operator; may be empty.
     #[prost(string, tag = "10")]
     pub device_name: String,
-    /// When it stopped being open; 0 while it is.
+    /// When the code was closed; 0 while it is open.
     #[prost(uint64, tag = "11")]
     pub closed_at: u64,
-    /// Request that it made.
+    /// The pairing request that the code produced.
     #[prost(message, optional, tag = "12")]
     pub request_id: Option<Id>,
 }
 
-/// Where a pairing request stands.
+/// The status of a pairing request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -127,31 +128,31 @@ pub struct Code {
 pub enum RequestStatus {
     /// Waits for an operator.
     PendingApproval = 0,
-    /// Approved; its certificate waits to be fetched.
+    /// Approved; the node has not fetched its certificate yet.
     Approved = 1,
-    /// An operator said no, or the device was revoked meanwhile.
+    /// An operator rejected the request, or the device was revoked while it was pending.
     Rejected = 2,
     /// The node has fetched its certificate.
     Completed = 3,
-    /// Nobody decided in time, or a newer request of the same device took its place.
+    /// Nobody decided in time, or a newer request from the same device replaced this one.
     Expired = 4,
 }
 
 named!(RequestStatus);
 
-/// A machine that proved its invitation and asks for a certificate.
+/// A machine's request for a certificate, made after it proved a pairing code.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Request {
     /// The pairing id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// Code that it used.
+    /// The code that the machine used.
     #[prost(message, required, tag = "2")]
     pub code_id: Id,
     /// The id that the machine wants.
     #[prost(message, required, tag = "3")]
     pub device_id: Id,
-    /// What it calls itself, or the operator's name for it when the code has one.
+    /// The device name from the code if it has one, otherwise the name that the machine reported.
     #[prost(string, tag = "4")]
     pub device_name: String,
     /// Certificate signing request, DER.
@@ -160,10 +161,10 @@ pub struct Request {
     /// SHA-256 of the CSR's SubjectPublicKeyInfo.
     #[prost(message, required, tag = "6")]
     pub csr_spki: Fingerprint,
-    /// Six digits that both screens show.
+    /// Six check digits, shown to both the operator and the machine.
     #[prost(string, tag = "7")]
     pub sas: String,
-    /// Address that it came from.
+    /// The address that the request came from.
     #[prost(string, tag = "8")]
     pub source: String,
     /// PIN or ticket.
@@ -175,16 +176,16 @@ pub struct Request {
     /// SHA-256 of the token with which the node fetches the outcome.
     #[prost(message, required, tag = "11")]
     pub fetch_token_hash: Digest,
-    /// As it was last written; see [`request_status`] for what the clock makes of it.
+    /// The stored status. See [`request_status`] for the effective status at a given time.
     #[prost(enumeration = "RequestStatus", tag = "12")]
     pub status: i32,
-    /// Actor who decided; empty while it is pending.
+    /// The actor that decided the request; empty while pending.
     #[prost(string, tag = "13")]
     pub decided_by: String,
-    /// When it was decided; 0 while it is pending.
+    /// When the request was decided; 0 while pending.
     #[prost(uint64, tag = "14")]
     pub decided_at: u64,
-    /// Why.
+    /// The reason for the decision.
     #[prost(string, tag = "15")]
     pub reason: String,
     /// The certificate, once approved.
@@ -193,7 +194,7 @@ pub struct Request {
     /// When the proof was accepted.
     #[prost(uint64, tag = "17")]
     pub created_at: u64,
-    /// First moment at which it can be decided no more.
+    /// The deadline for a decision (exclusive).
     #[prost(uint64, tag = "18")]
     pub expires_at: u64,
 }
@@ -201,32 +202,32 @@ pub struct Request {
 /// The pending pairing request of a device.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Pending {
-    /// The request.
+    /// The pairing request's id.
     #[prost(message, required, tag = "1")]
     pub pairing_id: Id,
 }
 
-/// Counters of pairing; there is one.
+/// Cluster-wide pairing counters.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Totals {
     /// Number that the next code gets.
     #[prost(uint32, tag = "1")]
     pub next_number: u32,
-    /// Codes kept.
+    /// The number of stored codes.
     #[prost(uint64, tag = "2")]
     pub codes: u64,
-    /// Requests kept.
+    /// The number of stored requests.
     #[prost(uint64, tag = "3")]
     pub requests: u64,
-    /// Requests that wait for an operator.
+    /// The number of requests waiting for an operator.
     #[prost(uint64, tag = "4")]
     pub pending: u64,
-    /// Attempts that were counted and not given back, oldest first; at most `limits::FAILURES`.
+    /// Recent attempts that were not proved correct, oldest first; at most `limits::FAILURES`.
     #[prost(message, repeated, tag = "5")]
     pub failures: Vec<Attempt>,
 }
 
-/// Opens a code. Actor: operator. Reply: `CodeMinted`.
+/// Creates a pairing code. Actor: operator. Reply: `CodeMinted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MintCode {
     /// The code's id.
@@ -235,10 +236,10 @@ pub struct MintCode {
     /// PIN or ticket.
     #[prost(enumeration = "Method", tag = "2")]
     pub method: i32,
-    /// What the edge needs to check a proof, sealed.
+    /// The data that the serving replica needs to check a proof, sealed.
     #[prost(bytes = "bytes", tag = "3")]
     pub sealed: Bytes,
-    /// Life in milliseconds, 30 s to 24 h; 0: ten minutes.
+    /// The code's lifetime in milliseconds, from 30 s to 24 h; 0 means ten minutes.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
     /// Name for the device; may be empty.
@@ -246,34 +247,34 @@ pub struct MintCode {
     pub device_name: String,
 }
 
-/// Takes an open code back. Actor: operator. Reply: `Done`.
+/// Revokes an open code. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeCode {
-    /// The code.
+    /// The code to revoke.
     #[prost(message, required, tag = "1")]
     pub code_id: Id,
-    /// Why; may be empty.
+    /// The reason for the revocation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Counts an attempt, before anything is answered to the machine. Actor: a replica. Reply: `Attempt`, also
-/// when the attempt was refused because the code is burned: the count is kept.
+/// Counts an attempt before the machine gets any response. Actor: a replica. Reply: `Attempt`, even if the code is
+/// burned by too many attempts, so that the count is committed.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct BeginAttempt {
-    /// Names the attempt.
+    /// The attempt's id.
     #[prost(message, required, tag = "1")]
     pub attempt_id: Id,
-    /// Which code, by id; absent: by number.
+    /// The code's id; if `None`, `code_number` selects the code.
     #[prost(message, optional, tag = "2")]
     pub code_id: Option<Id>,
-    /// Which code, by number; 0: the only open PIN code.
+    /// The code's number; 0 selects the only open PIN code.
     #[prost(uint32, tag = "3")]
     pub code_number: u32,
     /// The id that the machine wants.
     #[prost(message, required, tag = "4")]
     pub device_id: Id,
-    /// Address that it came from.
+    /// The address that the attempt came from.
     #[prost(string, tag = "5")]
     pub source: String,
     /// PIN or ticket.
@@ -281,38 +282,38 @@ pub struct BeginAttempt {
     pub method: i32,
 }
 
-/// Says that an attempt's proof was wrong. It was counted already; this closes it, and burns the code when it
-/// was the last. Actor: a replica. Reply: `Attempt`.
+/// Records that an already counted attempt had a wrong proof. Burns the code if that was its last attempt. Actor: a
+/// replica. Reply: `Attempt`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct FailAttempt {
-    /// The attempt.
+    /// The attempt's id.
     #[prost(message, required, tag = "1")]
     pub attempt_id: Id,
-    /// Its code.
+    /// The id of the attempted code.
     #[prost(message, required, tag = "2")]
     pub code_id: Id,
-    /// Address that it came from.
+    /// The address that the attempt came from.
     #[prost(string, tag = "3")]
     pub source: String,
 }
 
-/// Says that a machine proved a code: the attempt is given back, the code is used up, and a request waits for
-/// an operator. Of two for one code the first in the log wins. Actor: a replica. Reply: `Proved`.
+/// Records that a machine proved a code: uncounts the attempt, consumes the code and opens a request for an operator.
+/// If two machines prove one code, the first in the log wins. Actor: a replica. Reply: `Proved`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Prove {
-    /// The pairing id of the request that it makes.
+    /// The id of the new pairing request.
     #[prost(message, required, tag = "1")]
     pub pairing_id: Id,
-    /// The attempt; tickets may go without.
+    /// The attempt's id; optional for tickets.
     #[prost(message, optional, tag = "2")]
     pub attempt_id: Option<Id>,
-    /// The code.
+    /// The id of the proved code.
     #[prost(message, required, tag = "3")]
     pub code_id: Id,
     /// The id that the machine wants.
     #[prost(message, required, tag = "4")]
     pub device_id: Id,
-    /// What the machine calls itself.
+    /// The name that the machine reported.
     #[prost(string, tag = "5")]
     pub device_name: String,
     /// Certificate signing request, DER.
@@ -321,10 +322,10 @@ pub struct Prove {
     /// SHA-256 of the CSR's SubjectPublicKeyInfo.
     #[prost(message, required, tag = "7")]
     pub csr_spki: Fingerprint,
-    /// Six digits.
+    /// Six check digits, shown to both the operator and the machine.
     #[prost(string, tag = "8")]
     pub sas: String,
-    /// Address that it came from.
+    /// The address that the proof came from.
     #[prost(string, tag = "9")]
     pub source: String,
     /// Replica that checked the proof.
@@ -335,8 +336,7 @@ pub struct Prove {
     pub fetch_token_hash: Digest,
 }
 
-/// Lets the machine in: device and certificate are recorded in this entry. Actor: operator. Reply:
-/// `Approved`.
+/// Approves a pairing request, and records the device and its certificate. Actor: operator. Reply: `Approved`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Approve {
     /// The pairing request.
@@ -345,26 +345,26 @@ pub struct Approve {
     /// The certificate, signed for the request's key.
     #[prost(message, required, tag = "2")]
     pub certificate: NewCertificate,
-    /// What the operator read off the machine's screen; empty: not compared.
+    /// The check digits that the operator read from the machine's screen; empty skips the comparison.
     #[prost(string, tag = "3")]
     pub sas: String,
-    /// Why; may be empty.
+    /// The reason for the approval; may be empty.
     #[prost(string, tag = "4")]
     pub reason: String,
 }
 
-/// Says no. Actor: operator. Reply: `Done`.
+/// Rejects a pairing request. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reject {
     /// The pairing request.
     #[prost(message, required, tag = "1")]
     pub pairing_id: Id,
-    /// Why; may be empty. The machine is told.
+    /// The reason for the rejection, which is sent to the machine; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Says that the node has fetched its certificate. Actor: a replica. Reply: `Done`.
+/// Records that the node has fetched its certificate. Actor: a replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct MarkCompleted {
     /// The pairing request.
@@ -372,8 +372,8 @@ pub struct MarkCompleted {
     pub pairing_id: Id,
 }
 
-/// Writes down what the clock has ended: codes and requests. Others of the list are left alone.
-/// Actor: system or a replica. Reply: `Counted`.
+/// Closes the listed codes and requests that have timed out, and ignores the rest. Actor: system or a replica. Reply:
+/// `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Expire {
     /// Codes, at most `limits::EXPIRE_BATCH` together with the requests.

@@ -1,9 +1,9 @@
-//! The access policy: its versions, and the verdicts that replicas reach with it.
+//! The access policy: its versions ([`Revision`]), and the [`PolicyDecision`]s that replicas make with it.
 //!
-//! What never lives here: Cedar. A replica evaluates, the command carries the verdict, and apply compares the verdict's
-//! inputs with the state. Invariants: versions only rise, and a removal is a version; while a policy is in force no
-//! dispatch or run is accepted without a verdict of its version; a run that was accepted under a policy is leased only
-//! with a permit of the newest version; the policy has no say over the commands that change it.
+//! Apply never runs Cedar. A replica evaluates the policy, the command carries the decision, and apply checks the
+//! decision's inputs against the state. Invariants: versions only increase, and a removal is a version too; while a
+//! policy is in force, every new dispatch or run needs a decision of that version; a run accepted under a policy is
+//! leased only with a permit of the newest version; the policy does not govern the commands that change it.
 
 mod rules;
 mod subjects;
@@ -15,19 +15,19 @@ pub use subjects::{Principal, Resource, Target};
 use crate::read::Read;
 use crate::{dispatch, runs, tables};
 
-/// The feature level that brought verdicts.
+/// The feature level that introduced policy decisions.
 pub(crate) const LEVEL: u32 = 4;
 
-/// The newest version. Each dispatch reads this record, so the text lies elsewhere.
+/// The policy's current version. Every dispatch reads this record, so the policy text is stored separately.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Head {
-    /// 0: no policy was ever set.
+    /// The version number; 0 if no policy was ever set.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// Whether that version is a policy, and no removal.
+    /// Whether a policy is in force; false if this version is a removal.
     #[prost(bool, tag = "2")]
     pub in_force: bool,
-    /// Rows of [`tables::POLICY_PERMITS`].
+    /// The number of rows in [`tables::POLICY_PERMITS`].
     #[prost(uint64, tag = "3")]
     pub permits: u64,
 }
@@ -35,24 +35,24 @@ pub struct Head {
 /// One version of the policy.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Revision {
-    /// From 1.
+    /// The version number, from 1.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// Cedar; empty for a removal.
+    /// The Cedar source; empty for a removal.
     #[prost(string, tag = "2")]
     pub text: String,
-    /// When it was set.
+    /// When this version was set.
     #[prost(uint64, tag = "3")]
     pub set_at: u64,
-    /// Actor who set it.
+    /// The actor that set this version.
     #[prost(string, tag = "4")]
     pub set_by: String,
-    /// Why; may be empty.
+    /// The reason for the change; may be empty.
     #[prost(string, tag = "5")]
     pub reason: String,
 }
 
-/// A replica's decision about a dispatch or a run, with the inputs that it rests on.
+/// A replica's policy decision about a dispatch or run, with the inputs that it was based on.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PolicyDecision {
     /// The policy's version.
@@ -61,7 +61,7 @@ pub struct PolicyDecision {
     /// The caller, as the replica saw it.
     #[prost(message, required, tag = "2")]
     pub principal: Principal,
-    /// The node that was judged. A run has none while no worker offers its tool.
+    /// The node that the policy was evaluated for. `None` for a run while no worker offers its tool.
     #[prost(message, optional, tag = "3")]
     pub target: Option<Target>,
     /// Whether the request is allowed.
@@ -72,16 +72,16 @@ pub struct PolicyDecision {
     pub reason: String,
 }
 
-/// Replaces the policy; the text that is in force makes no new version. Actor: admin. Reply: `PolicySet`.
+/// Replaces the policy. Setting the current text again creates no new version. Actor: admin. Reply: `PolicySet`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Set {
     /// Cedar that the proposing replica has validated, at most `limits::POLICY_TEXT` bytes.
     #[prost(string, tag = "1")]
     pub text: String,
-    /// The version that it replaces; without it, any.
+    /// If set, the command is rejected unless this is the current version.
     #[prost(uint64, optional, tag = "2")]
     pub expected_version: Option<u64>,
-    /// Why; may be empty.
+    /// The reason for the change; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
@@ -89,10 +89,10 @@ pub struct Set {
 /// Removes the policy, so that roles alone decide. Actor: admin. Reply: `PolicySet`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Remove {
-    /// The version that it removes; without it, any.
+    /// If set, the command is rejected unless this is the current version.
     #[prost(uint64, optional, tag = "1")]
     pub expected_version: Option<u64>,
-    /// Why; may be empty.
+    /// The reason for the removal; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
@@ -107,15 +107,15 @@ pub struct Permit {
     /// The principal of the waiting runs.
     #[prost(message, required, tag = "2")]
     pub principal: Principal,
-    /// The tool.
+    /// The permitted tool.
     #[prost(string, tag = "3")]
     pub tool: String,
-    /// At most `limits::PERMIT_BATCH`.
+    /// The permitted workers, at most `limits::PERMIT_BATCH`.
     #[prost(message, repeated, tag = "4")]
     pub workers: Vec<Target>,
 }
 
-/// The newest version.
+/// The policy's current version and status.
 #[must_use]
 pub fn head(r: &dyn Read) -> Head {
     tables::POLICY_HEAD.get(r, ()).unwrap_or_default()
@@ -127,13 +127,13 @@ pub fn revision(r: &dyn Read, version: u64) -> Option<Revision> {
     tables::POLICY_VERSIONS.get(r, version)
 }
 
-/// The versions that are kept, oldest first.
+/// The stored policy versions, oldest first.
 #[must_use]
 pub fn history(r: &dyn Read) -> Vec<Revision> {
     tables::POLICY_VERSIONS.list(r, (), usize::MAX)
 }
 
-/// Whether a command carries a verdict, which a replica below [`LEVEL`] would ignore.
+/// Whether a command carries a policy decision, which a replica below [`LEVEL`] would ignore.
 pub(crate) fn has_policy_decision(command: &crate::Command) -> bool {
     match command {
         crate::Command::Dispatch(dispatch::Command {

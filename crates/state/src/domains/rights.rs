@@ -1,11 +1,11 @@
-//! The one rule for ending rights: work that a principal leaves behind stops when the right behind it ends.
+//! Stops an operator's outstanding work when the operator loses the right to it.
 //!
-//! Each open record of a [`Kind`] has an [`Origin`]: the operator and the credential that made it. A domain calls
+//! Each open record of a [`Kind`] has an [`Origin`]: the operator and credential that created it. A domain calls
 //! `record` when it opens such a record and `release` when it closes one. Removal, demotion and revocation call `end`,
 //! which reads only that operator's origins. Expiry and signing out do not call it.
 //!
-//! Invariants: from feature level 5 on, every record that can still start something has an origin whose operator has
-//! the role for it; an origin is deleted when its right ends, so restoring the operator revives nothing.
+//! Invariants: from feature level 5, every record that can still start work has an origin whose operator has the
+//! required role; an origin is deleted when the right is lost, so restoring the operator restarts nothing.
 
 mod kinds;
 
@@ -25,7 +25,7 @@ use crate::tables::{ORIGINS, ORIGINS_OF, Text};
 use crate::txn::Txn;
 use crate::{approvals, cluster, limits};
 
-/// Followed by a run's id, this is the id of the [`Kind::Decision`] that an open run rests on.
+/// The prefix that, followed by a run's id, forms the id of the [`Kind::Decision`] that an open run depends on.
 const APPROVED_RUN: &str = "run/";
 
 /// The operator and the credential that made a record.
@@ -49,7 +49,7 @@ pub struct Stopped {
     /// At most `limits::STOPPED_LISTED`, jobs and runs last.
     #[prost(message, repeated, tag = "1")]
     pub records: Vec<StoppedRecord>,
-    /// Their number, including those that are not listed.
+    /// The number of stopped records, including unlisted ones.
     #[prost(uint32, tag = "2")]
     pub count: u32,
 }
@@ -57,13 +57,13 @@ pub struct Stopped {
 /// One stopped record.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct StoppedRecord {
-    /// Its kind.
+    /// The record's kind.
     #[prost(enumeration = "Kind", tag = "1")]
     pub kind: i32,
-    /// Its id, or the name of a schedule.
+    /// The record's id, or a schedule's name.
     #[prost(string, tag = "2")]
     pub id: String,
-    /// A few words for people, such as the capability of a job. May be empty.
+    /// A short description, such as a job's capability. May be empty.
     #[prost(string, tag = "3")]
     pub detail: String,
 }
@@ -82,7 +82,7 @@ pub(crate) enum Loss {
     Certificate,
 }
 
-/// Distinguishes the credentials of one operator in eight bytes, so that a long chain of tokens stays small.
+/// An eight-byte id that distinguishes one operator's credentials, so that a long chain of tokens stays small.
 #[must_use]
 pub fn credential_id(key: Fingerprint) -> u64 {
     let [.., a, b, c, d, e, f, g, h] = key.to_bytes();
@@ -107,7 +107,7 @@ fn store(txn: &mut Txn<'_>, kind: Kind, id: &str, origin: &Origin) {
     txn.mark(&ORIGINS_OF, (Text(&origin.operator), kind as u32, id));
 }
 
-/// Notes who makes a record: the actor, or the origin that [`act_for`] has set.
+/// Records a new record's origin: the actor, or the origin set by [`act_for`].
 pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     if !cluster::has_level_5(txn) {
         return;
@@ -130,12 +130,12 @@ pub(crate) fn record(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     store(txn, kind, &id, &origin);
 }
 
-/// Gives the records that this transaction makes from now on the origin of an existing record.
+/// Makes records created later in this transaction inherit the origin of an existing record.
 pub(crate) fn act_for(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     txn.origin = origin(txn, kind, &id.to_string());
 }
 
-/// Makes a run rest on the approver's right too, since the approval itself may be forgotten once its grant is used.
+/// Makes a run depend on its approver's right too, because the approval may be deleted once its grant is used.
 pub(crate) fn record_approver(txn: &mut Txn<'_>, approval_id: Id, run_id: Id) {
     if let Some(approver) = origin(txn, Kind::Decision, &approval_id.to_string()) {
         store(txn, Kind::Decision, &format!("{APPROVED_RUN}{run_id}"), &approver);
@@ -157,7 +157,7 @@ pub(crate) fn release(txn: &mut Txn<'_>, kind: Kind, id: impl Display) {
     }
 }
 
-/// Stops everything that rests on a lost right, and returns the reply that lists it.
+/// Stops every record that depends on a lost right, and returns a reply that lists them.
 pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -> Reply {
     if !cluster::has_level_5(txn) {
         return Reply::done();
@@ -189,7 +189,7 @@ pub(crate) fn end(txn: &mut Txn<'_>, operator: &str, loss: Loss, reason: &str) -
         }
     }
     if matches!(loss, Loss::Removal | Loss::Demotion(Role::Viewer)) {
-        // Decisions that others made to cover this operator's future runs.
+        // Also withdraw the standing decisions that others made for this operator's future runs.
         let standing = approvals::operator_gone(txn, operator, reason).into_iter();
         records.extend(standing.map(|it| StoppedRecord {
             kind: Kind::Decision.into(),

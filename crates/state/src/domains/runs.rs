@@ -1,13 +1,13 @@
-//! Runs, and the leases that bind workers to them.
+//! Runs and leases. A [`Run`] is one execution of one tool, permitted by one grant.
 //!
-//! A run is one execution of one tool, permitted by one grant. A lease gives one slot of one worker to one
-//! attempt of a run until an absolute moment of the log's time, which renewals move and a change of leader
-//! does not. Its fence, a number that rises with every lease, goes with each message of the attempt. What
-//! never lives here: who may be given work (that is `fleet`). Invariants: a slot has at most one lease that
-//! has not ended; a run has at most one lease that has not ended; fences strictly rise; nothing is accepted
-//! under another fence than that of the run's present lease, nor after its end; a lease that is not reported
-//! clean keeps its slot and its run until its deadline has passed; a run ends once; every lease that has not
-//! ended is in the deadline index under its deadline, no other is.
+//! A [`Lease`] gives one slot of one worker to one attempt of a run until a deadline on the log's clock. Renewals
+//! extend the deadline; a change of leader does not. Every message of the attempt carries the lease's fencing token
+//! (`fence`). Which workers may get work is decided in `workers`.
+//!
+//! Invariants: a slot and a run each have at most one unended lease; fencing tokens strictly increase; a message is
+//! accepted only with the token of the run's current lease, and only before that lease ends; a lease that is not
+//! reported clean keeps its slot and run until its deadline; a run finishes once; the deadline index holds exactly the
+//! unended leases.
 
 mod artifacts;
 mod ends;
@@ -44,45 +44,45 @@ use crate::ids::{Digest, Id};
 use crate::workers::Evidence;
 use bytes::Bytes;
 
-/// Where a lease stands.
+/// The state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum LeaseState {
-    /// Given; the worker has not taken it.
+    /// Granted, but not accepted by the worker yet.
     Granted = 0,
-    /// The worker has taken it.
+    /// Accepted by the worker.
     Active = 1,
-    /// Nothing of the run is accepted any more: the worker cleans up, and until it says so, or the deadline
-    /// has passed, the slot is taken.
+    /// The worker is cleaning up, and no further run data is accepted. The slot stays occupied until the worker reports
+    /// the cleanup or the deadline passes.
     Ending = 2,
-    /// Over; the slot is free.
+    /// The lease has ended and its slot is free.
     Ended = 3,
 }
 
 named!(LeaseState);
 
-/// Why a lease ended, or began to.
+/// Why a lease ended or is ending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum EndReason {
-    /// It has not.
+    /// The lease has not started ending.
     #[strum(serialize = "")]
     None = 0,
     /// The worker reported the run's result.
     Finished = 1,
-    /// Its deadline passed without a renewal.
+    /// The lease's deadline passed without a renewal.
     Expired = 2,
-    /// An operator revoked it.
+    /// An operator revoked the lease.
     Revoked = 3,
     /// The run was cancelled.
     Cancelled = 4,
-    /// The worker was away too long.
+    /// The worker was disconnected for too long.
     WorkerLost = 5,
-    /// The worker came back without it.
+    /// The worker reconnected without the lease.
     WorkerRestarted = 6,
     /// The worker was quarantined.
     Quarantined = 7,
@@ -96,171 +96,170 @@ pub enum EndReason {
 
 named!(EndReason);
 
-/// A slot of a worker, bound to an attempt of a run for a time.
+/// A time-limited assignment of one worker slot to one attempt of a run.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Lease {
-    /// Names it: made by apply from the entry's request id and the fence.
+    /// The lease's id, which apply derives from the entry's request id and the fencing token.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// The run.
+    /// The id of the leased run.
     #[prost(message, required, tag = "2")]
     pub run_id: Id,
-    /// Which attempt of it, from 1.
+    /// The run's attempt number, from 1.
     #[prost(uint32, tag = "3")]
     pub attempt: u32,
-    /// The worker.
+    /// The worker that holds the lease.
     #[prost(message, required, tag = "4")]
     pub worker_id: Id,
-    /// Which of its slots, from 0.
+    /// The worker's slot number, from 0.
     #[prost(uint32, tag = "5")]
     pub slot: u32,
-    /// Rises with every lease of the cluster; at least the log index that granted it.
+    /// The fencing token. It increases with every lease in the cluster and is at least the granting entry's log index.
     #[prost(uint64, tag = "6")]
     pub fence: u64,
-    /// Where it stands.
+    /// The lease's state.
     #[prost(enumeration = "LeaseState", tag = "7")]
     pub state: i32,
-    /// What a renewal adds to the time of its entry, in milliseconds.
+    /// The TTL in milliseconds. A renewal moves the deadline to this long after its entry's time.
     #[prost(uint64, tag = "8")]
     pub ttl: u64,
-    /// When it was granted.
+    /// When the lease was granted.
     #[prost(uint64, tag = "9")]
     pub granted_at: u64,
-    /// First moment at which it is over unless it is renewed; never later than the run's deadline and its own
-    /// ttl.
+    /// When the lease expires unless renewed (exclusive). Never later than the run's deadline plus `ttl`.
     #[prost(uint64, tag = "10")]
     pub deadline_at: u64,
-    /// When it was renewed; 0: never.
+    /// When the lease was last renewed; 0 if never.
     #[prost(uint64, tag = "11")]
     pub renewed_at: u64,
-    /// How often.
+    /// The number of renewals.
     #[prost(uint64, tag = "12")]
     pub renewals: u64,
-    /// Session of the worker that it was granted or last reconciled in.
+    /// The epoch of the worker session in which the lease was granted or last reconciled.
     #[prost(uint64, tag = "13")]
     pub epoch: u64,
-    /// Replica that holds that session.
+    /// The replica that holds the worker's session.
     #[prost(uint64, tag = "14")]
     pub replica_id: u64,
-    /// Why it ended, or began to.
+    /// Why the lease ended or is ending.
     #[prost(enumeration = "EndReason", tag = "15")]
     pub end_reason: i32,
-    /// Actor of that.
+    /// The actor that caused the lease to end.
     #[prost(string, tag = "16")]
     pub ended_by: String,
-    /// When it began to end; 0: it has not.
+    /// When the lease started ending; 0 if it has not.
     #[prost(uint64, tag = "17")]
     pub ending_at: u64,
-    /// When it ended; 0: it has not.
+    /// When the lease ended; 0 if it has not.
     #[prost(uint64, tag = "18")]
     pub ended_at: u64,
-    /// What the worker, or an operator who vouched, said of the cleanup.
+    /// The cleanup report from the worker, or from an operator who vouched for it.
     #[prost(message, optional, tag = "19")]
     pub cleanup: Option<Cleanup>,
-    /// The tool.
+    /// The run's tool.
     #[prost(string, tag = "20")]
     pub tool: String,
-    /// When the worker took it; 0: it has not, and so nothing of it was run.
+    /// When the worker accepted the lease; 0 if it has not, in which case nothing has run.
     #[prost(uint64, tag = "21")]
     pub accepted_at: u64,
-    /// The run's deadline, which no renewal passes.
+    /// The run's deadline, which limits renewals.
     #[prost(uint64, tag = "22")]
     pub run_deadline_at: u64,
-    /// Secrets whose use by this lease is in the journal, as `name@version`.
+    /// The secrets whose use by this lease is already journaled, as `name@version`.
     #[prost(string, repeated, tag = "23")]
     pub secrets_used: Vec<String>,
-    /// Its refused requests that are in the journal.
+    /// The number of this lease's denied egress requests that were journaled.
     #[prost(uint32, tag = "24")]
     pub refusals: u32,
 }
 
 impl Lease {
-    /// Whether what is said under it may count: it was granted or taken, and has not begun to end.
+    /// Whether the lease is granted or active, so that messages under it can be accepted.
     #[must_use]
     pub fn is_live(&self) -> bool {
         matches!(self.state(), LeaseState::Granted | LeaseState::Active)
     }
 
-    /// Whether its slot is free.
+    /// Whether the lease has ended and freed its slot.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.state() == LeaseState::Ended
     }
 }
 
-/// Counters of runs and leases; there is one.
+/// Cluster-wide counters of runs and leases.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Totals {
-    /// Leases that have not ended.
+    /// The number of leases that have not ended.
     #[prost(uint64, tag = "1")]
     pub live: u64,
-    /// Ended ones that are kept.
+    /// The number of ended leases that are still stored.
     #[prost(uint64, tag = "2")]
     pub ended: u64,
-    /// The newest fence.
+    /// The highest fencing token issued so far.
     #[prost(uint64, tag = "3")]
     pub last_fence: u64,
-    /// Runs by state, in the order of the numbers of [`RunState`].
+    /// The number of runs in each state, indexed by [`RunState`] value.
     #[prost(uint64, repeated, tag = "4")]
     pub runs: Vec<u64>,
-    /// Bytes of files that are kept.
+    /// The total bytes of stored files.
     #[prost(uint64, tag = "5")]
     pub artifact_bytes: u64,
-    /// Bytes of runs that have not ended: see [`Run::weight`].
+    /// The total bytes of unfinished runs; see [`Run::weight`].
     #[prost(uint64, tag = "6")]
     pub open_bytes: u64,
-    /// Bytes of ended runs that are kept.
+    /// The total bytes of finished runs that are still stored.
     #[prost(uint64, tag = "7")]
     pub ended_bytes: u64,
-    /// Of `artifact_bytes`, those of runs that have not ended.
+    /// The part of `artifact_bytes` that belongs to unfinished runs.
     #[prost(uint64, tag = "8")]
     pub open_artifact_bytes: u64,
-    /// No ended run that is kept ended before this: where the search for what may be forgotten begins.
+    /// A lower bound on the finish time of stored runs. Pruning starts its search here.
     #[prost(uint64, tag = "9")]
     pub ended_oldest: u64,
 }
 
-/// Starts the run of a grant: at once when its input files are there and a worker is free, else it waits.
-/// Uses the grant. Actor: operator, who asked for the grant. Reply: `RunStarted`.
+/// Consumes a grant and starts its run, which waits until its input files have arrived and a worker is free. Actor: the
+/// operator who requested the grant. Reply: `RunStarted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StartRun {
-    /// The run, as the grant names it.
+    /// The run's id, which must match the grant's.
     #[prost(message, required, tag = "1")]
     pub run_id: Id,
-    /// The tool, as the grant names it.
+    /// The tool, which must match the grant's.
     #[prost(string, tag = "2")]
     pub tool: String,
     /// JSON for the program's standard input, at most `limits::RUN_PARAMS` bytes.
     #[prost(bytes = "bytes", tag = "3")]
     pub params: Bytes,
-    /// Its input files.
+    /// The run's input files.
     #[prost(message, optional, tag = "4")]
     pub inputs: Option<Manifest>,
-    /// Where it may read and write.
+    /// The paths that the run may read and write.
     #[prost(message, optional, tag = "5")]
     pub scope: Option<Scope>,
-    /// What it may use.
+    /// The run's resource limits.
     #[prost(message, optional, tag = "6")]
     pub limits: Option<Limits>,
-    /// What happens when it is run twice.
+    /// Whether the run is safe to execute twice.
     #[prost(enumeration = "Effect", tag = "7")]
     pub effect: i32,
-    /// Attempts in all; 0: 1 for `once`, `limits::RUN_ATTEMPTS` for `idempotent`.
+    /// The maximum number of attempts; 0 means 1 for `once` and `limits::RUN_ATTEMPTS` for `idempotent`.
     #[prost(uint32, tag = "8")]
     pub max_attempts: u32,
-    /// Of the lease between two renewals; 0: `limits::LEASE_TTL`. At most the policy's.
+    /// The lease's TTL, at most the worker policy's maximum; 0 means `limits::LEASE_TTL`.
     #[prost(uint64, tag = "9")]
     pub ttl_ms: u64,
-    /// Of the run, from acceptance; 0: `limits::RUN_TIMEOUT`.
+    /// The run's timeout, counted from acceptance; 0 means `limits::RUN_TIMEOUT`.
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
-    /// Least evidence of the worker, beside the policy's.
+    /// The minimum evidence level of the worker's attestation, in addition to the policy's minimum.
     #[prost(enumeration = "Evidence", tag = "11")]
     pub min_evidence: i32,
     /// Labels of the worker's node, all of which must match.
     #[prost(btree_map = "string, string", tag = "12")]
     pub labels: BTreeMap<String, String>,
-    /// The access policy's verdict, while one is in force.
+    /// The access policy's decision, if a policy is in force.
     #[prost(message, optional, boxed, tag = "13")]
     pub policy_decision: Option<Box<crate::policy::PolicyDecision>>,
 }
@@ -273,233 +272,231 @@ impl StartRun {
     }
 }
 
-/// One piece of a file: of an input by the run's operator, of an output by the worker, under its fence.
-/// Pieces come in order, each but the last `limits::ARTIFACT_CHUNK` long; one that is there is not written
-/// again. The last one completes the file; what has another digest is dropped, which is no refusal of the
-/// entry but its outcome: otherwise the wrong pieces would stay. Actor: the run's operator, or the worker.
-/// Reply: `ArtifactReceived`.
+/// Uploads one chunk of a file: an input from the run's operator, or an output from the worker under its lease. Chunks
+/// arrive in order, and all but the last are `limits::ARTIFACT_CHUNK` bytes; duplicates are ignored. If the completed
+/// file has the wrong digest, it is deleted. That is reported in the reply, because a rejection would leave the bad
+/// chunks stored. Actor: the run's operator, or the worker. Reply: `ArtifactReceived`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PutArtifact {
-    /// The run.
+    /// The run that the file belongs to.
     #[prost(message, required, tag = "1")]
     pub run_id: Id,
     /// SHA-256 of the whole file.
     #[prost(message, required, tag = "2")]
     pub digest: Digest,
-    /// Its size.
+    /// The size of the whole file in bytes.
     #[prost(uint64, tag = "3")]
     pub size: u64,
-    /// Where the piece begins: a multiple of `limits::ARTIFACT_CHUNK`.
+    /// The chunk's offset in the file: a multiple of `limits::ARTIFACT_CHUNK`.
     #[prost(uint64, tag = "4")]
     pub offset: u64,
-    /// The piece.
+    /// The chunk's bytes.
     #[prost(bytes = "bytes", tag = "5")]
     pub chunk: Bytes,
-    /// The lease of the worker; absent: an operator's input.
+    /// The worker's lease, for an output; `None` for an operator's input.
     #[prost(message, optional, tag = "6")]
     pub lease_id: Option<Id>,
-    /// Its fence.
+    /// The lease's fencing token.
     #[prost(uint64, tag = "7")]
     pub fence: u64,
 }
 
-/// Takes a run back: at once while it waits. One that is leased is `cancelling` until the worker is clean or
-/// the lease's deadline passes. Actor: operator. Reply: `Done`.
+/// Cancels a run. A waiting run is cancelled at once. A leased run stays `cancelling` until the worker reports its
+/// cleanup or the lease's deadline passes. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CancelRun {
-    /// The run.
+    /// The run to cancel.
     #[prost(message, required, tag = "1")]
     pub run_id: Id,
-    /// Why; may be empty.
+    /// The reason for the cancellation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// The worker has the lease. It begins only when this was accepted: of a lease that was never accepted
-/// nothing was run. Actor: that worker. Reply: `Done`.
+/// Records that the worker accepts a lease. The worker starts the run only after this commits, so a lease that was
+/// never accepted has run nothing. Actor: that worker. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Accept {
-    /// The lease.
+    /// The lease's id.
     #[prost(message, required, tag = "1")]
     pub lease_id: Id,
-    /// Its fence.
+    /// The lease's fencing token.
     #[prost(uint64, tag = "2")]
     pub fence: u64,
-    /// The worker's session.
+    /// The epoch of the worker's session.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
 }
 
-/// A lease and its fence.
+/// A worker's request to renew one lease.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct LeaseRef {
-    /// The lease.
+    /// The lease's id.
     #[prost(message, required, tag = "1")]
     pub lease_id: Id,
-    /// Its fence.
+    /// The lease's fencing token.
     #[prost(uint64, tag = "2")]
     pub fence: u64,
-    /// The worker that asked, as its replica verified.
+    /// The requesting worker, as authenticated by its replica.
     #[prost(message, required, tag = "3")]
     pub worker_id: Id,
-    /// Session that it asked in.
+    /// The epoch of the session that the request came from.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
 }
 
-/// Moves deadlines to `now + ttl`. What a replica has gathered of its workers' wishes goes in one entry.
-/// Those that are not live any more are left alone and named in the reply. Actor: a replica. Reply:
-/// `LeasesRenewed`.
+/// Extends lease deadlines to `now + ttl`. A replica batches its workers' requests into one entry. Leases that are not
+/// live are skipped and listed in the reply. Actor: a replica. Reply: `LeasesRenewed`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Renew {
-    /// At most `limits::RENEW_BATCH`.
+    /// The leases to renew, at most `limits::RENEW_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub leases: Vec<LeaseRef>,
 }
 
-/// Ends the run with the worker's outcome; the lease is `ending`. Actor: that worker. Reply: `Done`.
+/// Reports the outcome of a run and moves its lease to `ending`. Actor: that worker. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Finish {
-    /// The lease.
+    /// The lease's id.
     #[prost(message, required, tag = "1")]
     pub lease_id: Id,
-    /// Its fence.
+    /// The lease's fencing token.
     #[prost(uint64, tag = "2")]
     pub fence: u64,
-    /// How it ended.
+    /// The run's outcome.
     #[prost(enumeration = "Outcome", tag = "3")]
     pub outcome: i32,
-    /// Of the program; the negative signal when one ended it; absent: it was not started.
+    /// The program's exit code, or the negated number of the signal that killed it; `None` if it never started.
     #[prost(int32, optional, tag = "4")]
     pub exit_code: Option<i32>,
-    /// JSON, at most `limits::RUN_RESULT` bytes.
+    /// The result as JSON, at most `limits::RUN_RESULT` bytes.
     #[prost(bytes = "bytes", tag = "5")]
     pub result: Bytes,
-    /// Its output files; those that are `stored` have arrived.
+    /// The run's output files. Those marked `stored` have been uploaded.
     #[prost(message, optional, tag = "6")]
     pub outputs: Option<Manifest>,
-    /// Why it failed or was refused.
+    /// Why the run failed or was refused.
     #[prost(message, optional, tag = "7")]
     pub error: Option<Failure>,
     /// The last lines that the program wrote, at most `limits::LOG_TAIL` bytes.
     #[prost(bytes = "bytes", tag = "8")]
     pub log_tail: Bytes,
-    /// What it used: `cpu_ms`, `max_rss_bytes`, `wall_ms`.
+    /// Resource usage: `cpu_ms`, `max_rss_bytes`, `wall_ms`.
     #[prost(btree_map = "string, uint64", tag = "9")]
     pub usage: BTreeMap<String, u64>,
-    /// What held it.
+    /// The sandbox mechanisms that confined the run.
     #[prost(string, repeated, tag = "10")]
     pub sandbox: Vec<String>,
 }
 
-/// How a worker ended a run.
+/// The outcome of a run, as reported by its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Outcome {
-    /// With a result.
+    /// The run produced a result.
     Succeeded = 0,
-    /// With an error.
+    /// The run failed with an error.
     Failed = 1,
-    /// The worker did not begin.
+    /// The worker did not start the run.
     Refused = 2,
-    /// It was stopped.
+    /// The run was stopped.
     Cancelled = 3,
 }
 
 named!(Outcome);
 
-/// What the worker says of the cleanup after a lease, also of one that has ended; `ok` frees the slot,
-/// otherwise the worker is failed. Actor: that worker. Reply: `Done`.
+/// Reports the cleanup after a lease, even one that has ended. Success frees the slot; failure marks the worker as
+/// failed. Actor: that worker. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Cleaned {
-    /// The lease.
+    /// The lease's id.
     #[prost(message, required, tag = "1")]
     pub lease_id: Id,
-    /// Its fence.
+    /// The lease's fencing token.
     #[prost(uint64, tag = "2")]
     pub fence: u64,
-    /// Nothing of the run is left.
+    /// Whether the cleanup removed everything that the run left.
     #[prost(bool, tag = "3")]
     pub ok: bool,
-    /// What is left, and why.
+    /// A description of what could not be removed, and why.
     #[prost(string, tag = "4")]
     pub message: String,
     /// How many files were removed.
     #[prost(uint64, tag = "5")]
     pub removed_files: u64,
-    /// Their bytes.
+    /// The total size of the removed files in bytes.
     #[prost(uint64, tag = "6")]
     pub removed_bytes: u64,
 }
 
-/// Ends a lease: nothing of it is accepted any more. Actor: operator. Reply: `Done`.
+/// Revokes a lease, so that no further run data is accepted under it. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeLease {
-    /// The lease.
+    /// The lease to revoke.
     #[prost(message, required, tag = "1")]
     pub lease_id: Id,
-    /// Why.
+    /// The reason for the revocation.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Ends those leases and runs of the lists whose deadline has passed; others are left alone. Actor: system or
-/// a replica. Reply: `Counted`.
+/// Expires the listed leases and runs that are past their deadline, and ignores the rest. Actor: system or a replica.
+/// Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Expire {
-    /// At most `limits::EXPIRE_BATCH`.
+    /// The leases to expire, at most `limits::EXPIRE_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub leases: Vec<Id>,
-    /// At most `limits::EXPIRE_BATCH`.
+    /// The runs to expire, at most `limits::EXPIRE_BATCH`.
     #[prost(message, repeated, tag = "2")]
     pub runs: Vec<Id>,
 }
 
-/// What a worker has of a lease.
+/// A worker's local state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum HeldState {
-    /// The program runs.
+    /// The program is running.
     Running = 0,
-    /// It ended; the result was not accepted yet.
+    /// The program has exited, but the cluster has not accepted the result yet.
     Finished = 1,
-    /// Nothing of it is left.
+    /// The worker has cleaned up completely.
     Cleaned = 2,
-    /// Something of it is left that could not be removed.
+    /// The cleanup failed and left something behind.
     Unclean = 3,
 }
 
-/// A lease that a worker has something of.
+/// A lease for which a worker still has local state.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct HeldLease {
-    /// The lease.
+    /// The lease's id.
     #[prost(message, required, tag = "1")]
     pub lease_id: Id,
-    /// Its fence.
+    /// The lease's fencing token.
     #[prost(uint64, tag = "2")]
     pub fence: u64,
-    /// What it has.
+    /// The worker's local state of the lease.
     #[prost(enumeration = "HeldState", tag = "3")]
     pub state: i32,
-    /// In words.
+    /// A human-readable description of that state.
     #[prost(string, tag = "4")]
     pub message: String,
 }
 
-/// What a worker has of leases, at the beginning of a session: the ledger keeps those that are live and held,
-/// ends those that are live and not held (`worker_restarted`: nothing of them runs), and names those that the
-/// worker must end. From then on it may be given work. Actor: that worker. Reply: `Reconciled`.
+/// Reports a worker's leases at the start of a session. Live leases that it holds continue, and those that it does not
+/// hold end as `worker_restarted`. The reply lists the leases that the worker must stop. Only after this does the
+/// worker get new work. Actor: that worker. Reply: `Reconciled`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reconcile {
-    /// The worker.
+    /// The worker's id.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// The session.
+    /// The epoch of the worker's session.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// At most `limits::LEASES_HELD`.
+    /// The leases that the worker holds, at most `limits::LEASES_HELD`.
     #[prost(message, repeated, tag = "3")]
     pub held: Vec<HeldLease>,
 }

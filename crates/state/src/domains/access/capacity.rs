@@ -1,8 +1,8 @@
-//! The bounds on operators, and how a removed person's place is freed.
+//! Limits on the number of operators, and [`ForgetOperator`], which frees a removed person's place.
 //!
-//! From feature level 5 on, people of the company sign-in and operators with certificates have [`limits::OPERATORS`]
-//! places each, so neither can lock the other out, and `palyrad admin-recover` needs no place. Invariant: a forgotten
-//! person stays locked out and keeps the name, which policies and projects may still mention.
+//! From feature level 5, company sign-in users and certificate operators each have [`limits::OPERATORS`] places, so
+//! neither group can lock the other out, and `palyrad admin-recover` needs no place. Invariant: a forgotten person
+//! stays locked out and keeps the name, which policies and projects may still mention.
 
 use super::{CompanyIdentity, Operator, OperatorStatus, operator, operators};
 use crate::ids::Digest;
@@ -13,32 +13,32 @@ use crate::tables::{FORGOTTEN, FORGOTTEN_TOTAL, LOCKOUTS, OPERATORS};
 use crate::txn::Txn;
 use crate::{check, cluster, limits, shares};
 
-/// Frees the place of a removed person of the company sign-in, who stays locked out. Actor: admin. Reply: `Done`.
+/// Stops counting a removed company user towards the limit; the user stays locked out. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ForgetOperator {
-    /// The name.
+    /// The removed operator's name.
     #[prost(string, tag = "1")]
     pub name: String,
 }
 
-/// Finds a forgotten person by issuer and subject.
+/// Index entry that maps an issuer and subject to a forgotten person.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Lockout {
-    /// The person's name as an operator.
+    /// The person's operator name.
     #[prost(string, tag = "1")]
     pub name: String,
 }
 
-/// The places that are taken, by removed operators too.
+/// The number of operators that count towards the limits, including removed ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Places {
-    /// People of the company sign-in.
+    /// Operators who use the company sign-in.
     pub people: usize,
     /// Operators with certificates.
     pub with_certificates: usize,
 }
 
-/// The places that are taken.
+/// Counts the operators of each kind, including removed ones.
 #[must_use]
 pub fn places(r: &dyn Read) -> Places {
     let all = operators(r);
@@ -57,7 +57,7 @@ pub(super) enum Admission {
     Recovery,
 }
 
-/// Refuses a new operator for whom no place is left.
+/// Rejects a new operator if the limit on operators is reached.
 pub(super) fn check_room(r: &dyn Read, admission: Admission) -> Result<(), Reject> {
     let Places {
         people,
@@ -75,7 +75,7 @@ pub(super) fn check_room(r: &dyn Read, admission: Admission) -> Result<(), Rejec
     Ok(())
 }
 
-/// The record that has this name, also when it was forgotten.
+/// The operator record with this name, even if it was forgotten.
 pub(super) fn name_holder(r: &dyn Read, name: &str) -> Option<Operator> {
     operator(r, name).or_else(|| FORGOTTEN.get(r, name))
 }
@@ -84,7 +84,7 @@ fn identity_key(person: &CompanyIdentity) -> Digest {
     Digest::of(format!("{}\n{}", person.issuer, person.subject).as_bytes())
 }
 
-/// Refuses a person who was removed and then forgotten.
+/// Rejects a person who was removed and then forgotten.
 pub(super) fn check_lockout(r: &dyn Read, person: &CompanyIdentity) -> Result<(), Reject> {
     match LOCKOUTS.get(r, identity_key(person)) {
         Some(lockout) => Err(Reject::new(Code::LockedOut, [&lockout.name])),
@@ -113,7 +113,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, command: &ForgetOperator) -> Result<Repl
     Ok(Reply::done())
 }
 
-/// Gives a forgotten person a place again, still as a removed operator. Does nothing for any other name.
+/// Moves a forgotten person back to the operator table, still as removed. Does nothing for any other name.
 pub(super) fn recall(txn: &mut Txn<'_>, name: &str) -> Result<(), Reject> {
     let Some(record) = FORGOTTEN.get(txn, name) else {
         return Ok(());
@@ -128,7 +128,7 @@ pub(super) fn recall(txn: &mut Txn<'_>, name: &str) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Changes the number of forgotten people, and returns it.
+/// Adds `change` to the count of forgotten people and returns the new count.
 fn count(txn: &mut Txn<'_>, change: i64) -> u64 {
     let total = FORGOTTEN_TOTAL
         .get(txn, ())

@@ -1,7 +1,7 @@
-//! People who sign in through the company's identity provider. Each is an operator without a certificate.
+//! Company sign-in: people who authenticate with an identity provider. Each is an operator without a certificate.
 //!
-//! Invariants: a person is found by issuer and subject, never by name; no name passes between such a person and any
-//! other operator; a removed person stays locked out until an admin restores them.
+//! Invariants: a person is looked up by issuer and subject, never by name; a name never moves between such a person and
+//! any other operator; a removed person stays locked out until an admin restores them.
 
 use super::capacity::{self, Admission};
 use super::{Operator, OperatorStatus, Role, operator, operators, rules, tokens};
@@ -12,10 +12,10 @@ use crate::reply::Reply;
 use crate::txn::Txn;
 use crate::{check, limits, tables};
 
-/// A name that is taken gets this many hexadecimal digits appended.
+/// The number of hex digits appended to a name that is already taken.
 const SUFFIX: usize = 8;
 
-/// A person as the provider knows them.
+/// A person's identity at the identity provider.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CompanyIdentity {
     /// The provider's URL.
@@ -24,7 +24,7 @@ pub struct CompanyIdentity {
     /// The provider's id of the person, which is never reassigned.
     #[prost(string, tag = "2")]
     pub subject: String,
-    /// The mail address or user name, which may change.
+    /// The email address or user name, which may change.
     #[prost(string, tag = "3")]
     pub login: String,
 }
@@ -32,19 +32,19 @@ pub struct CompanyIdentity {
 /// Records a sign-in that the replica has verified, and opens its session. Actor: replica. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CompanySignIn {
-    /// The person.
+    /// The identity of the person who signed in.
     #[prost(message, required, tag = "1")]
     pub identity: CompanyIdentity,
-    /// The role that the person's groups give. Without one no session opens, and the earlier ones end.
+    /// The role mapped from the person's groups. If `None`, no session opens and existing sessions are revoked.
     #[prost(enumeration = "Role", optional, tag = "2")]
     pub role: Option<i32>,
     /// The session's id.
     #[prost(message, required, tag = "3")]
     pub session: Id,
-    /// The key of the session's secret.
+    /// The hash of the session's secret.
     #[prost(message, required, tag = "4")]
     pub key: Fingerprint,
-    /// The session's life.
+    /// The session's lifetime in milliseconds.
     #[prost(uint64, tag = "5")]
     pub ttl_ms: u64,
     /// The browser's address.
@@ -52,13 +52,13 @@ pub struct CompanySignIn {
     pub source: String,
 }
 
-/// Lets a removed person of the company sign-in sign in again. Actor: admin. Reply: `Done`.
+/// Allows a removed company user to sign in again. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RestoreOperator {
-    /// The name.
+    /// The removed operator's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Why; may be empty.
+    /// The reason for restoring access; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
@@ -122,7 +122,7 @@ fn first_sign_in(txn: &mut Txn<'_>, command: &CompanySignIn) -> Result<Operator,
     })
 }
 
-/// The login as an operator's name. A removed operator's name is taken too, because policies may still hold it.
+/// Derives an unused operator name from the login. Removed names count as used, as policies may still mention them.
 fn free_name(r: &dyn Read, person: &CompanyIdentity) -> Result<String, Reject> {
     let login = person
         .login

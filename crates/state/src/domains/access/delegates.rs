@@ -1,7 +1,7 @@
-//! Credentials that are not their operator in person: API tokens, sessions with a lower role, and whatever they make.
+//! Delegates: API tokens and sessions with a lower role than their operator, and the credentials that they create.
 //!
-//! From feature level 5 on, the tokens and sessions that delegates make are counted apart from their operator's own,
-//! so that a viewer's token cannot use up its owner's tokens.
+//! From feature level 5, tokens and sessions created by delegates are counted separately from the operator's own, so
+//! that a viewer token cannot use up its owner's token limit.
 
 use super::{operator, token};
 use crate::ids::Fingerprint;
@@ -18,20 +18,20 @@ fn first_delegate(r: &dyn Read, owner: &str, shown: Fingerprint) -> Option<Strin
     first.map(|it| it.name)
 }
 
-/// Whether a credential of this operator is a delegate, or was made by one.
+/// Whether the credential `shown` is a delegate of this operator, or was created by a delegate.
 #[must_use]
 pub fn is_delegated(r: &dyn Read, owner: &str, shown: Fingerprint) -> bool {
     first_delegate(r, owner, shown).is_some()
 }
 
-/// The delegate that a token counts towards when `parent` made it; nothing when it counts towards its operator.
+/// The delegate whose quota is charged for a token created by `parent`; `None` if the operator's own quota is.
 pub(super) fn delegate(r: &dyn Read, owner: &str, parent: Option<Fingerprint>) -> Option<String> {
     let parent = parent.filter(|parent| super::is_token_key(*parent) && cluster::has_level_5(r))?;
     first_delegate(r, owner, parent)
 }
 
-/// Refuses another token or session to a delegate that has made its share. `makers` has the [`delegate`] of each
-/// existing one.
+/// Rejects a new token or session if its delegate has used up its quota. `makers` holds the [`delegate`] of each
+/// existing token or session.
 pub(super) fn check_delegated(
     owner: &str,
     maker: &str,

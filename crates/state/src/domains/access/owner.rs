@@ -1,4 +1,4 @@
-//! The owner of a schedule or task, whose rights it acts with after the request that made it.
+//! The owner of a schedule or task: the operator whose rights it keeps using after the creating request returns.
 
 use super::{Role, active, check_token, role_with, token};
 use crate::actor::Actor;
@@ -8,16 +8,16 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::txn::Txn;
 
-/// The cause that [`loss_of_rights`] gives for a token that has expired, signed out or been revoked.
+/// The cause that [`loss_of_rights`] returns for a token that expired, signed out or was revoked.
 pub(crate) const TOKEN_ENDED: &str = "the token that made it has ended";
 
-/// Stands in for the token of a schedule or task that an admin made in a session with the role operator. It keeps the
-/// lower role and never expires. It is neither the key of a token nor the hash of a known certificate.
+/// Placeholder token for a schedule or task that an admin created in a session with the operator role. It keeps the
+/// lower role and never expires. It matches neither a token key nor a known certificate's hash.
 pub(crate) fn operator_role_only() -> Fingerprint {
     Fingerprint::from_bytes([1; 32])
 }
 
-/// The credential whose rights and lifetime bind the caller's work. Work made in a browser outlives the session.
+/// The credential whose rights and lifetime limit the caller's work. Work started in a browser outlives the session.
 fn binding(r: &dyn Read, who: &Principal, shown: Fingerprint) -> Fingerprint {
     if who.token.is_empty() {
         return operator_role_only();
@@ -28,7 +28,7 @@ fn binding(r: &dyn Read, who: &Principal, shown: Fingerprint) -> Fingerprint {
     sessions.last().filter(has_same_role).unwrap_or(shown)
 }
 
-/// The caller, and its token where that may do less than its operator.
+/// The caller, and also its token if the token may have fewer rights than its operator.
 pub(crate) fn caller(txn: &Txn<'_>) -> Result<(Principal, Option<Fingerprint>), Reject> {
     let (Some(who), Actor::Operator { name, fingerprint }) = (Principal::of(txn, txn.actor), txn.actor)
     else {
@@ -42,7 +42,7 @@ pub(crate) fn caller(txn: &Txn<'_>) -> Result<(Principal, Option<Fingerprint>), 
     Ok((who, bound))
 }
 
-/// Why the owner of what was made at `made_at` could not start work by hand any more.
+/// Why the owner of a record created at `made_at` may not start work now; `None` if the owner still may.
 pub(crate) fn loss_of_rights(
     r: &dyn Read,
     owner: &str,

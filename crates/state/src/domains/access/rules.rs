@@ -1,4 +1,4 @@
-//! How operators change.
+//! Applies the commands that manage operators.
 
 use super::capacity::{self, Admission};
 use super::{
@@ -29,15 +29,15 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
     }
 }
 
-/// The operator with this name, if it is let in.
+/// The active operator with this name.
 pub(crate) fn active(r: &dyn Read, name: &str) -> Result<Operator, Reject> {
     operator(r, name)
         .filter(|operator| operator.status() == OperatorStatus::Active)
         .ok_or_else(|| Reject::new(Code::NoSuchOperator, [&name]))
 }
 
-/// Whether this operator is an admin, and no other admin has a certificate that works at `now`: without this
-/// one nobody could change operators any more.
+/// Whether this operator is an admin and no other admin has a certificate that is valid at `now`. Without this admin,
+/// nobody could manage operators.
 pub(crate) fn is_last_admin(r: &dyn Read, name: &str, now: u64) -> bool {
     let (own, others): (Vec<Operator>, Vec<Operator>) =
         admins(r).into_iter().partition(|operator| operator.name == name);
@@ -45,7 +45,7 @@ pub(crate) fn is_last_admin(r: &dyn Read, name: &str, now: u64) -> bool {
     !own.is_empty() && !others.iter().any(can_act)
 }
 
-/// The certificate after whose end no admin can get in, if none is renewed; nothing when none can at `now`.
+/// The admin certificate that expires last; `None` if no admin has a valid certificate at `now`.
 #[must_use]
 pub fn last_admin_certificate(r: &dyn Read, now: u64) -> Option<Certificate> {
     let longest = |admin: Operator| identity::longest_in_use(r, &admin.name, now);
@@ -55,7 +55,7 @@ pub fn last_admin_certificate(r: &dyn Read, now: u64) -> Option<Certificate> {
         .max_by_key(|certificate| certificate.not_after)
 }
 
-/// Admins that are let in by certificates, whether or not they have one that works.
+/// Active admins who use certificates, whether or not they hold a valid one.
 fn admins(r: &dyn Read) -> Vec<Operator> {
     let mut all = operators(r);
     all.retain(|operator| operator.uses_certificates() && operator.role() == Role::Admin);
@@ -82,13 +82,13 @@ fn recover(txn: &mut Txn<'_>, command: &RecoverAdmin) -> Result<Reply, Reject> {
     Ok(Reply::done())
 }
 
-/// Whether an operator may be let in under this name.
+/// Checks that a new operator can be added under this name.
 pub(super) fn check_new(txn: &Txn<'_>, name: &str, admission: Admission) -> Result<(), Reject> {
     if !check::is_short_name(name) {
         return Err(Reject::new(Code::BadOperatorName, [&check::quoted(name)]));
     }
     match capacity::name_holder(txn, name) {
-        // A record that is overwritten would forget that its person is locked out.
+        // Overwriting this record would lose the fact that the person is locked out.
         Some(known) if known.company.is_some() => {
             return Err(check::invalid(
                 "the name",
@@ -104,7 +104,7 @@ pub(super) fn check_new(txn: &Txn<'_>, name: &str, admission: Admission) -> Resu
     Ok(())
 }
 
-/// Writes an operator and its first certificate; genesis uses it too.
+/// Stores an operator and its first certificate. Also used at bootstrap.
 pub(crate) fn admit(
     txn: &mut Txn<'_>,
     name: &str,

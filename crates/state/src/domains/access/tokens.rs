@@ -1,8 +1,8 @@
-//! Tokens: what a program or a browser shows in place of a certificate.
+//! Tokens: secrets that a program or browser presents instead of a certificate. See [`Token`].
 //!
-//! A token acts as the operator who made it, with a role that is not above the operator's. Browser sessions and their
-//! sign-in secrets are tokens of another [`TokenKind`], so one set of rules ends them all. Invariants: the state holds
-//! the hash of a secret, never the secret; a token ends in the entry that removes its operator or revokes its parent; a
+//! A token acts as the operator who created it, with at most that operator's role. Browser sessions and their sign-in
+//! secrets are tokens of another [`TokenKind`], so they share the revocation rules. Invariants: the state holds only
+//! the hash of a secret; the entry that removes a token's operator or revokes its parent also revokes the token; a
 //! token expires no later than its parent token.
 
 use super::delegates::{check_delegated, delegate};
@@ -17,63 +17,63 @@ use crate::tables::{TOKENS, TOKENS_OF, Text};
 use crate::txn::Txn;
 use crate::{check, limits};
 
-/// Begins every token's key, so that a key alone says whether it is a token's or a certificate's.
+/// The prefix of every token key, which distinguishes it from a certificate fingerprint.
 const MARK: [u8; 8] = *b"\0token\0\0";
 
-/// The reason with which a session revokes itself to sign out. Signing out stops no work.
+/// The revocation reason that a session gives when it signs out. Signing out does not stop any work.
 pub const SIGNED_OUT: &str = "signed out";
-/// The same for the token of `palyra login`. Released clients send this text, so it cannot change.
+/// Like [`SIGNED_OUT`], for the token of `palyra login`. Released clients send this text, so it cannot change.
 pub const LOGGED_OUT: &str = "logged out";
 
-/// What a secret is good for.
+/// How a token's secret is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 pub enum TokenKind {
-    /// A program sends it as a bearer token.
+    /// An API token, which a program sends as a bearer token.
     Api = 0,
-    /// A browser trades it for a session, once. It authorises no call.
+    /// A one-time secret that a browser exchanges for a session. It authorises no call.
     SignIn = 1,
-    /// A browser sends it as a cookie.
+    /// A browser session, sent as a cookie.
     Session = 2,
 }
 
-/// A token.
+/// An API token, browser session or sign-in secret.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Token {
-    /// Its name, unique among its operator's. A session and its sign-in secret are named by a ULID.
+    /// The token's name, unique per operator. A session and its sign-in secret are named by a ULID.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Whom it acts as.
+    /// The operator that the token acts as.
     #[prost(string, tag = "2")]
     pub operator: String,
-    /// What it may do at most.
+    /// The highest role that the token may use.
     #[prost(enumeration = "Role", tag = "3")]
     pub role: i32,
-    /// When it was made.
+    /// When the token was created.
     #[prost(uint64, tag = "4")]
     pub created_at: u64,
-    /// First moment at which it is not good any more.
+    /// When the token expires (exclusive).
     #[prost(uint64, tag = "5")]
     pub expires_at: u64,
-    /// What the secret is good for.
+    /// Whether this is an API token, a sign-in secret or a session.
     #[prost(enumeration = "TokenKind", tag = "6")]
     pub kind: i32,
-    /// The certificate or token that it was made with; a session of the company sign-in has none.
+    /// The certificate or token that created this token; `None` for a company sign-in session.
     #[prost(message, optional, tag = "7")]
     pub parent: Option<Fingerprint>,
-    /// Whether it may add operators, replicas and roots, which outlive it.
+    /// Whether the token may add operators, replicas and root CAs, all of which outlive it.
     #[prost(bool, tag = "8")]
     pub issue_credentials: bool,
     /// The address that a session signed in from.
     #[prost(string, tag = "9")]
     pub source: String,
-    /// It cannot decide approvals or change the approval policy, nor can the tokens and sessions made with it.
+    /// If set, neither this token nor its descendants can decide approvals or change the approval policy.
     #[prost(bool, tag = "15")]
     pub no_approve: bool,
 }
 
 impl Token {
-    /// First moment at which the secret is refused. A sign-in's `expires_at` is that of its future session.
+    /// When the secret stops being accepted. For a sign-in secret, `expires_at` is the future session's expiry instead.
     #[must_use]
     pub fn ends_at(&self) -> u64 {
         match self.kind() {
@@ -84,14 +84,14 @@ impl Token {
         }
     }
 
-    /// Whether it is a session, or the sign-in secret of one.
+    /// Whether this is a browser session or a session's sign-in secret.
     #[must_use]
     pub fn is_browser(&self) -> bool {
         self.kind() != TokenKind::Api
     }
 }
 
-/// Names the token under (operator, name).
+/// Index entry that maps (operator, token name) to the token's key.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct TokenKey {
     /// See [`token_key`].
@@ -99,33 +99,33 @@ pub struct TokenKey {
     pub key: Fingerprint,
 }
 
-/// Makes a token for who asks. Actor: operator. Reply: `Done`.
+/// Creates a token for the caller. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CreateToken {
-    /// The name.
+    /// The token's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Not above that of who asks.
+    /// The token's role, at most the caller's.
     #[prost(enumeration = "Role", tag = "2")]
     pub role: i32,
     /// See [`token_key`].
     #[prost(message, required, tag = "3")]
     pub key: Fingerprint,
-    /// How long it is good.
+    /// The token's lifetime in milliseconds.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
-    /// Makes a sign-in secret: `name` is the ULID of the session, and `ttl_ms` the session's life.
+    /// Create a sign-in secret instead: `name` is then the session's ULID, and `ttl_ms` the session's lifetime.
     #[prost(bool, tag = "5")]
     pub browser: bool,
     /// See [`Token::issue_credentials`].
     #[prost(bool, tag = "6")]
     pub issue_credentials: bool,
-    /// See [`Token::no_approve`]. Level 5.
+    /// See [`Token::no_approve`]. Needs feature level 5.
     #[prost(bool, tag = "7")]
     pub no_approve: bool,
 }
 
-/// Trades a sign-in secret for a session. Actor: replica. Reply: `Done`.
+/// Exchanges a sign-in secret for a session. Actor: replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct OpenSession {
     /// The key of the sign-in secret.
@@ -139,25 +139,25 @@ pub struct OpenSession {
     pub source: String,
 }
 
-/// Ends a token, those made with it, and their work. Actor: its operator, itself, its parent, or an admin. Reply:
-/// `Done` or `Stopped`.
+/// Revokes a token and its descendants, and stops their work. Actor: the token's operator, the token itself, its
+/// parent, or an admin. Reply: `Done` or `Stopped`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RevokeToken {
-    /// Whose it is.
+    /// The operator who owns the token.
     #[prost(string, tag = "1")]
     pub operator: String,
-    /// Its name.
+    /// The token's name.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Why; may be empty.
+    /// The reason for the revocation; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
-    /// `name` is the ULID of a session.
+    /// Revoke a browser session: `name` is then the session's ULID.
     #[prost(bool, tag = "4")]
     pub browser: bool,
 }
 
-/// What the cluster knows a token by: the hash of its secret, marked as a token's.
+/// The key under which a token is stored: the hash of its secret, with a prefix that marks it as a token.
 #[must_use]
 pub fn token_key(secret: &[u8]) -> Fingerprint {
     let mut bytes = Digest::of(secret).to_bytes();
@@ -165,26 +165,26 @@ pub fn token_key(secret: &[u8]) -> Fingerprint {
     Digest::from_bytes(bytes)
 }
 
-/// The six check digits of `palyra login` for the key in its link.
+/// The six check digits that `palyra login` shows for the key in its link.
 #[must_use]
 pub fn login_digits(key: Fingerprint) -> String {
     let [a, b, c, d, ..] = Digest::of(format!("palyra login v1 {key}").as_bytes()).to_bytes();
     format!("{:06}", u32::from_be_bytes([a, b, c, d]) % 1_000_000)
 }
 
-/// Whether this is a token's key, and no certificate's fingerprint.
+/// Whether `shown` is a token key rather than a certificate fingerprint.
 #[must_use]
 pub fn is_token_key(shown: Fingerprint) -> bool {
     shown.to_bytes().starts_with(&MARK)
 }
 
-/// The token with this key, also when its time is over.
+/// The token with this key, even if it has expired.
 #[must_use]
 pub fn token(r: &dyn Read, key: Fingerprint) -> Option<Token> {
     TOKENS.get(r, key)
 }
 
-/// Tokens of one operator by name, or of all, with their keys.
+/// The tokens of one operator (or of all operators) with their keys, ordered by name.
 #[must_use]
 pub fn tokens(r: &dyn Read, of: Option<&str>) -> Vec<(Fingerprint, Token)> {
     let keys = match of {
@@ -196,7 +196,7 @@ pub fn tokens(r: &dyn Read, of: Option<&str>) -> Vec<(Fingerprint, Token)> {
         .collect()
 }
 
-/// Whether a token lets its holder in as this operator now.
+/// Checks that the token authenticates its holder as this operator at `now`.
 ///
 /// # Errors
 /// [`Code::TokenUnknown`], [`Code::TokenExpired`].
@@ -210,7 +210,7 @@ pub fn check_token(r: &dyn Read, key: Fingerprint, operator: &str, now: u64) -> 
     }
 }
 
-/// The role of an operator who has shown this: a token may lower it.
+/// The effective role of an operator who presented the credential `shown`. A token may lower the role.
 #[must_use]
 pub fn role_with(r: &dyn Read, operator_role: Role, shown: Fingerprint) -> Role {
     if is_token_key(shown) {
@@ -222,7 +222,7 @@ pub fn role_with(r: &dyn Read, operator_role: Role, shown: Fingerprint) -> Role 
     }
 }
 
-/// Refuses a token that was not made to issue credentials. A certificate passes.
+/// Rejects a token that lacks `issue_credentials`. Certificates always pass.
 pub(crate) fn check_issuer(r: &dyn Read, shown: Fingerprint) -> Result<(), Reject> {
     if is_token_key(shown) && !token(r, shown).is_some_and(|token| token.issue_credentials) {
         return Err(Reject::new(Code::TokenCannotIssue, []));
@@ -384,7 +384,7 @@ pub(super) fn open_company_session(
     if TOKENS_OF.has(txn, (Text(owner), name.as_str())) || TOKENS.has(txn, command.key) {
         return Err(Reject::new(Code::TokenExists, [&name]));
     }
-    // The oldest session makes room, because the person has no certificate to end one with.
+    // Evict the oldest session, because the person has no certificate with which to revoke one.
     let mut sessions = tokens(txn, Some(owner));
     sessions.retain(|(_, token)| token.is_browser() && delegate(txn, owner, token.parent).is_none());
     if let Some((key, oldest)) = sessions.first().filter(|_| sessions.len() >= limits::TOKENS) {
@@ -414,7 +414,7 @@ pub(super) fn open_company_session(
     Ok(())
 }
 
-/// Ends all tokens and sessions of an operator that stays.
+/// Revokes all tokens and sessions of an operator without removing the operator.
 pub(super) fn revoke_all(txn: &mut Txn<'_>, owner: &str, reason: &str) {
     forget_expired(txn, owner);
     for (key, token) in tokens(txn, Some(owner)) {
@@ -439,7 +439,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
         false => Reject::new(Code::NoSuchToken, [&check::quoted(name), &check::quoted(owner)]),
     })?;
     if let Some(acting) = token(txn, shown).filter(|_| key != shown && found.parent != Some(shown)) {
-        // A session that no token made is its operator in person. A program must not end the others' tokens.
+        // A session not created by a token counts as the operator in person. Programs must not revoke other tokens.
         let in_person = acting.is_browser() && acting.parent.is_none_or(|parent| !is_token_key(parent));
         let needed = if in_person { found.role() } else { Role::Admin };
         need_role(txn, asker, shown, needed)?;
@@ -460,7 +460,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeToken) -> Result<Reply, 
     Ok(rights::end(txn, owner, Loss::Token(key), &reason))
 }
 
-/// Ends the tokens that were made with a revoked certificate or token, and their children in turn.
+/// Revokes all tokens that descend from a revoked certificate or token.
 pub(crate) fn revoke_children(txn: &mut Txn<'_>, owner: &str, revoked: Fingerprint) {
     let mut rest = tokens(txn, Some(owner));
     let mut parents = vec![revoked];
@@ -485,14 +485,14 @@ fn end(txn: &mut Txn<'_>, key: Fingerprint, token: &Token, reason: &str) {
     );
 }
 
-/// An operator was removed: its tokens end.
+/// Deletes the tokens of a removed operator.
 pub(super) fn operator_gone(txn: &mut Txn<'_>, owner: &str) {
     for (key, token) in tokens(txn, Some(owner)) {
         delete(txn, key, &token);
     }
 }
 
-/// Forgets tokens whose time is over, and returns the others.
+/// Deletes the operator's expired tokens and returns the rest.
 fn forget_expired(txn: &mut Txn<'_>, owner: &str) -> Vec<Token> {
     let mut live = Vec::new();
     for (key, token) in tokens(txn, Some(owner)) {
@@ -519,7 +519,7 @@ fn delete(txn: &mut Txn<'_>, key: Fingerprint, token: &Token) {
     txn.delete(&TOKENS_OF, (Text(&token.operator), token.name.as_str()));
 }
 
-/// The operator who asks, and what it has shown.
+/// The calling operator's name and the credential that it presented.
 fn asker<'a>(txn: &Txn<'a>, command: &'static str) -> Result<(&'a str, Fingerprint), Reject> {
     match txn.actor {
         Actor::Operator { name, fingerprint } => Ok((name, *fingerprint)),

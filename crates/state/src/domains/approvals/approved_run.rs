@@ -14,7 +14,7 @@ use crate::tables::{APPROVAL_RUNS, APPROVAL_RUNS_LARGE, TASKS, Text};
 use crate::txn::Txn;
 use crate::{cluster, limits};
 
-/// The run that a grant may start. An option that is left out and its default have the same digest.
+/// Describes the only run that a grant may start. An omitted option has the same digest as its default.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct GrantScope {
     /// Digest of the parameters, without the white space between JSON tokens.
@@ -43,16 +43,16 @@ pub struct GrantScope {
     pub timeout_ms: u64,
 }
 
-/// The size of a large run that waits for its approval.
+/// The size of a large run whose approval is pending.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RunSize {
-    /// Encoded bytes.
+    /// The run's encoded size in bytes.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
 }
 
 impl GrantScope {
-    /// The binding of a run. It leaves out the lease's TTL, which the worker policy limits.
+    /// Computes the scope of a run. It omits the lease TTL, which the worker policy limits.
     #[must_use]
     pub fn of(run: &StartRun) -> GrantScope {
         let digest = |bytes: Vec<u8>| Digest::of(&bytes);
@@ -85,13 +85,13 @@ impl GrantScope {
         }
     }
 
-    /// One digest of all parts, for the journal and for people.
+    /// A single digest of all parts, for the journal and for display.
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of(&self.encode_to_vec())
     }
 
-    /// The parts of `asked` that this binding does not permit.
+    /// The names of the parts of `asked` that this scope does not permit.
     fn differences(&self, asked: &GrantScope) -> Vec<&'static str> {
         let parts = [
             ("parameters", self.params != asked.params),
@@ -143,8 +143,8 @@ pub fn task_of_session(r: &dyn Read, session: &str) -> Option<Id> {
     Id::parse(session).filter(|id| TASKS.has(r, *id))
 }
 
-/// Whether the policy forbids a grant because its approval is for any parameters and any network. A task's grant from
-/// before level 5 has no binding either, but only the task can use it.
+/// Whether the policy forbids this grant because its approval is unbound (any parameters, any network). A task's grant
+/// from before feature level 5 is unbound too, but is allowed because only the task can use it.
 pub(super) fn is_forbidden(r: &dyn Read, grant: &Grant, approval: &Approval) -> bool {
     approval.binding.is_none()
         && approval.subject() == Subject::Grant
@@ -152,7 +152,7 @@ pub(super) fn is_forbidden(r: &dyn Read, grant: &Grant, approval: &Approval) -> 
         && task_of_session(r, &grant.session).is_none()
 }
 
-/// Refuses a run that is not the one that its grant was approved for.
+/// Rejects a run that differs from the one that its grant was approved for.
 pub(super) fn check_run(grant: &Grant, run: &StartRun) -> Result<(), Reject> {
     let Some(bound) = &grant.binding else {
         return Ok(());
@@ -165,7 +165,7 @@ pub(super) fn check_run(grant: &Grant, run: &StartRun) -> Result<(), Reject> {
     Err(Reject::new(Code::GrantMismatch, args))
 }
 
-/// Refuses a start by hand of a run whose grant belongs to a task.
+/// Rejects a manual start of a run whose grant belongs to a task.
 pub(crate) fn check_not_of_task(r: &dyn Read, run_id: Id) -> Result<(), Reject> {
     let grant = super::grant_of_run(r, run_id).filter(|_| cluster::has_level_5(r));
     match grant.and_then(|grant| Some((grant.id, task_of_session(r, &grant.session)?))) {
@@ -174,13 +174,13 @@ pub(crate) fn check_not_of_task(r: &dyn Read, run_id: Id) -> Result<(), Reject> 
     }
 }
 
-/// The run that an approval is about. A large one is kept only until the approval is decided.
+/// The run that an approval is about. A large run is stored only until the approval is decided.
 #[must_use]
 pub fn run_of_approval(r: &dyn Read, id: Id) -> Option<StartRun> {
     APPROVAL_RUNS.get(r, id)
 }
 
-/// Binds a new approval to a run: writes its summary from the run, and stores the run. `origin` says who starts it.
+/// Binds a new approval to a run: generates the summary and stores the run. `origin` describes who starts the run.
 pub(super) fn bind(
     txn: &mut Txn<'_>,
     approval: &mut Approval,
@@ -219,7 +219,7 @@ pub(super) fn bind(
     Ok(())
 }
 
-/// Drops the run of an approval that stops waiting, if the run is large. The summary and the binding stay.
+/// Deletes a large run when its approval stops being pending. The summary and the grant scope stay.
 pub(super) fn drop_large_run(txn: &mut Txn<'_>, approval: &Approval) {
     let key = || (Text(&approval.requested_by), approval.id);
     if approval.binding.is_some() && APPROVAL_RUNS_LARGE.has(txn, key()) {
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn compact_removes_white_space_only_between_tokens() {
-        // Each token with every kind of padding around it, in every order of two.
+        // Try every ordered pair of tokens with every kind of padding.
         let tokens = [r#""a b""#, r#""\" ""#, r#""\\""#, r#""\\\" \\""#, "12", "{}"];
         for (first, second) in tokens.iter().flat_map(|a| tokens.map(|b| (a, b))) {
             for pad in ["", " ", "\r\n\t "] {

@@ -1,4 +1,4 @@
-//! How approvals open, and how they end.
+//! The lifecycle of an approval: opening, deciding, withdrawing and expiring.
 
 use super::approved_run::is_forbidden;
 use super::queries::may_decide;
@@ -15,7 +15,7 @@ use crate::shares::{self, Pool};
 use crate::txn::Txn;
 use crate::{check, limits};
 
-/// Writes a new approval that waits.
+/// Stores a new pending approval.
 pub(super) fn open(txn: &mut Txn<'_>, subject: Subject, subject_id: Id, new: Approval) {
     let new = Approval {
         subject: subject as i32,
@@ -49,7 +49,7 @@ pub(super) fn open(txn: &mut Txn<'_>, subject: Subject, subject_id: Id, new: App
     );
 }
 
-/// Refuses to open another approval of a grant when too many wait, or are kept.
+/// Rejects a new approval for a grant if too many approvals are pending or stored.
 pub(super) fn check_room(txn: &Txn<'_>) -> Result<(), Reject> {
     let sums = totals(txn);
     if sums.pending >= limits::APPROVALS_PENDING {
@@ -67,8 +67,7 @@ pub(super) fn check_room(txn: &Txn<'_>) -> Result<(), Reject> {
     shares::check(txn, Pool::Approvals, 1)
 }
 
-/// A decision of earlier that covers what this operator asks for now. Of those that could, the one that lasts
-/// longest.
+/// The standing decision that covers this request. If several do, returns the one that expires last.
 pub(super) fn covering(txn: &Txn<'_>, asker: &str, asked: &super::Grant, risk: Risk) -> Option<Approval> {
     let four_eyes = policy(txn).four_eyes;
     let (tool, session) = (asked.tool.as_str(), asked.session.as_str());
@@ -110,7 +109,7 @@ fn waiting(txn: &Txn<'_>, id: Id) -> Result<Approval, Reject> {
     }
 }
 
-/// Nobody allows what they asked for, while four eyes are required.
+/// Under the four-eyes rule, rejects an operator who tries to allow their own request.
 pub(super) fn check_four_eyes(txn: &Txn<'_>, found: &Approval) -> Result<(), Reject> {
     let own = matches!(txn.actor, Actor::Operator { .. }) && found.requested_by == txn.actor.to_string();
     if own && policy(txn).four_eyes {
@@ -165,7 +164,7 @@ pub(super) fn decide(txn: &mut Txn<'_>, command: &Decide) -> Result<Reply, Rejec
     Ok(Reply::done())
 }
 
-/// First moment at which a decision covers nothing more; 0 of one that covers only what was asked.
+/// When the decision expires; 0 if it covers only this request.
 fn validity(txn: &Txn<'_>, command: &Decide, found: &Approval) -> Result<u64, Reject> {
     let scope = command.scope();
     if scope == Scope::Once {
@@ -185,7 +184,7 @@ fn validity(txn: &Txn<'_>, command: &Decide, found: &Approval) -> Result<u64, Re
     Ok(txn.now + ttl)
 }
 
-/// Ends an approval of which nothing was allowed, or nothing is any more.
+/// Closes an approval so that it permits nothing.
 pub(super) fn end(txn: &mut Txn<'_>, found: Approval, state: ApprovalState, reason: &str) -> Approval {
     let ended = Approval {
         standing: false,
@@ -195,7 +194,7 @@ pub(super) fn end(txn: &mut Txn<'_>, found: Approval, state: ApprovalState, reas
     close(txn, &found, ended, state, reason)
 }
 
-/// Writes an approval that waits no more, or stands no more, and says so.
+/// Stores an approval that leaves the pending or standing state, and writes a journal row.
 pub(super) fn close(
     txn: &mut Txn<'_>,
     before: &Approval,
@@ -205,7 +204,7 @@ pub(super) fn close(
 ) -> Approval {
     let mut after = after;
     after.set_state(state);
-    // Who decided stays on record when the decision is taken back; the journal has who did that.
+    // Withdrawing a decision keeps the original approver on record; the journal shows who withdrew it.
     if before.state() == ApprovalState::Pending {
         after.decided_by = txn.actor.to_string();
         after.decided_at = txn.now;
@@ -266,9 +265,9 @@ pub(super) fn withdraw(txn: &mut Txn<'_>, command: &Withdraw) -> Result<Reply, R
     }
 }
 
-/// Taking back another operator's request amounts to denying it, which a token that cannot approve must not do.
+/// Withdrawing another operator's request amounts to denying it, which a `no_approve` token must not do.
 pub(super) fn check_no_veto(txn: &Txn<'_>, requested_by: &str) -> Result<(), Reject> {
-    // A grant has the requester's name, and an approval has the requester as an actor.
+    // A grant stores the requester as `NAME`, and an approval as `operator/NAME`.
     let requester = requested_by.strip_prefix("operator/").unwrap_or(requested_by);
     let is_own = matches!(txn.actor, Actor::Operator { name, .. } if name == requester);
     let token = crate::access::token(txn, txn.actor.credential());
@@ -278,7 +277,7 @@ pub(super) fn check_no_veto(txn: &Txn<'_>, requested_by: &str) -> Result<(), Rej
     }
 }
 
-/// Withdraws an approval and revokes what rests on it and was not used.
+/// Withdraws an approval and revokes the unused grants that depend on it.
 pub(super) fn take_back(txn: &mut Txn<'_>, found: Approval, reason: &str) {
     let asker = found.requested_by.clone();
     let found = end(txn, found, ApprovalState::Withdrawn, reason);
@@ -289,10 +288,10 @@ pub(super) fn take_back(txn: &mut Txn<'_>, found: Approval, reason: &str) {
     }
 }
 
-/// Begins the reason of an approval, and of its grants, whose approver has lost the right.
+/// Prefix of the reason stored in an approval and its grants when the approver has lost the right to decide.
 pub(super) const VOID: &str = "the decision is void: ";
 
-/// Withdraws a decision whose approver has lost the right. Returns its tool, unless it could start nothing any more.
+/// Withdraws a decision whose approver lost the right to decide. Returns its tool if it could still start a run.
 pub(crate) fn void(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     let found = approval(txn, id).filter(|found| txn.now < found.over_at)?;
     let (tool, reason) = (found.tool.clone(), format!("{VOID}{reason}"));
@@ -300,7 +299,7 @@ pub(crate) fn void(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
         take_back(txn, found, &reason);
         return Some(tool);
     }
-    // At most one grant rests on it, so the requester's other grants need not be read.
+    // At most one grant depends on this approval, so the requester's other grants need not be read.
     let only = grant(txn, found.subject_id).filter(|it| it.state() == GrantState::Active);
     end(txn, found, ApprovalState::Withdrawn, &reason);
     if let Some(only) = only {
@@ -309,14 +308,14 @@ pub(crate) fn void(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     Some(tool)
 }
 
-/// Ends what the clock has ended of an approval; says whether it had anything.
+/// Expires a pending approval or standing decision that is past its deadline. Returns whether it did.
 pub(super) fn expire(txn: &mut Txn<'_>, id: Id) -> bool {
     let Some(found) = approval(txn, id) else {
         return false;
     };
     if found.state() == ApprovalState::Pending && txn.now >= found.expires_at {
         if found.subject() == Subject::Pairing {
-            // Ends with its request, in the entry that ends that.
+            // A pairing's approval expires in the entry that expires its request.
             return false;
         }
         let found = end(txn, found, ApprovalState::Expired, "nobody decided in time");
@@ -347,7 +346,7 @@ pub(super) fn expire(txn: &mut Txn<'_>, id: Id) -> bool {
     false
 }
 
-/// What can be chosen of a grant.
+/// Builds the prompt for a grant's approval, with the available choices.
 pub(super) fn grant_prompt(
     title: String,
     risk: Risk,

@@ -1,4 +1,4 @@
-//! Grants: asked for, used once, taken back.
+//! The lifecycle of a grant: creation, single use, revocation and expiry.
 
 use super::approved_run::{self, GrantScope, is_forbidden, task_of_session};
 use super::store::{count_live, forget, is_live, live_of, put_approval, put_grant, standing_of};
@@ -14,7 +14,7 @@ use crate::runs::StartRun;
 use crate::txn::Txn;
 use crate::{check, limits, runs, vault};
 
-/// A grant by hand must not use the decisions that were made for the runs of a task.
+/// Creates a grant for an operator's direct request. It must not reuse decisions made for a task's runs.
 pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result<Reply, Reject> {
     if task_of_session(txn, &command.session).is_some() {
         return Err(check::invalid("the session", &"it is a task's"));
@@ -23,7 +23,7 @@ pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result
         Some(run) if (run.run_id, &run.tool) != (command.run_id, &command.tool) => {
             return Err(check::invalid("the run", &"its id or tool is not the grant's"));
         }
-        // Nobody is asked to approve a run that could not start.
+        // Validate first, so that nobody is asked to approve a run that could not start.
         Some(run) => runs::check_start(txn, run)?,
         None if policy(txn).forbid_unbound() => return Err(Reject::new(Code::GrantUnbound, [&command.tool])),
         None => {}
@@ -31,7 +31,7 @@ pub(super) fn create_by_hand(txn: &mut Txn<'_>, command: &CreateGrant) -> Result
     create(txn, command)
 }
 
-/// Withdraws the decisions that cover one session of this asker.
+/// Withdraws the standing decisions that cover one session of this requester.
 pub(crate) fn end_session(txn: &mut Txn<'_>, asker: &str, session: &str, reason: &str) {
     for known in standing_of(txn, asker) {
         if known.scope() == super::Scope::Session && known.session == session {
@@ -95,7 +95,7 @@ pub(super) fn make_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
     Ok(())
 }
 
-/// How long the grant may be used.
+/// Validates the command's fields and returns the grant's TTL.
 fn check_fields(txn: &Txn<'_>, command: &CreateGrant) -> Result<u64, Reject> {
     check::id("the grant id", command.grant_id)?;
     check::id("the run id", command.run_id)?;
@@ -122,7 +122,7 @@ fn check_fields(txn: &Txn<'_>, command: &CreateGrant) -> Result<u64, Reject> {
     Ok(ttl)
 }
 
-/// A run has one grant, unless that can start nothing any more and never did.
+/// Rejects a second grant for a run, unless the first was never used and is now unusable.
 fn check_run(txn: &mut Txn<'_>, run_id: Id) -> Result<(), Reject> {
     let taken = |grant_id: Id, state: GrantState| {
         Err(Reject::new(
@@ -142,7 +142,7 @@ fn check_run(txn: &mut Txn<'_>, run_id: Id) -> Result<(), Reject> {
     match grant_status(txn, &known, txn.now) {
         state @ (GrantState::Pending | GrantState::Active | GrantState::Used) => taken(known.id, state),
         GrantState::Denied | GrantState::Revoked | GrantState::Expired if !is_live(&known) => Ok(()),
-        // The clock or the removal of who decided has ended it, and nobody has written that down yet.
+        // The grant expired or its approver was removed, but the stored state does not show that yet.
         state => {
             let reason = "another grant of its run took its place";
             if known.state() == GrantState::Pending {
@@ -154,7 +154,7 @@ fn check_run(txn: &mut Txn<'_>, run_id: Id) -> Result<(), Reject> {
     }
 }
 
-/// A decision of earlier covers it, and it does not outlive that.
+/// Activates a grant under a standing decision, and caps its expiry at that decision's.
 fn cover(txn: &mut Txn<'_>, new: &mut Grant, known: &Approval) {
     new.approval_id = known.id;
     new.covered = true;
@@ -167,12 +167,12 @@ fn cover(txn: &mut Txn<'_>, new: &mut Grant, known: &Approval) {
     put_approval(txn, Some(known), &counted);
 }
 
-/// Opens an approval for it.
+/// Opens an approval for a new grant.
 fn ask(txn: &mut Txn<'_>, new: &Grant, command: &CreateGrant) -> Result<(), Reject> {
     decide::check_room(txn)?;
     let rules = policy(txn);
     let mut title = format!("{} asks to run {}", new.requested_by, new.tool);
-    // The title names them because lists and older clients show nothing else.
+    // Name the secrets in the title, because lists and older clients show nothing else.
     let names: Vec<&str> = new.secrets.iter().map(|usage| usage.name.as_str()).collect();
     match names.as_slice() {
         [] => {}
@@ -231,7 +231,7 @@ pub(super) fn say_created(txn: &mut Txn<'_>, new: &Grant) {
     );
 }
 
-/// Its approval was allowed.
+/// Activates a grant whose approval was allowed.
 pub(super) fn activate(txn: &mut Txn<'_>, before: Grant) {
     let mut after = before.clone();
     after.set_state(GrantState::Active);
@@ -239,7 +239,7 @@ pub(super) fn activate(txn: &mut Txn<'_>, before: Grant) {
     say(txn, "grant.activated", &after, "");
 }
 
-/// Uses the grant of a run, by this operator; names what stands against it otherwise.
+/// Consumes the run's grant on behalf of this operator, or returns why it cannot be used.
 pub(crate) fn use_grant(txn: &mut Txn<'_>, run: &StartRun, operator: &str) -> Result<Grant, Reject> {
     let (run_id, tool) = (run.run_id, run.tool.as_str());
     let found = grant_of_run(txn, run_id).ok_or_else(|| Reject::new(Code::NoGrant, [&run_id]))?;
@@ -269,7 +269,7 @@ pub(crate) fn use_grant(txn: &mut Txn<'_>, run: &StartRun, operator: &str) -> Re
     Ok(used)
 }
 
-/// An approval of one grant is kept for as long as that may be used: from here on it may be forgotten.
+/// Marks a single-use approval as deletable, now that its grant cannot be used.
 fn let_go_of_approval(txn: &mut Txn<'_>, over: &Grant) {
     let now = txn.now;
     let of_this_alone = |known: &Approval| {
@@ -287,7 +287,7 @@ fn let_go_of_approval(txn: &mut Txn<'_>, over: &Grant) {
     }
 }
 
-/// Why a grant that is not active starts nothing.
+/// The rejection that explains why an inactive grant cannot start its run.
 fn refusal(txn: &Txn<'_>, found: &Grant, status: GrantState) -> Reject {
     let id = found.id;
     let resting_on = approval(txn, found.approval_id);
@@ -346,7 +346,7 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, command: &RevokeGrant) -> Result<Reply, 
     Ok(Reply::done())
 }
 
-/// Ends the approval that a pending grant waits for.
+/// Closes the approval that a pending grant is waiting for.
 fn end_approval_of(txn: &mut Txn<'_>, found: &Grant, state: ApprovalState, reason: &str) {
     let waits = |known: &Approval| known.state() == ApprovalState::Pending;
     if let Some(known) = approval(txn, found.approval_id).filter(waits) {
@@ -354,7 +354,7 @@ fn end_approval_of(txn: &mut Txn<'_>, found: &Grant, state: ApprovalState, reaso
     }
 }
 
-/// Writes a grant that starts nothing any more, and says so.
+/// Stores a grant as denied, revoked or expired, and writes a journal row.
 pub(super) fn end(txn: &mut Txn<'_>, before: Grant, state: GrantState, reason: &str) {
     let mut after = before.clone();
     after.set_state(state);
@@ -387,7 +387,7 @@ fn say(txn: &mut Txn<'_>, action: &'static str, it: &Grant, reason: &str) {
     );
 }
 
-/// Ends a grant whose time has passed; says whether it had.
+/// Expires a grant that is past its deadline. Returns whether it did.
 pub(super) fn expire(txn: &mut Txn<'_>, id: Id) -> bool {
     let due = |found: &Grant| is_live(found) && txn.now >= found.expires_at;
     let Some(found) = grant(txn, id).filter(due) else {
@@ -402,8 +402,8 @@ pub(super) fn expire(txn: &mut Txn<'_>, id: Id) -> bool {
     true
 }
 
-/// The operator was removed, or lost the role: what it asked for and did not use is taken back, and nothing
-/// stands for it any more. Returns the decisions that stood.
+/// Revokes the unused grants and withdraws the standing decisions of an operator who was removed or demoted. Returns
+/// the withdrawn decisions.
 pub(crate) fn operator_gone(txn: &mut Txn<'_>, name: &str, reason: &str) -> Vec<Approval> {
     for found in live_of(txn, name) {
         end_approval_of(txn, &found, ApprovalState::Withdrawn, reason);

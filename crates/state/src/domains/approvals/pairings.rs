@@ -1,5 +1,4 @@
-//! Approvals of pairing requests: opened, decided and ended by what happens to the request, in the same
-//! entry.
+//! Approvals of pairing requests. Each is opened and closed in the same log entry that changes its request.
 
 use super::decide::{check_four_eyes, close, end, open};
 use super::store::forget;
@@ -10,7 +9,7 @@ use crate::pairing::Request;
 use crate::reject::Reject;
 use crate::txn::Txn;
 
-/// Opens the approval of a new pairing request, under its id. `minted_by` is the actor who minted its code.
+/// Opens the approval for a new pairing request, with the same id. `minted_by` is the actor that minted the code.
 pub(crate) fn open_pairing(txn: &mut Txn<'_>, new: &Request, minted_by: &str) -> Result<(), Reject> {
     if approval(txn, new.id).is_some() {
         return Err(check::invalid("the pairing id", &"it exists already"));
@@ -29,7 +28,7 @@ pub(crate) fn open_pairing(txn: &mut Txn<'_>, new: &Request, minted_by: &str) ->
     };
     let prompt = Prompt {
         title: format!("{name} asks to be paired as node {}", new.device_id),
-        // Whoever is let in wrongly holds a certificate of the cluster.
+        // A wrongly admitted machine would hold a valid cluster certificate.
         risk: Risk::High as i32,
         summary: format!(
             "Check digits {}; key {}; from {}, by {}",
@@ -54,7 +53,7 @@ pub(crate) fn open_pairing(txn: &mut Txn<'_>, new: &Request, minted_by: &str) ->
     Ok(())
 }
 
-/// Refuses the operator who minted the code of a request, while four eyes are required.
+/// Under the four-eyes rule, rejects the operator who minted the request's code.
 pub(crate) fn check_pairing(txn: &Txn<'_>, pairing_id: Id) -> Result<(), Reject> {
     match approval(txn, pairing_id) {
         Some(found) => check_four_eyes(txn, &found),
@@ -62,7 +61,7 @@ pub(crate) fn check_pairing(txn: &Txn<'_>, pairing_id: Id) -> Result<(), Reject>
     }
 }
 
-/// Ends the approval of a pairing request as the request ends.
+/// Closes a pairing request's approval when the request is closed.
 pub(crate) fn close_pairing(txn: &mut Txn<'_>, pairing_id: Id, state: ApprovalState, reason: &str) {
     let waits = |found: &Approval| found.state() == ApprovalState::Pending;
     let Some(found) = approval(txn, pairing_id).filter(waits) else {

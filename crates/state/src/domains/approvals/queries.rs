@@ -1,4 +1,4 @@
-//! Reading approvals and grants, and what the clock and the operators of now make of them.
+//! Queries on approvals and grants, including their effective state given the time and the current operators.
 
 use super::approved_run::is_forbidden;
 use super::{Approval, ApprovalState, Grant, GrantState, Policy, Totals};
@@ -20,7 +20,7 @@ pub fn grant(r: &dyn Read, id: Id) -> Option<Grant> {
     tables::GRANTS.get(r, id)
 }
 
-/// The grant that a run has, or had last.
+/// The run's current or most recent grant.
 #[must_use]
 pub fn grant_of_run(r: &dyn Read, run_id: Id) -> Option<Grant> {
     tables::GRANTS_OF_RUNS
@@ -34,7 +34,7 @@ pub fn totals(r: &dyn Read) -> Totals {
     tables::APPROVAL_TOTALS.get(r, ()).unwrap_or_default()
 }
 
-/// What approvals are held to.
+/// The current approval policy.
 #[must_use]
 pub fn policy(r: &dyn Read) -> Policy {
     tables::APPROVAL_POLICY.get(r, ()).unwrap_or(Policy {
@@ -47,13 +47,13 @@ pub fn policy(r: &dyn Read) -> Policy {
     })
 }
 
-/// Approvals by id, from the one after `after` on, at most `limit`.
+/// Up to `limit` approvals in id order, starting after `after`.
 #[must_use]
 pub fn approvals(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Approval> {
     tables::APPROVALS.page(r, (), after, limit)
 }
 
-/// Approvals that are written as in this state, by id.
+/// Approvals with this stored state, in id order.
 #[must_use]
 pub fn approvals_by_state(
     r: &dyn Read,
@@ -71,13 +71,13 @@ pub fn approvals_by_prefix(r: &dyn Read, prefix: &str, limit: usize) -> Vec<Appr
     tables::APPROVALS.by_id_prefix(r, prefix, limit)
 }
 
-/// Grants by id, from the one after `after` on, at most `limit`.
+/// Up to `limit` grants in id order, starting after `after`.
 #[must_use]
 pub fn grants(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Grant> {
     tables::GRANTS.page(r, (), after, limit)
 }
 
-/// Grants that are written as in this state, by id.
+/// Grants with this stored state, in id order.
 #[must_use]
 pub fn grants_by_state(r: &dyn Read, state: GrantState, after: Option<Id>, limit: usize) -> Vec<Grant> {
     let ids = tables::GRANTS_BY_STATE.ids(r, state as u32, after, limit);
@@ -90,7 +90,7 @@ pub fn grants_by_prefix(r: &dyn Read, prefix: &str, limit: usize) -> Vec<Grant> 
     tables::GRANTS.by_id_prefix(r, prefix, limit)
 }
 
-/// Where an approval stands at `now`: one that waits may be expired.
+/// The approval's effective state at `now`: a pending approval past its deadline counts as expired.
 #[must_use]
 pub fn approval_status(approval: &Approval, now: u64) -> ApprovalState {
     match approval.state() {
@@ -99,9 +99,8 @@ pub fn approval_status(approval: &Approval, now: u64) -> ApprovalState {
     }
 }
 
-/// Where a grant stands at `now`: one that waits or is active may be expired, and one that rests on the
-/// decision of somebody who may not decide any more, or on a kind of decision that the policy forbids, is as good as
-/// revoked.
+/// The grant's effective state at `now`. A pending or active grant past its deadline counts as expired. It counts as
+/// revoked if its approver lost the right to decide, or if the policy forbids that kind of decision.
 #[must_use]
 pub fn grant_status(r: &dyn Read, grant: &Grant, now: u64) -> GrantState {
     let resting_on = approval(r, grant.approval_id);
@@ -118,7 +117,7 @@ pub fn grant_status(r: &dyn Read, grant: &Grant, now: u64) -> GrantState {
     }
 }
 
-/// Whether who decided this approval has been let in since then without a break, and could decide it now.
+/// Whether the approver has been active ever since the decision and still has the role to decide.
 pub(super) fn may_decide(r: &dyn Read, approval: &Approval) -> bool {
     let name = approval.decided_by.strip_prefix("operator/");
     name.and_then(|name| access::operator(r, name))
@@ -129,21 +128,19 @@ pub(super) fn may_decide(r: &dyn Read, approval: &Approval) -> bool {
         })
 }
 
-/// Approvals that wait, and decisions that stand, whose time has passed at `now`, earliest first, at most
-/// `limit`: for the sweeper.
+/// Up to `limit` pending approvals and standing decisions that are past their deadline at `now`, earliest first.
 #[must_use]
 pub fn due_approvals(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
     tables::APPROVALS_DUE.due(r, now, limit)
 }
 
-/// Grants that wait or are active and whose time has passed at `now`, earliest first, at most `limit`: for
-/// the sweeper.
+/// Up to `limit` pending or active grants that are past their deadline at `now`, earliest first.
 #[must_use]
 pub fn due_grants(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
     tables::GRANTS_DUE.due(r, now, limit)
 }
 
-/// When the sweeper has to look next.
+/// The earliest deadline of any approval or grant, which is when the sweeper must run next.
 #[must_use]
 pub fn next_due(r: &dyn Read) -> Option<u64> {
     [tables::APPROVALS_DUE, tables::GRANTS_DUE]

@@ -1,4 +1,4 @@
-//! What each command does.
+//! Applies the approval and grant commands.
 
 use super::{Action, Expire, Policy, SetPolicy, decide, grants, policy};
 use crate::reject::Reject;
@@ -69,7 +69,7 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
         ..after
     };
     txn.put(&tables::APPROVAL_POLICY, (), &set);
-    // An empty detail is left out, so a cluster that never forbade unbound grants writes the row of level 4.
+    // Empty details are omitted, so a cluster that never forbade unbound grants writes the same row as level 4.
     let has_forbidden = set.forbid_unbound() || before.forbid_unbound();
     let forbids = |policy: &Policy| {
         if has_forbidden {

@@ -78,7 +78,7 @@ pub(super) fn decide(txn: &mut Txn<'_>, found: Approval, command: &Decide) -> Re
     Ok(())
 }
 
-/// Whether the approval allows its schedule's runs or still waits; none when it never will again.
+/// `Some(true)` if the approval allows the schedule's runs, `Some(false)` if pending, `None` if it never will.
 #[must_use]
 pub fn allows_schedule(r: &dyn Read, id: Id, now: u64) -> Option<bool> {
     let found = approval(r, id)?;
@@ -97,7 +97,7 @@ pub(crate) fn end_of_schedule(txn: &mut Txn<'_>, id: Option<Id>, reason: &str) {
     }
 }
 
-/// Makes the grant that one run uses in the same entry, with the secrets that the approval showed.
+/// Creates the grant that a scheduled run uses in the same entry, with the secrets shown in the approval.
 pub(crate) fn grant_for_schedule(
     txn: &mut Txn<'_>,
     approval_id: Id,

@@ -1,7 +1,7 @@
-//! Where approvals and grants lie: the records, and the indexes that follow them.
+//! Storage of approvals and grants: the records and their indexes.
 //!
-//! Only [`put_approval`], [`put_grant`] and the forgetting write, so that no index can lag behind its record:
-//! each key of an index is a function of the record alone.
+//! Only [`put_approval`], [`put_grant`] and the `forget` functions write them, so an index cannot fall out of step with
+//! its record. Each index key is computed from the record alone.
 
 use std::ops::ControlFlow;
 
@@ -15,7 +15,7 @@ use crate::rights::{self, Kind};
 use crate::tables::{self, Key, Present, Table, Text};
 use crate::txn::Txn;
 
-/// Writes an approval over what it was, or a new one.
+/// Inserts or updates an approval and its index entries.
 pub(super) fn put_approval(txn: &mut Txn<'_>, before: Option<&Approval>, after: &Approval) {
     txn.put(&tables::APPROVALS, after.id, after);
     crate::shares::track(txn, before, Some(after));
@@ -57,7 +57,7 @@ pub(super) fn put_approval(txn: &mut Txn<'_>, before: Option<&Approval>, after: 
     });
 }
 
-/// Writes a grant over what it was, or a new one.
+/// Inserts or updates a grant and its index entries.
 pub(super) fn put_grant(txn: &mut Txn<'_>, before: Option<&Grant>, after: &Grant) {
     txn.put(&tables::GRANTS, after.id, after);
     let by_state = |it: &Grant| (it.state as u32, it.id);
@@ -89,22 +89,22 @@ pub(super) fn put_grant(txn: &mut Txn<'_>, before: Option<&Grant>, after: &Grant
     }
 }
 
-/// When time alone changes something of an approval.
+/// The approval's key in the due index, if it has a deadline.
 pub(crate) fn approval_due(it: &Approval) -> Option<(u64, Id)> {
     if it.state() == ApprovalState::Pending {
-        // That of a pairing ends with its request, which has an end of its own.
+        // A pairing's approval expires with its request, which has its own deadline.
         (it.subject() != Subject::Pairing).then_some((it.expires_at, it.id))
     } else {
         it.standing.then_some((it.valid_until, it.id))
     }
 }
 
-/// When time alone changes something of a grant.
+/// The grant's key in the due index, if it has a deadline.
 pub(crate) fn grant_due(it: &Grant) -> Option<(u64, Id)> {
     is_live(it).then_some((it.expires_at, it.id))
 }
 
-/// The key of a decision that stands.
+/// The approval's key in the index of standing decisions.
 pub(crate) fn standing_key(it: &Approval) -> Option<impl Key + PartialEq + use<'_>> {
     let session = if it.scope() == Scope::Session {
         it.session.as_str()
@@ -119,7 +119,7 @@ pub(crate) fn standing_key(it: &Approval) -> Option<impl Key + PartialEq + use<'
     })
 }
 
-/// What the keys of decisions begin with that cover the same.
+/// The key prefix shared by decisions for the same requester, tool, session and risk.
 type StandingPrefix<'a> = (Text<'a>, Text<'a>, Text<'a>, u32);
 
 fn standing_prefix<'a>(asker: &'a str, tool: &'a str, session: &'a str, risk: u32) -> StandingPrefix<'a> {
@@ -130,7 +130,7 @@ pub(crate) fn live_key(it: &Grant) -> Option<impl Key + PartialEq + use<'_>> {
     is_live(it).then(|| (Text(&it.requested_by), it.id))
 }
 
-/// Whether a grant is written as one that may start its run, or may become one.
+/// Whether the grant's stored state is pending or active.
 pub(super) fn is_live(it: &Grant) -> bool {
     matches!(it.state(), GrantState::Pending | GrantState::Active)
 }
@@ -144,19 +144,19 @@ fn change_totals(txn: &mut Txn<'_>, change: impl FnOnce(&mut Totals)) {
     }
 }
 
-/// Grants of an operator that are pending or active, by id.
+/// An operator's pending and active grants, in id order.
 pub(super) fn live_of(r: &dyn Read, operator: &str) -> Vec<Grant> {
     let ids = tables::GRANTS_LIVE_OF.ids(r, Text(operator), None, usize::MAX);
     ids.into_iter().filter_map(|id| grant(r, id)).collect()
 }
 
-/// How many there are.
+/// Counts an operator's pending and active grants, up to the limit.
 pub(super) fn count_live(r: &dyn Read, operator: &str) -> usize {
     let limit = limits::GRANTS_LIVE;
     tables::GRANTS_LIVE_OF.ids(r, Text(operator), None, limit).len()
 }
 
-/// Decisions that stand for an asker.
+/// The standing decisions for a requester.
 pub(super) fn standing_of(r: &dyn Read, asker: &str) -> Vec<Approval> {
     let mut ids = Vec::new();
     tables::APPROVALS_STANDING.visit(r, Text(asker), None, &mut |key, _| {
@@ -166,8 +166,8 @@ pub(super) fn standing_of(r: &dyn Read, asker: &str) -> Vec<Approval> {
     ids.into_iter().filter_map(|id| approval(r, id)).collect()
 }
 
-/// Decisions that stand for this asker, tool, session (or none) and risk and are good at `now`, those that
-/// last longest first.
+/// The standing decisions for this requester, tool, session (or none) and risk that are valid at `now`, latest expiry
+/// first.
 pub(super) fn standing(
     r: &dyn Read,
     asker: &str,
@@ -194,8 +194,7 @@ pub(super) fn standing(
     found
 }
 
-/// Forgets the oldest approvals and grants on which nothing can rest any more, when there is no room for
-/// others.
+/// Deletes the oldest finished approvals and grants when their table is full.
 pub(super) fn forget(txn: &mut Txn<'_>) {
     let sums = totals(txn);
     if sums.approvals >= limits::APPROVALS {
@@ -214,7 +213,7 @@ pub(super) fn forget(txn: &mut Txn<'_>) {
     }
 }
 
-/// The first few whose time has passed.
+/// The first few ids in `table` whose time has passed.
 fn ended(txn: &Txn<'_>, table: &Table<Present>) -> Vec<Id> {
     table.due(txn, txn.now, limits::APPROVALS_FORGET)
 }

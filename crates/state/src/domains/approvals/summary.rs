@@ -5,7 +5,7 @@ use crate::ids::Id;
 use crate::runs::{Limits, Scope, StartRun};
 use crate::{check, limits};
 
-/// Everything that a grant binds, as names and values. The long values come last, so that a cut hides the least.
+/// Everything that a grant restricts, as names and values. Long values come last, so truncation hides the least.
 #[must_use]
 pub fn terms(run: &StartRun) -> Vec<(&'static str, String)> {
     let limits = run.limits.unwrap_or_default();
@@ -51,7 +51,7 @@ pub fn terms(run: &StartRun) -> Vec<(&'static str, String)> {
     terms
 }
 
-/// The terms on one line. A summary that does not fit says so first.
+/// Formats the run's terms on one line. A truncated summary starts with a warning.
 pub(super) fn bound_summary(origin: &str, run: &StartRun, approval_id: Id) -> String {
     let with = if run.limits.is_some_and(|limits| limits.network) {
         "with"
@@ -99,7 +99,7 @@ fn duration_text(ms: u64) -> String {
     in_units(ms, &units, "ms")
 }
 
-/// The number in the largest unit that divides it, as the command line takes it.
+/// Formats a number in the largest unit that divides it, in the syntax of the command line.
 fn in_units(number: u64, units: &[(u64, &str)], smallest: &str) -> String {
     let fits = |(size, _): &(u64, &str)| number >= *size && number.is_multiple_of(*size);
     let (size, unit) = units.iter().copied().find(fits).unwrap_or((1, smallest));
@@ -140,7 +140,7 @@ fn quoted(text: &str) -> String {
     )
 }
 
-/// Writes control characters, invisible characters and those that reorder text as JSON escapes.
+/// Replaces control, invisible and bidirectional characters with JSON escapes.
 fn escaped(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,4 +1,4 @@
-//! What a run's start finds of its grant: each reason against it has a code of its own.
+//! Tests of using a grant to start a run. Each reason for rejection has its own code.
 
 use super::store::{put_approval, put_grant};
 use super::{Approval, ApprovalState, Grant, GrantState, Scope, Subject, approval, grant, use_grant};
@@ -16,7 +16,7 @@ fn id(number: u8) -> Id {
     Id::from_bytes([number; 16])
 }
 
-/// A state in which bob has allowed anna's grant 1 for run 2, by approval 3, until 2,000.
+/// A state in which bob has allowed anna's grant 1 for run 2 through approval 3, valid until time 2,000.
 fn state() -> MemRead {
     let actor = Actor::System;
     let base = MemRead::new();
@@ -63,7 +63,7 @@ fn state() -> MemRead {
     state
 }
 
-/// Uses the grant of run 2 at `now`, after `change` was done to the state.
+/// Applies `change` to the state, then uses the grant of run 2 at `now`.
 fn used_at(now: u64, change: impl FnOnce(&mut Txn<'_>)) -> Result<Grant, Reject> {
     let base = state();
     let actor = Actor::Operator {
@@ -111,7 +111,7 @@ fn resize() -> crate::runs::StartRun {
 }
 
 #[test]
-fn a_grant_starts_its_run_once() {
+fn grant_can_be_used_only_once() {
     let base = state();
     let actor = Actor::System;
     let mut txn = Txn::new(&base, 2, NOW, &actor, id(8));
@@ -122,7 +122,7 @@ fn a_grant_starts_its_run_once() {
 }
 
 #[test]
-fn each_reason_against_a_start_has_its_code() {
+fn each_unusable_grant_has_distinct_error_code() {
     type Change = fn(&mut Txn<'_>);
     let revoked: Change = |txn| ended(txn, GrantState::Revoked);
     let cases: [(Code, u64, Change); 10] = [
@@ -139,7 +139,7 @@ fn each_reason_against_a_start_has_its_code() {
             change_grant(txn, |it| it.set_state(GrantState::Pending));
             change_approval(txn, |it| it.set_state(ApprovalState::Pending));
         }),
-        // The approval's time is over before the grant's, and nobody has written it down.
+        // The approval expires before the grant does, and the sweeper has not recorded that yet.
         (Code::GrantExpired, 1_500, |txn| {
             change_grant(txn, |it| it.set_state(GrantState::Pending));
             change_approval(txn, |it| it.set_state(ApprovalState::Pending));
@@ -150,7 +150,7 @@ fn each_reason_against_a_start_has_its_code() {
         (Code::DecisionVoid, NOW, |txn| {
             change_bob(txn, |it| it.set_role(Role::Viewer))
         }),
-        // Removed and let in again since: nobody knows whether that is the same person.
+        // The approver was removed and added again, so this may be a different person.
         (Code::DecisionVoid, NOW, |txn| {
             change_bob(txn, |it| it.created_at = 601)
         }),

@@ -1,7 +1,7 @@
-//! Certificates that were issued after a backup, which the restored registry does not know.
+//! Readmission of lost certificates: those issued after a backup, which the restored registry does not know.
 //!
-//! Invariant: a readmission lets in no holder whom the state refuses or does not know, and no certificate that is
-//! revoked, older than the holder's one in use, or of an authority that had stopped issuing. A holder gets one.
+//! Invariants: an unknown or revoked holder is never readmitted. Nor is a certificate that is revoked, older than the
+//! holder's current one, or from an intermediate CA that had stopped issuing. Each holder is readmitted once.
 
 use super::{Restoration, restoration};
 use crate::identity::{self, CertificateKind, CertificateStatus, DeviceStatus, NewCertificate};
@@ -12,18 +12,18 @@ use crate::reject::{Code, Reject};
 use crate::txn::Txn;
 use crate::{Command, access, ca, check, cluster, tables};
 
-/// The difference between wall clocks that certificates allow for. They are dated back by as much.
+/// The clock skew that certificates allow for. They are backdated by this much.
 const SKEW: u64 = 5 * MINUTE;
-/// The most lost certificates that can be revoked. They share one record.
+/// The maximum number of lost certificates that can be revoked. They are all stored in one record.
 const REVOKED_MAX: usize = 256;
 
-/// An authority, as the root has named it.
+/// Identifies an intermediate CA, by the name that the root CA gave it.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Issuer {
-    /// The replica that holds its key.
+    /// The replica that holds the CA's key.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// Which of that replica's authorities, from 1.
+    /// The CA's sequence number on that replica, from 1.
     #[prost(uint32, tag = "2")]
     pub number: u32,
 }
@@ -32,33 +32,33 @@ pub struct Issuer {
 /// its key. Actor: replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Readmit {
-    /// Node or operator.
+    /// Whether the holder is a node or an operator.
     #[prost(enumeration = "CertificateKind", tag = "1")]
     pub kind: i32,
     /// Device id, or operator's name.
     #[prost(string, tag = "2")]
     pub subject: String,
-    /// The certificate, which may have expired, with the authority that its chain names.
+    /// The certificate, which may have expired, with the intermediate CA named in its chain.
     #[prost(message, required, tag = "3")]
     pub certificate: NewCertificate,
-    /// Whether the state's authority of that name has signed it. Clusters from one backup give out the same names.
+    /// Whether this cluster's CA of that name signed it. Clusters restored from one backup reuse the same CA names.
     #[prost(bool, tag = "4")]
     pub is_issuer_known: bool,
 }
 
-/// A certificate is dated back by [`SKEW`], or by a fifth of its span where that is less.
+/// Recovers the signing time. A certificate is backdated by [`SKEW`], or by a fifth of its validity if less.
 fn signed_at(not_before: u64, not_after: u64) -> u64 {
     not_before.saturating_add(SKEW.min(not_after.saturating_sub(not_before) / 5))
 }
 
-/// The last restore, while it lets lost certificates in.
+/// The last restore, if it still readmits lost certificates.
 #[must_use]
 pub fn readmission(r: &dyn Read, now: u64) -> Option<Restoration> {
     restoration(r)
         .filter(|restored| now < restored.readmits_until && ca::ca(r).trusted().contains(&restored.root))
 }
 
-/// Whether an operator was readmitted under an authority that the state lacks, and that no new root can certify.
+/// Whether the operator was readmitted under an unknown intermediate CA, which a new root CA cannot cross-sign.
 #[must_use]
 pub fn must_renew(r: &dyn Read, name: &str) -> bool {
     restoration(r).is_some()
@@ -69,7 +69,7 @@ pub fn must_renew(r: &dyn Read, name: &str) -> bool {
             })
 }
 
-/// Whether the authority can have issued in the time that is lost. The leaf's dates prove nothing against its signer.
+/// Whether the CA could have issued certificates after the backup. The leaf's dates are no proof: the CA chose them.
 fn may_have_issued(r: &dyn Read, restored: &Restoration, command: &Readmit) -> bool {
     let (replica_id, number) = (
         command.certificate.authority,
@@ -78,7 +78,7 @@ fn may_have_issued(r: &dyn Read, restored: &Restoration, command: &Readmit) -> b
     if command.is_issuer_known {
         return restored.issuers.contains(&Issuer { replica_id, number });
     }
-    // Another restore makes an admin of the same name, who is somebody else.
+    // Another restore may have created a different admin with the same name.
     if command.kind() == CertificateKind::Operator && restored.admins.contains(&command.subject) {
         return false;
     }
@@ -88,14 +88,14 @@ fn may_have_issued(r: &dyn Read, restored: &Restoration, command: &Readmit) -> b
             .iter()
             .any(|last| last.replica_id == replica_id && last.number < number);
     }
-    // An authority that this cluster has retired is unknown too.
+    // A CA that this cluster retired is also unknown.
     let may_be_retired = cluster::cluster(r).is_some_and(|born| replica_id < born.next_replica_id)
         && ca::authority(r, replica_id, number).is_none()
         && ca::active_authority(r, replica_id).is_none_or(|active| number < active.number);
     !may_be_retired
 }
 
-/// Whether a certificate that the registry does not know may be one that a restore has lost.
+/// Whether an unknown certificate qualifies as one that was lost in a restore.
 #[must_use]
 pub fn may_readmit(r: &dyn Read, command: &Readmit, now: u64) -> bool {
     let Some(restored) = readmission(r, now) else {
@@ -110,7 +110,7 @@ pub fn may_readmit(r: &dyn Read, command: &Readmit, now: u64) -> bool {
         CertificateKind::Replica => false,
     };
     let signed = signed_at(shown.not_before, shown.not_after);
-    // Only a certificate from the backup gives way, never one that was issued or readmitted since.
+    // Replace only a certificate from the backup, never one that was issued or readmitted since.
     let succeeds = identity::certificates_of(r, command.kind(), subject)
         .iter()
         .any(|known| {
@@ -151,7 +151,7 @@ pub(crate) fn revoke_lost(txn: &mut Txn<'_>, fingerprint: Fingerprint, reason: &
     Ok(())
 }
 
-/// The registry may have forgotten a revoked certificate, and its issuer's list has it until it expires.
+/// Checks the issuers' revocation lists, which keep a certificate until it expires even if the registry dropped it.
 fn is_revoked(r: &dyn Read, shown: &NewCertificate) -> bool {
     let authorities = ca::authorities(r)
         .into_iter()
@@ -163,7 +163,7 @@ fn is_revoked(r: &dyn Read, shown: &NewCertificate) -> bool {
 
 pub(super) fn readmit(txn: &mut Txn<'_>, command: &Readmit) -> Result<(), Reject> {
     let fingerprint = command.certificate.fingerprint();
-    // Several connections of one holder ask at once.
+    // Several connections of the same holder may request readmission concurrently.
     if tables::CERTIFICATES.has(txn, fingerprint) {
         return Ok(());
     }
@@ -172,7 +172,7 @@ pub(super) fn readmit(txn: &mut Txn<'_>, command: &Readmit) -> Result<(), Reject
     }
     let mut certificate = command.certificate.clone();
     if !command.is_issuer_known {
-        // The root stands in for an authority that is newer than the backup.
+        // Record the root CA as the issuer, because the real one is newer than the backup.
         (certificate.authority, certificate.authority_number) = (0, ca::ca(txn).issuing);
     }
     identity::record_lost(txn, command.kind(), &command.subject, &certificate)?;
@@ -188,7 +188,7 @@ pub(super) fn readmit(txn: &mut Txn<'_>, command: &Readmit) -> Result<(), Reject
     identity::claim_key(txn, certificate.spki, device.id)?;
     (device.spki, device.rotation) = (certificate.spki, None);
     txn.put(&tables::DEVICES, device.id, &device);
-    // A renewal brings the device's counter up to date, and gives it an issuer that the cluster has.
+    // A renewal updates the device's counter and gives it an issuer that the cluster knows.
     let rotate = identity::RotateDevice {
         device_id: device.id,
         reason: "readmitted after a restore".to_owned(),

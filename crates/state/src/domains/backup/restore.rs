@@ -1,8 +1,8 @@
-//! A restore: the step that makes a new cluster of a state from the past.
+//! Restore: turns an old state into a new cluster. See [`restore()`].
 //!
-//! It is no command, so nobody can propose it: it is applied to a folder on which no replica runs. Invariants: the
-//! index jumps past any that the lost cluster can have reached, so fences and epochs go on rising; nothing that may be
-//! used or run only once stays open, because the lost cluster may have done that.
+//! A restore is not a command, so it cannot be proposed; it is applied offline to a data directory. Invariants: the log
+//! index jumps past any that the lost cluster can have reached, so fencing tokens and epochs keep rising; anything that
+//! may be used or run only once is closed, because the lost cluster may already have used it.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -24,81 +24,81 @@ use crate::{
     Command, access, approvals, ca, check, cluster, dispatch, journal, meta, pairing, runs, tables, vault,
 };
 
-/// No cluster keeps up so many log entries or leases a millisecond over its life. Indexes stay below 2^53, which JSON
-/// holds exactly, for 2,800 years.
+/// An upper bound on a cluster's average log entries or leases per millisecond. At this rate, indexes stay below 2^53
+/// (exact in JSON) for 2,800 years.
 const ENTRIES_PER_MS: u64 = 100;
-/// The least jump of the index, for a machine whose clock is behind.
+/// The minimum jump of the log index, in case the machine's clock is behind.
 const JUMP: u64 = 1_000_000;
-/// The least jump of the trust bundle's generation: nodes ignore one that is not above theirs.
+/// The minimum jump of the trust bundle's generation. Nodes ignore a bundle that is not newer than theirs.
 const GENERATIONS: u64 = 100;
 /// How long lost certificates are readmitted: the usual window in which a node may recover.
 const READMISSION: u64 = 30 * DAY;
 const REASON: &str = "the cluster was restored, and does not know what became of it";
 
-/// The last restore of this cluster.
+/// The record of the cluster's last restore.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Restoration {
-    /// The cluster's id since then.
+    /// The cluster id assigned by the restore.
     #[prost(message, required, tag = "1")]
     pub cluster_id: Id,
-    /// When it was.
+    /// When the restore took place.
     #[prost(uint64, tag = "2")]
     pub at: u64,
-    /// The replica that it made. Those with lower ids were the lost cluster's.
+    /// The id of the replica created by the restore. Lower ids belonged to the lost cluster.
     #[prost(uint64, tag = "3")]
     pub first_replica: u64,
-    /// When lost certificates stop letting their holders in; 0: they never did.
+    /// When readmission of lost certificates stops; 0 if it was disabled.
     #[prost(uint64, tag = "4")]
     pub readmits_until: u64,
-    /// Its log index.
+    /// The log index of the restore.
     #[prost(uint64, tag = "5")]
     pub index: u64,
-    /// The oldest root that it trusted. Readmission ends with that root.
+    /// The oldest root CA trusted at the restore. Readmission stops when that root is retired.
     #[prost(uint32, tag = "6")]
     pub root: u32,
-    /// The authorities that were issuing when the state was copied.
+    /// The intermediate CAs that were active when the state was copied.
     #[prost(message, repeated, tag = "7")]
     pub issuers: Vec<Issuer>,
-    /// The admins that it and earlier restores made.
+    /// The admins created by this and earlier restores.
     #[prost(string, repeated, tag = "8")]
     pub admins: Vec<String>,
-    /// Lost certificates that were revoked before they were shown.
+    /// Lost certificates that were revoked before anyone presented them.
     #[prost(message, repeated, tag = "9")]
     pub revoked: Vec<Fingerprint>,
 }
 
-/// What the new cluster begins with. Its replica gets the cluster's next replica id.
+/// The parameters of a restore. The new replica gets the cluster's next replica id.
 #[derive(Clone, Debug)]
 pub struct Restore {
-    /// The new id.
+    /// The new cluster id.
     pub cluster_id: Id,
-    /// The backup or folder, for the journal.
+    /// The backup file or data directory that is restored, for the journal.
     pub source: String,
-    /// The file that is restored; none for a folder.
+    /// The restored backup; `None` when recovering from a data directory.
     pub backup: Option<Backup>,
     /// Name of the only replica.
     pub replica_name: String,
-    /// Where it can be reached.
+    /// The replica's addresses.
     pub addresses: Addresses,
-    /// Its authority under the root that signs, DER.
+    /// The replica's intermediate CA certificate (DER), signed by the issuing root.
     pub authority_cert_der: Bytes,
-    /// Its certificate, which that root has signed.
+    /// The replica's own certificate, signed by the same root.
     pub replica_certificate: NewCertificate,
     /// Name of a new admin.
     pub operator_name: String,
     /// That admin's certificate.
     pub operator_certificate: NewCertificate,
-    /// Whether lost certificates let their holders in.
+    /// Whether to readmit certificates that were issued after the backup.
     pub readmits: bool,
 }
 
-/// The last restore; none in a cluster that was never restored.
+/// The last restore; `None` if the cluster was never restored.
 #[must_use]
 pub fn restoration(r: &dyn Read) -> Option<Restoration> {
     tables::RESTORATION.get(r, ())
 }
 
-/// The cluster's present id. Credentials and seals keep the founding one, [`cluster::Cluster::cluster_id`].
+/// The cluster's current id. Credentials and sealed data keep using the original, [`cluster::Cluster::cluster_id`].
 #[must_use]
 pub fn cluster_id(r: &dyn Read) -> Option<Id> {
     restoration(r)
@@ -106,10 +106,10 @@ pub fn cluster_id(r: &dyn Read) -> Option<Id> {
         .or_else(|| Some(cluster::cluster(r)?.cluster_id))
 }
 
-/// The change that makes a new cluster of a state that ends at `last`, and its position.
+/// Computes the change that turns a state ending at `last` into a new cluster, and the change's log position.
 ///
 /// # Errors
-/// There is no cluster, or a name or address is refused.
+/// The state holds no cluster, or a name or address is invalid.
 pub fn restore(
     base: &dyn Read,
     last: Position,
@@ -167,7 +167,7 @@ pub fn restore(
     ))
 }
 
-/// What a restore of this state cannot know about trust, as sentences for its report.
+/// Warnings for the restore report about trust changes that this state cannot know of.
 #[must_use]
 pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
     let roots = if ca::ca(r).phase() == ca::Phase::Idle {
@@ -194,7 +194,7 @@ pub fn caveats(r: &dyn Read, readmits: bool) -> Vec<String> {
     all
 }
 
-/// Writes the [`Restoration`], while the lost replicas' authorities are still active.
+/// Stores the [`Restoration`]. Must run while the lost replicas' intermediate CAs are still active.
 fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64) -> Restoration {
     let mut restored = Restoration {
         cluster_id: restore.cluster_id,
@@ -211,14 +211,14 @@ fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64) -> Restorati
         ..restoration(txn).unwrap_or_default()
     };
     restored.admins.push(restore.operator_name.clone());
-    // A node may have been away since before the previous restore.
+    // A node may have been offline since before the previous restore.
     let earlier = readmission(txn, txn.now).unwrap_or_default().issuers;
     for mut authority in ca::authorities(txn) {
         let (replica_id, number) = (authority.replica_id, authority.number);
         let issuer = Issuer { replica_id, number };
         if authority.status() == ca::AuthorityStatus::Active || earlier.contains(&issuer) {
             restored.issuers.push(issuer);
-            // The authority must not be retired while its key verifies lost certificates.
+            // The CA must not be retired while its key is needed to verify lost certificates.
             authority.last_not_after = authority.last_not_after.max(restored.readmits_until);
             txn.put(&tables::AUTHORITIES, (replica_id, number), &authority);
         }
@@ -229,11 +229,11 @@ fn record(txn: &mut Txn<'_>, restore: &Restore, first_replica: u64) -> Restorati
 
 fn renew_trust(txn: &mut Txn<'_>, restore: &Restore, age_ms: u64) -> Result<(), Reject> {
     let mut authorities = ca::ca(txn);
-    // The cluster's age puts a later restore of the same backup above an earlier one.
+    // Using the cluster's age gives a later restore of the same backup a higher generation.
     authorities.generation = authorities.generation.max(age_ms) + GENERATIONS;
     authorities.devices_acked = 0;
     txn.put(&tables::CA, (), &authorities);
-    // The next KEK lay only with the lost replicas.
+    // Only the lost replicas had the next KEK.
     if !vault::keks(txn).next.is_empty() {
         Command::from(vault::AbortRekey {
             reason: REASON.to_owned(),
@@ -275,7 +275,7 @@ fn end_single_uses(txn: &mut Txn<'_>) -> Result<(), Reject> {
             Command::from(revoke).apply(txn)?;
         }
     }
-    // Queued runs go first, or the end of a lease would start one.
+    // Cancel queued runs first, or releasing a lease would start one.
     let queued = runs::runs_in_state(txn, runs::RunState::Queued, None, usize::MAX);
     for id in queued
         .iter()

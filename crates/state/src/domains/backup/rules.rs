@@ -1,4 +1,4 @@
-//! How the schedule and the record of backups change.
+//! Applies the backup commands.
 
 use super::{Action, Record, Schedule, SetSchedule, backups, readmit};
 use crate::limits::{self, BACKUP_TEXT_MAX};
@@ -39,7 +39,7 @@ fn set_schedule(txn: &mut Txn<'_>, command: &SetSchedule) -> Result<(), Reject> 
     Ok(())
 }
 
-/// Makes the schedule due after a change of the roots or the KEK. A run that began before the change does not count.
+/// Makes a backup due after the root CAs or the KEK change. A backup that started before the change does not count.
 pub(crate) fn make_due(txn: &mut Txn<'_>) {
     let mut known = backups(txn);
     if known.schedule.is_some() {

@@ -1,4 +1,4 @@
-//! What replicas tell: who holds which bundle, which step they have taken, and what is revoked.
+//! Applies reports from replicas: trust bundle acknowledgements, completed rotation steps and published CRLs.
 
 use super::issuance::{forget_expired, replica_ready};
 use super::rules::{known, own};

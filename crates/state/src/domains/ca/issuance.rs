@@ -1,6 +1,6 @@
-//! What other domains write down here: certificates as they are issued and revoked, and who comes and goes.
+//! Hooks that other domains call when certificates are issued or revoked, and when their holders join or leave.
 //!
-//! Rows of expired certificates go a few at a time, as others come, so that no entry has to sweep.
+//! Each new row deletes a few rows of expired certificates, so no single entry has to sweep a whole table.
 
 use super::{Ack, Ca, OPERATOR, REPLICA, RevokedCertificate, Root, authority, ca, device_ack, root};
 use crate::identity::Certificate;
@@ -10,10 +10,10 @@ use crate::tables::{self, Table};
 use crate::txn::Txn;
 use std::ops::ControlFlow;
 
-/// Rows of expired certificates that one entry may forget, of each of the two tables.
+/// The maximum number of expired certificate rows that one entry deletes from each of the two tables.
 const FORGET: usize = 4;
 
-/// Writes the first root, at the birth of the cluster.
+/// Stores the first root CA at bootstrap.
 pub(crate) fn born(txn: &mut Txn<'_>, der: &bytes::Bytes, key_sealed: &bytes::Bytes) {
     let first = Ca {
         generation: 1,
@@ -36,7 +36,7 @@ pub(crate) fn born(txn: &mut Txn<'_>, der: &bytes::Bytes, key_sealed: &bytes::By
     txn.put(&tables::ROOTS, 1u32, &root);
 }
 
-/// Counts a certificate to the authority that signed it.
+/// Records a certificate under the CA that signed it.
 pub(crate) fn issued(txn: &mut Txn<'_>, certificate: &Certificate) {
     let (replica_id, number) = certificate.issuer();
     if let Some(mut by) = authority(txn, replica_id, number) {
@@ -52,9 +52,9 @@ pub(crate) fn issued(txn: &mut Txn<'_>, certificate: &Certificate) {
     forget_expired(txn, &tables::ISSUED, (replica_id, number), FORGET);
 }
 
-/// Puts a certificate on the list of its issuer; one that has expired needs none.
+/// Adds a certificate to its issuer's revocation list, unless it has expired.
 pub(crate) fn revoked(txn: &mut Txn<'_>, certificate: &Certificate) {
-    // Planted: the list of revoked certificates stays empty.
+    // Mutant: the revocation list stays empty.
     if certificate.not_after <= txn.now || palyra_fault::planted("crl-forgets") {
         return;
     }
@@ -80,7 +80,7 @@ pub(crate) fn revoked(txn: &mut Txn<'_>, certificate: &Certificate) {
     forget_expired(txn, &tables::REVOKED, (replica_id, number), FORGET);
 }
 
-/// The list of a root has to be made anew.
+/// Marks a root's CRL as needing to be signed again.
 pub(super) fn list_changed(txn: &mut Txn<'_>, number: u32) {
     if let Some(mut by) = root(txn, number) {
         by.revoked_index = txn.index;
@@ -88,7 +88,7 @@ pub(super) fn list_changed(txn: &mut Txn<'_>, number: u32) {
     }
 }
 
-/// Takes rows of expired certificates out, the oldest first; says whether there may be more than `limit`.
+/// Deletes up to `limit` rows of expired certificates, oldest first. Returns whether more may remain.
 pub(super) fn forget_expired<V: prost::Message + Default>(
     txn: &mut Txn<'_>,
     table: &Table<V>,
@@ -119,7 +119,7 @@ pub(super) fn forget_expired<V: prost::Message + Default>(
     more
 }
 
-/// A device is trusted from now on. It gets the bundle of now with its certificate, and so has acknowledged it.
+/// Counts a newly trusted device. It receives the current bundle with its certificate, so it counts as acknowledged.
 pub(crate) fn device_trusted(txn: &mut Txn<'_>, device_id: Id) {
     let mut state = ca(txn);
     state.devices += 1;
@@ -132,7 +132,7 @@ pub(crate) fn device_trusted(txn: &mut Txn<'_>, device_id: Id) {
     txn.put(&tables::CA, (), &state);
 }
 
-/// A device is trusted no more.
+/// Stops counting a device as trusted.
 pub(crate) fn device_gone(txn: &mut Txn<'_>, device_id: Id) {
     let mut state = ca(txn);
     state.devices = state.devices.saturating_sub(1);
@@ -143,7 +143,7 @@ pub(crate) fn device_gone(txn: &mut Txn<'_>, device_id: Id) {
     txn.put(&tables::CA, (), &state);
 }
 
-/// An operator is let in, and gets the bundle of now with its certificate.
+/// Records that a new operator has the current bundle, which it receives with its certificate.
 pub(crate) fn operator_added(txn: &mut Txn<'_>, name: &str) {
     let ack = Ack {
         number: ca(txn).generation,
@@ -152,12 +152,12 @@ pub(crate) fn operator_added(txn: &mut Txn<'_>, name: &str) {
     txn.put(&tables::MEMBER_ACKS, (OPERATOR, name), &ack);
 }
 
-/// An operator is let in no more.
+/// Deletes a removed operator's acknowledgement.
 pub(crate) fn operator_gone(txn: &mut Txn<'_>, name: &str) {
     txn.delete(&tables::MEMBER_ACKS, (OPERATOR, name));
 }
 
-/// Writes down the step that a replica has taken.
+/// Records the rotation step that a replica has completed.
 pub(super) fn replica_ready(txn: &mut Txn<'_>, replica_id: u64, step: u64) {
     let ack = Ack {
         number: step,

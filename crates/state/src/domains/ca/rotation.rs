@@ -1,4 +1,4 @@
-//! The rotation of the root: how it begins, goes on, goes back, and what holds it up.
+//! Root CA rotation: beginning, advancing and reverting it, and the checks that can block each step.
 
 use bytes::Bytes;
 
@@ -58,7 +58,7 @@ pub(super) fn begin(txn: &mut Txn<'_>, command: &BeginRoot) -> Result<Reply, Rej
     Ok(Reply::done())
 }
 
-/// Forgets the oldest retired root when there is no room for another.
+/// Deletes the oldest retired root if the table is full.
 fn make_root_room(txn: &mut Txn<'_>) {
     let kept = roots(txn);
     let retired = kept.iter().find(|known| known.retired_at != 0);
@@ -82,7 +82,7 @@ fn enter(txn: &mut Txn<'_>, mut state: Ca, phase: Phase) {
     txn.put(&tables::CA, (), &state);
 }
 
-/// The state, if the rotation is in the phase that the asker believes it to be in.
+/// Returns the CA state if the rotation is in the phase that the caller expects.
 fn in_phase(txn: &Txn<'_>, believed: Phase) -> Result<Ca, Reject> {
     let state = ca(txn);
     if state.phase() == Phase::Idle {
@@ -119,7 +119,7 @@ pub(super) fn advance(txn: &mut Txn<'_>, command: &AdvanceRoot) -> Result<Reply,
     to_end(txn, state, command, &behind)
 }
 
-/// Names of the members that have not taken this step.
+/// The names of the members that have not completed this step.
 fn replicas_behind(r: &dyn Read, step: u64) -> Vec<String> {
     let members = cluster::replicas(r).into_iter().filter(|one| one.is_member());
     members
@@ -140,7 +140,7 @@ fn to_issue(
     Ok(Reply::done())
 }
 
-/// Lets the other root sign.
+/// Makes the other trusted root the signing root.
 fn swap_roots(txn: &mut Txn<'_>, state: &mut Ca) -> Result<(), Reject> {
     std::mem::swap(&mut state.issuing, &mut state.other);
     let signs = root(txn, state.issuing).ok_or_else(|| Reject::new(Code::NoRotation, []))?;
@@ -157,7 +157,7 @@ fn to_end(
     command: &AdvanceRoot,
     behind: &[String],
 ) -> Result<Reply, Reject> {
-    // Not to be forced: what such an authority issued would be worth nothing, and it takes no one's help to sign it.
+    // `force` cannot skip this check: the CA's certificates would become invalid, and the leader can sign it unaided.
     let unsigned = |one: &Authority| one.under(state.issuing).is_none();
     if let Some(one) = authorities(txn).into_iter().find(unsigned) {
         let names = format!(
@@ -190,7 +190,7 @@ fn to_end(
     Ok(Reply::done())
 }
 
-/// How many operators that are let in have not acknowledged this generation.
+/// The number of active operators that have not acknowledged this generation.
 fn operators_behind(r: &dyn Read, generation: u64) -> u64 {
     let active = access::operators(r)
         .into_iter()
@@ -234,7 +234,7 @@ fn say_advanced(txn: &mut Txn<'_>, to: Phase, command: &AdvanceRoot, behind: &[S
     );
 }
 
-/// A root that is trusted no more: its key, its list and what belongs to that go.
+/// Retires a root: deletes its key and its CRL.
 fn retire_root(txn: &mut Txn<'_>, number: u32) {
     let Some(mut old) = root(txn, number) else { return };
     old.key_sealed = Bytes::new();
@@ -274,7 +274,7 @@ pub(super) fn revert(txn: &mut Txn<'_>, command: &RevertRoot) -> Result<Reply, R
             .iter()
             .find(|one| one.under(state.issuing).is_none())
     {
-        // It was made under the new root a moment ago; the leader signs it with the old one as well.
+        // This CA was just created under the new root. The leader will also sign it with the old root.
         let names = format!(
             "{} (its authority is not signed by the old root yet)",
             one.replica_id

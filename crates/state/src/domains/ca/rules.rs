@@ -1,4 +1,4 @@
-//! How authorities change. The rotation of the root is in `rotation`, what replicas report in `telling`.
+//! Applies the intermediate CA commands. See `rotation` for root CAs and `acknowledgements` for replicas' reports.
 
 use bytes::Bytes;
 
@@ -149,7 +149,7 @@ fn put_new(txn: &mut Txn<'_>, replica_id: u64, number: u32, root: u32, der: &Byt
     txn.put(&tables::AUTHORITIES, (replica_id, number), &new);
 }
 
-/// The first authority of a replica that is admitted; `root` 0 means the first.
+/// Stores a newly admitted replica's first intermediate CA. `root` 0 means the first root.
 pub(crate) fn replica_admitted(
     txn: &mut Txn<'_>,
     replica_id: u64,
@@ -164,14 +164,14 @@ pub(crate) fn replica_admitted(
     Ok(())
 }
 
-/// A removed replica issues no more, and nobody waits for it.
+/// Stops a removed replica's CA from issuing, and deletes its acknowledgement so that no rotation waits for it.
 pub(crate) fn replica_removed(txn: &mut Txn<'_>, replica_id: u64) {
     if let Some(mut active) = active_authority(txn, replica_id) {
         active.set_status(AuthorityStatus::Retiring);
         active.since = txn.now;
         txn.put(&tables::AUTHORITIES, (replica_id, active.number), &active);
     }
-    // Nobody can sign the list of its authority any more; the roots list the authority itself.
+    // Nobody can sign this CA's CRL now, so the roots' CRLs list the CA itself.
     for number in ca(txn).trusted() {
         list_changed(txn, number);
     }
@@ -179,7 +179,7 @@ pub(crate) fn replica_removed(txn: &mut Txn<'_>, replica_id: u64) {
     txn.delete(&tables::MEMBER_ACKS, (REPLICA, id.as_str()));
 }
 
-/// Refuses a certificate whose issuer is not known, or not trusted any more.
+/// Rejects a certificate whose issuer is unknown or untrusted.
 pub(crate) fn check_issuer(r: &dyn Read, new: &NewCertificate) -> Result<(), Reject> {
     let number = new.authority_number.max(1);
     let (known, cause) = match new.authority {
@@ -240,8 +240,7 @@ fn retire_authority(txn: &mut Txn<'_>, command: &RetireAuthority) -> Result<Repl
     let issuer = (one.replica_id, one.number);
     let more_issued = forget_expired(txn, &tables::ISSUED, issuer, limits::CRL_ENTRIES);
     let more_revoked = forget_expired(txn, &tables::REVOKED, issuer, limits::CRL_ENTRIES);
-    // An entry does a bounded part of the work. The authority stays known until the last, so that the next one is asked
-    // for.
+    // Bound the work per entry. The CA stays stored until its last row is deleted, so the command is proposed again.
     if more_issued || more_revoked {
         return Ok(Reply::done());
     }

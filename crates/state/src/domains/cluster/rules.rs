@@ -1,4 +1,4 @@
-//! How the cluster and its replicas change.
+//! Applies the commands for bootstrap, join tokens and replica membership.
 
 use super::{
     Action, Addresses, AdmitReplica, AllocateReplica, AnnounceCertificate, Cluster, Genesis, JoinToken,
@@ -117,7 +117,7 @@ fn check_genesis(command: &Genesis) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Replaces all replicas by the one of a restore, which is of this release.
+/// Replaces all replicas with the single replica of a restore, at this release's feature level.
 pub(crate) fn refound(txn: &mut Txn<'_>, mut born: Cluster, restore: &Restore) -> Result<(), Reject> {
     check_replica_name(&restore.replica_name)?;
     check_addresses(&restore.addresses)?;
@@ -185,7 +185,7 @@ fn mint_token(txn: &mut Txn<'_>, command: &MintJoinToken) -> Result<Reply, Rejec
     if join_token(txn, id).is_some() {
         return Err(check::invalid("the token id", &"it exists already"));
     }
-    // Planted: a replica that lost its disk comes back as who it was.
+    // Mutant: a replica that lost its disk rejoins with its old identity.
     let comes_back = palyra_fault::planted("wiped-comes-back");
     let is_taken = |replica: &Replica| replica.status() != ReplicaStatus::Allocated && !comes_back;
     if let Some(taken) = replica_named(txn, &command.name).filter(is_taken) {
@@ -218,7 +218,7 @@ fn mint_token(txn: &mut Txn<'_>, command: &MintJoinToken) -> Result<Reply, Rejec
     }))
 }
 
-/// Forgets the oldest used, revoked or expired token when there is no room for another.
+/// Deletes the oldest used, revoked or expired token if the table is full.
 fn make_token_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
     let tokens = join_tokens(txn);
     if tokens.len() < limits::JOIN_TOKENS {
@@ -261,11 +261,11 @@ fn allocate(txn: &mut Txn<'_>, command: &AllocateReplica) -> Result<Reply, Rejec
     check_addresses(&command.addresses)?;
     let mut token = usable_token(txn, command.token_id, &command.name)?;
     match replica_named(txn, &command.name) {
-        // A join that died between its two entries holds the name and nothing else.
+        // An earlier join stopped between allocation and admission, so its record only holds the name.
         Some(mut left) if left.status() == ReplicaStatus::Allocated => {
             set_removed(txn, &mut left);
         }
-        // Planted: a replica that lost its disk comes back as who it was.
+        // Mutant: a replica that lost its disk rejoins with its old identity.
         Some(mut known) if palyra_fault::planted("wiped-comes-back") => {
             known.set_status(ReplicaStatus::Allocated);
             txn.put(&tables::REPLICAS, known.id, &known);
@@ -380,7 +380,7 @@ fn announce(txn: &mut Txn<'_>, command: &AnnounceCertificate) -> Result<Reply, R
     if !replica.is_member() {
         return Err(Reject::new(Code::ReplicaUnknown, [&id]));
     }
-    // Only what it shows: who speaks for a replica is decided by its chain and its membership.
+    // This is informational: a replica is authenticated by its certificate chain and its membership.
     replica.certificate = command.certificate;
     replica.certificate_not_after = command.not_after;
     txn.put(&tables::REPLICAS, id, &replica);
@@ -514,7 +514,7 @@ fn raise_level(txn: &mut Txn<'_>, command: &RaiseFeatureLevel) -> Result<Reply, 
     if before == after {
         return Ok(Reply::done());
     }
-    // What the members said decides, never what this binary understands: replicas of two versions apply this.
+    // Use the levels that members reported, never this binary's own: replicas of two versions apply this entry.
     if next_feature_level(txn).is_none_or(|common| after > common) || after < before {
         return Err(Reject::new(Code::FeatureLevel, [&before, &after]));
     }

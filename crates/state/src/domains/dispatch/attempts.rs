@@ -1,39 +1,38 @@
-//! What a dispatch remembers beside its state: how urgent it is, when it may run again, what came of its earlier
-//! attempts, who has to act, and what came too late.
+//! Parts of a dispatch record: [`Priority`], [`Retry`] policy, earlier [`Attempt`]s, local confirmation, late result.
 //!
-//! Everything here is bounded: a record holds [`limits::ATTEMPTS_KEPT`] attempts and one late result.
+//! All are bounded: a record holds at most [`limits::ATTEMPTS_KEPT`] attempts and one late result.
 
 use super::Dispatch;
 use crate::ids::{Digest, Id};
 use crate::limits;
 use crate::nodes::Capability;
 
-/// How urgent a dispatch is. A class is a head start in the queue of its node, not a wall: see
+/// A dispatch's priority class. A higher class gets a head start in the node's queue, not strict precedence; see
 /// [`Priority::rank`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Priority {
-    /// What is asked for when nothing is said.
+    /// The default priority.
     Normal = 0,
-    /// Behind the normal ones.
+    /// Runs after normal dispatches.
     Low = 1,
-    /// Before the normal ones.
+    /// Runs before normal dispatches.
     High = 2,
 }
 
 impl Priority {
-    /// All of them, the most urgent first.
+    /// All priorities, highest first.
     pub const ALL: [Priority; 3] = [Priority::High, Priority::Normal, Priority::Low];
 
-    /// Stable text form.
+    /// The priority's stable name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 
-    /// From the text form; an empty one is `normal`.
+    /// Parses a priority's name. The empty string means `normal`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Priority> {
         match text {
@@ -42,9 +41,9 @@ impl Priority {
         }
     }
 
-    /// Where in the queue of its node a dispatch of this class stands that was submitted at `submitted_at`: by
-    /// time, as if each class below `high` had come [`limits::PRIORITY_LEAD`] later than it did. So a class
-    /// passes all that is at most as old, and nothing waits for ever: what is older by more goes first.
+    /// The dispatch's sort key in its node's queue: the submission time, plus [`limits::PRIORITY_LEAD`] for each class
+    /// below `high`. A higher class thus overtakes only dispatches that are older by less than its lead, so nothing
+    /// starves.
     #[must_use]
     pub fn rank(self, submitted_at: u64) -> u64 {
         let behind = match self {
@@ -56,36 +55,36 @@ impl Priority {
     }
 }
 
-/// When an idempotent dispatch is run again. A dispatch without one is run once.
+/// The retry policy of an idempotent dispatch. A dispatch without a policy runs once.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Retry {
-    /// Deliveries in all, the first one included.
+    /// The maximum number of deliveries, including the first.
     #[prost(uint32, tag = "1")]
     pub max_attempts: u32,
-    /// Wait before the second attempt, in milliseconds; doubles with each further one, up to
+    /// The backoff before the second attempt, in milliseconds. Doubles with each attempt, up to
     /// [`limits::BACKOFF_MAX`].
     #[prost(uint64, tag = "2")]
     pub backoff_ms: u64,
-    /// After what: error codes of the node, [`SESSION_LOST`], or [`ANY_FAILURE`].
+    /// The failures to retry: the node's error codes, [`SESSION_LOST`], or [`ANY_FAILURE`].
     #[prost(string, repeated, tag = "3")]
     pub on: Vec<String>,
 }
 
-/// In [`Retry::on`]: the node came back without it.
+/// In [`Retry::on`]: the node reconnected without the dispatch.
 pub const SESSION_LOST: &str = "session_lost";
 /// In [`Retry::on`]: the node reported a failure, whatever its code.
 pub const ANY_FAILURE: &str = "failed";
-/// What is tried again where a capability says how often and not after what: a lost session, the capability's own
-/// timeout, and a program that said itself that trying again may help.
+/// The failures retried if a capability sets `max_attempts` but not `retry_on`: a lost session, the capability's own
+/// timeout, and a failure that the program reported as temporary.
 const RETRIED: [&str; 3] = [SESSION_LOST, "timeout", "temporary_failure"];
 
 impl Retry {
-    /// The policy of a dispatch of an idempotent capability. `asked` attempts are the caller's: fewer than
-    /// declared, never more; 0: as declared.
+    /// The retry policy for a dispatch of an idempotent capability. `asked` is the caller's limit on attempts, which
+    /// can only lower the declared limit; 0 keeps it.
     #[must_use]
     pub fn of(capability: &Capability, asked: u32) -> Retry {
         let declared = match capability.max_attempts {
-            // Nothing is tried again, but what its session lost moves to the next one.
+            // Failures are not retried, but a dispatch whose session was lost is delivered to the next session.
             0 => Retry {
                 max_attempts: limits::DELIVERIES,
                 backoff_ms: 0,
@@ -111,7 +110,7 @@ impl Retry {
         }
     }
 
-    /// Whether an attempt that ended so is followed by another, as far as its reason goes.
+    /// Whether the policy retries an attempt that failed for this reason. Does not check the number of attempts.
     #[must_use]
     pub fn covers(&self, why: &str, failed: bool) -> bool {
         self.on
@@ -119,7 +118,7 @@ impl Retry {
             .any(|on| on == why || (failed && on == ANY_FAILURE))
     }
 
-    /// The wait before the attempt after number `attempt`.
+    /// The backoff in milliseconds after attempt number `attempt`.
     #[must_use]
     pub fn wait(&self, attempt: u32) -> u64 {
         let doubled = 1u64.checked_shl(attempt.saturating_sub(1)).unwrap_or(u64::MAX);
@@ -127,59 +126,59 @@ impl Retry {
     }
 }
 
-/// A delivery that did not end its dispatch.
+/// An earlier delivery that did not finish its dispatch.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Attempt {
-    /// From 1.
+    /// The attempt's number, from 1.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// The session that it was bound to.
+    /// The epoch of the session that the attempt was assigned to.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
     /// The replica that held that session.
     #[prost(uint64, tag = "3")]
     pub replica_id: u64,
-    /// When it was bound.
+    /// When the attempt was assigned.
     #[prost(uint64, tag = "4")]
     pub assigned_at: u64,
-    /// When it ended.
+    /// When the attempt ended.
     #[prost(uint64, tag = "5")]
     pub ended_at: u64,
-    /// Why: [`SESSION_LOST`], or the node's error code.
+    /// Why the attempt ended: [`SESSION_LOST`], or the node's error code.
     #[prost(string, tag = "6")]
     pub why: String,
-    /// In words, cut to [`limits::ATTEMPT_MESSAGE`] bytes.
+    /// The error message, truncated to [`limits::ATTEMPT_MESSAGE`] bytes.
     #[prost(string, tag = "7")]
     pub message: String,
 }
 
-/// Who has to act before a dispatch goes on.
+/// A confirmation that a dispatch needs from the person at the machine.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Mediation {
-    /// Since when.
+    /// When the dispatch began waiting.
     #[prost(uint64, tag = "1")]
     pub since: u64,
-    /// What the person at the machine is asked.
+    /// The question shown to the person.
     #[prost(string, tag = "2")]
     pub prompt: String,
-    /// The machine, as it calls itself.
+    /// The host name that the machine reports.
     #[prost(string, tag = "3")]
     pub host: String,
 }
 
-/// A result that came after the end of its dispatch. It changes nothing and is kept for people.
+/// A result that arrived after its dispatch had finished. It is kept for display only.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Late {
-    /// When it came.
+    /// When the result arrived.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// How the node says that it ended.
+    /// The outcome that the node reported.
     #[prost(enumeration = "super::Outcome", tag = "2")]
     pub outcome: i32,
-    /// The node's error code, if it failed.
+    /// The node's error code, if the attempt failed.
     #[prost(string, tag = "3")]
     pub code: String,
-    /// Bytes of the result, which is not kept.
+    /// The result's size in bytes. The result itself is not stored.
     #[prost(uint32, tag = "4")]
     pub size: u32,
     /// SHA-256 of the result.
@@ -187,25 +186,25 @@ pub struct Late {
     pub digest: Digest,
 }
 
-/// Somebody wants a dispatch back that is with its node.
+/// A request to cancel a dispatch that is assigned to its node.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CancelAsked {
-    /// When.
+    /// When cancellation was requested.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// Actor.
+    /// The actor that requested cancellation.
     #[prost(string, tag = "2")]
     pub by: String,
 }
 
 impl Dispatch {
-    /// Where it stands in the queue of its node and capability: by class and time, then in the order of the log.
+    /// The dispatch's sort key in its node's queue for the capability: priority and time first, then log order.
     #[must_use]
     pub fn rank(&self) -> (u64, u64, Id) {
         (self.priority().rank(self.submitted_at), self.order, self.id)
     }
 
-    /// Notes that the present attempt ended without ending the dispatch.
+    /// Records the current attempt in the history, when it ends without finishing the dispatch.
     pub(super) fn note_attempt(&mut self, now: u64, why: &str, message: &str) {
         if self.attempts.len() >= limits::ATTEMPTS_KEPT {
             self.attempts.remove(0);
@@ -227,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_passes_what_is_younger_than_its_lead_and_no_more() {
+    fn higher_priority_overtakes_only_within_its_lead_time() {
         let lead = limits::PRIORITY_LEAD;
         assert!(Priority::High.rank(lead) <= Priority::Normal.rank(0));
         assert!(
@@ -245,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_may_ask_for_fewer_attempts_and_never_for_more() {
+    fn caller_can_lower_but_not_raise_max_attempts() {
         let mut capability = Capability {
             max_attempts: 3,
             backoff_ms: 500,

@@ -1,7 +1,7 @@
-//! What happens to all dispatches of a node at once: when it attaches, when it is revoked, when it is given up.
+//! Changes to all of a node's dispatches at once: when the node attaches, is revoked or is declared gone.
 //!
-//! Invariant: what is bound here and held there goes on; what is bound here and not held there is settled at the
-//! attach, by its effect and its policy, before anything else is given to the node.
+//! Invariant: at attach, an assigned dispatch that the node still holds continues. One that the node does not hold is
+//! retried or finished, according to its effect and retry policy, before the node gets any other work.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use crate::ids::Id;
 use crate::nodes;
 use crate::txn::Txn;
 
-/// What a session that was lost means, in words.
+/// The error message of a dispatch whose session was lost.
 const NOT_HELD: &str = "the node came back and does not hold it";
 
-/// Ends all open dispatches of a device; says how many.
+/// Cancels all unfinished dispatches of a device and returns their number.
 pub(crate) fn cancel_all(txn: &mut Txn<'_>, device_id: Id, reason: &str) -> u32 {
     let open = open_of_device(txn, device_id, None, usize::MAX);
     let count = open.len() as u32;
@@ -26,8 +26,8 @@ pub(crate) fn cancel_all(txn: &mut Txn<'_>, device_id: Id, reason: &str) -> u32 
     count
 }
 
-/// Ends the open dispatches of a node that is gone; says how many. What it may have begun and must not run twice is
-/// lost with its session; the rest is taken back, for nobody is going to do it.
+/// Finishes the open dispatches of a node that was declared gone, and returns their number. `once` work that may have
+/// started becomes `session_lost`; the rest is cancelled.
 pub(crate) fn on_gone(txn: &mut Txn<'_>, device_id: Id) -> u32 {
     let open = open_of_device(txn, device_id, None, usize::MAX);
     let count = open.len() as u32;
@@ -41,7 +41,7 @@ pub(crate) fn on_gone(txn: &mut Txn<'_>, device_id: Id) -> u32 {
     count
 }
 
-/// Ends queued dispatches that must not run twice: the lost cluster may have run them. Bound ones are settled when
+/// Finishes queued `once` dispatches, because the lost cluster may have run them. Assigned dispatches are resolved when
 /// their nodes attach.
 pub(crate) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
     for found in super::by_state(txn, State::Queued, None, usize::MAX) {
@@ -51,7 +51,7 @@ pub(crate) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
     }
 }
 
-/// What an attach did to the open dispatches of its node.
+/// Counts what happened to a node's open dispatches when it attached.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Moved {
     pub(crate) assigned: u32,
@@ -59,8 +59,8 @@ pub(crate) struct Moved {
     pub(crate) lost: u32,
 }
 
-/// Moves the open dispatches of a node to its new session, the epoch of which is this entry's index. `held` says
-/// which attempt of which dispatch the node has; attempt 0 is the present one.
+/// Moves a node's open dispatches to its new session, whose epoch is this entry's index. `held` maps each dispatch that
+/// the node holds to its attempt number; 0 means the current attempt.
 pub(crate) fn on_attach(txn: &mut Txn<'_>, device_id: Id, held: &BTreeMap<Id, u32>) -> Moved {
     let mut moved = Moved::default();
     for found in open_of_device(txn, device_id, None, usize::MAX) {
@@ -73,7 +73,7 @@ pub(crate) fn on_attach(txn: &mut Txn<'_>, device_id: Id, held: &BTreeMap<Id, u3
             continue;
         }
         let attempt = held.get(&found.id).copied();
-        // Planted: what the node was given before is given again, whether it has it or not.
+        // Mutant: earlier dispatches are delivered again, whether or not the node still holds them.
         let given_again = palyra_fault::planted("given-again");
         if given_again || attempt.is_some_and(|attempt| attempt == 0 || attempt == found.attempt) {
             rebind(txn, &found);
@@ -86,7 +86,7 @@ pub(crate) fn on_attach(txn: &mut Txn<'_>, device_id: Id, held: &BTreeMap<Id, u3
     moved
 }
 
-/// It goes on in the new session.
+/// Moves an assigned dispatch to the node's new session.
 fn rebind(txn: &mut Txn<'_>, found: &Dispatch) {
     let session = nodes::node(txn, found.device_id)
         .and_then(|node| node.session)
@@ -106,10 +106,10 @@ fn rebind(txn: &mut Txn<'_>, found: &Dispatch) {
     );
 }
 
-/// The node does not hold it. Whether this ended it.
+/// Retries or finishes a dispatch that the node does not hold. Returns whether it was finished.
 fn settle_lost(txn: &mut Txn<'_>, found: Dispatch) -> bool {
     if found.state() == State::Cancelling {
-        // What was wanted back is not there: that is what was wanted.
+        // Cancellation was requested and the node is not running the dispatch, so it counts as cancelled.
         let ended = Conclusion {
             state: State::Cancelled,
             reason: found.reason.clone(),
@@ -122,7 +122,7 @@ fn settle_lost(txn: &mut Txn<'_>, found: Dispatch) -> bool {
         end(txn, found, ended);
         return true;
     }
-    // The node is here, and has lost nothing by its own doing: no wait.
+    // Retry without backoff: the node is connected again, and the attempt itself did not fail.
     if next_attempt(&found, SESSION_LOST, false, txn.now).is_none() {
         finish(txn, found, State::SessionLost, "the node does not hold it");
         return true;

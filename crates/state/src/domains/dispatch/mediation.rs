@@ -1,5 +1,5 @@
-//! Dispatches that wait for a person at the machine, and go on when they have agreed. A refusal is a result like any
-//! other.
+//! Local mediation: dispatches that wait for a person at the machine to confirm them. If the person declines, the node
+//! reports that as an ordinary result.
 
 use super::rules::own;
 use super::store::update;

@@ -1,4 +1,4 @@
-//! How dispatches begin, are tried again, and end. How they move between sessions: `moves`.
+//! Applies the commands that submit, retry, cancel and finish dispatches. See `bulk` for moves between sessions.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,7 @@ fn submit(txn: &mut Txn<'_>, command: &Submit) -> Result<Reply, Reject> {
     }
     let node = check_target(txn, command)?;
     policy::check_invoke(txn, command)?;
-    // Who finds a free slot passes nobody: while there is one, nothing waits that could have it.
+    // Taking a free slot cannot jump the queue: while a slot is free, no waiting dispatch could use it.
     let session = node.session.clone().unwrap_or_default();
     let bound = session.epoch != 0 && has_room(txn, &node, &command.capability);
     check_queues(txn, command, &node, bound)?;
@@ -181,18 +181,18 @@ fn check_queues(txn: &Txn<'_>, command: &Submit, node: &nodes::Node, has_slot: b
     Ok(())
 }
 
-/// An open dispatch of the node that asks, bound to this session.
+/// Returns the dispatch if it is unfinished, belongs to the calling node and is assigned to this session.
 pub(super) fn own(txn: &Txn<'_>, id: Id, epoch: u64) -> Result<Dispatch, Reject> {
     let found = of_actor(txn, id)?;
     let state = found.state();
     if state.is_terminal() {
         return Err(ended(&found));
     }
-    // The clock has passed the deadline; the sweeper has not come round yet.
+    // The deadline has passed, but the sweeper has not expired the dispatch yet.
     if txn.now >= found.deadline_at {
         return Err(Reject::new(Code::ResultLate, [&id, &overdue(&found).as_str()]));
     }
-    // Planted: a result counts from whatever session it comes.
+    // Mutant: a result is accepted from any session.
     let any_session = palyra_fault::planted("epoch-ignored");
     if (found.epoch != epoch && !any_session) || state == State::Queued {
         return Err(Reject::new(Code::EpochStale, [&id, &found.epoch, &epoch]));
@@ -210,7 +210,7 @@ fn of_actor(txn: &Txn<'_>, id: Id) -> Result<Dispatch, Reject> {
     }
 }
 
-/// Why nothing more can come of an ended dispatch: it has a result of its node, or came to its end without one.
+/// The rejection for a finished dispatch: a duplicate result if the node already reported one, else a late result.
 fn ended(found: &Dispatch) -> Reject {
     let code = if found.reported {
         Code::ResultDuplicate
@@ -220,7 +220,7 @@ fn ended(found: &Dispatch) -> Reject {
     Reject::new(code, [&found.id, &found.state().as_str()])
 }
 
-/// How an open dispatch ends whose deadline has passed.
+/// The final state of an open dispatch whose deadline has passed.
 fn overdue(found: &Dispatch) -> State {
     match found.state() {
         State::Cancelling => State::Cancelled,
@@ -275,14 +275,14 @@ fn check_result(command: &Complete) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Ends a dispatch as its node says.
+/// Finishes a dispatch with the outcome that its node reported.
 fn end_with(txn: &mut Txn<'_>, found: Dispatch, command: &Complete) {
     let state = match command.outcome() {
         Outcome::Succeeded => State::Succeeded,
         Outcome::Failed => State::Failed,
         Outcome::Rejected => State::Rejected,
         Outcome::Cancelled if found.state() == State::Cancelling => State::Cancelled,
-        // Nobody here wanted it back.
+        // The cluster did not request a cancellation, so this is a failure.
         Outcome::Cancelled => State::Failed,
     };
     let blobs = [
@@ -293,7 +293,7 @@ fn end_with(txn: &mut Txn<'_>, found: Dispatch, command: &Complete) {
         let bytes = bytes.clone();
         txn.put(table, found.id, &Blob { bytes });
     }
-    // Why it was taken back is told with the end that this brought, and with no other.
+    // Keep the cancellation reason only if the dispatch really ended as cancelled.
     let reason = match state {
         State::Cancelled => found.reason.clone(),
         _ => String::new(),
@@ -309,11 +309,11 @@ fn end_with(txn: &mut Txn<'_>, found: Dispatch, command: &Complete) {
     end(txn, found, ended);
 }
 
-/// When the next attempt may begin, if there is to be one.
+/// When the next attempt may start; `None` if the dispatch is not retried.
 fn again(txn: &Txn<'_>, found: &Dispatch, command: &Complete) -> Option<u64> {
     let failed = match command.outcome() {
         Outcome::Failed => true,
-        // What was refused has not begun; it is tried again where its code is named.
+        // A rejected dispatch never started. It is retried only if the policy lists its error code.
         Outcome::Rejected => false,
         Outcome::Succeeded | Outcome::Cancelled => return None,
     };
@@ -321,9 +321,9 @@ fn again(txn: &Txn<'_>, found: &Dispatch, command: &Complete) -> Option<u64> {
     next_attempt(found, why, failed, txn.now)
 }
 
-/// When the attempt after the present one may begin, if its policy and its deadline allow one after `why`.
+/// When the next attempt may start, if the retry policy and the deadline allow one after the failure `why`.
 pub(super) fn next_attempt(found: &Dispatch, why: &str, failed: bool, now: u64) -> Option<u64> {
-    // Planted: work that must not run twice is tried again as any other.
+    // Mutant: `once` work is retried like idempotent work.
     let once_more = palyra_fault::planted("once-tried-again").then(|| Retry {
         max_attempts: 3,
         on: vec![why.to_owned()],
@@ -350,7 +350,7 @@ fn try_again(txn: &mut Txn<'_>, found: Dispatch, command: &Complete, not_before:
     say_requeued(txn, &found, &failure.code, changed.not_before);
 }
 
-/// Says that an attempt ended and another will follow.
+/// Writes the journal row for an attempt that ended and will be retried.
 pub(super) fn say_requeued(txn: &mut Txn<'_>, found: &Dispatch, why: &str, not_before: u64) {
     txn.emit(
         "dispatch.attempt_ended",
@@ -373,8 +373,7 @@ pub(super) fn say_requeued(txn: &mut Txn<'_>, found: &Dispatch, why: &str, not_b
     );
 }
 
-/// Notes what came after the end, once; it changes nothing else. A node that reports again what it had reported is
-/// told that it is known.
+/// Records a late result, once, without changing the dispatch's outcome. A repeated report is rejected.
 fn note_late(txn: &mut Txn<'_>, found: Dispatch, command: &Complete) -> Result<Reply, Reject> {
     if found.reported || found.late.is_some() {
         return Err(ended(&found));
@@ -405,7 +404,7 @@ fn note_late(txn: &mut Txn<'_>, found: Dispatch, command: &Complete) -> Result<R
     Ok(Reply::Late(crate::reply::Late { state }))
 }
 
-/// What a program wrote may hold line breaks; only its length is bounded.
+/// Checks only the length, because a program's output may contain line breaks.
 fn check_message(message: &str) -> Result<(), Reject> {
     let size = message.len();
     if size > limits::ERROR_MESSAGE_MAX {
@@ -420,12 +419,12 @@ fn cancel(txn: &mut Txn<'_>, command: &Cancel) -> Result<Reply, Reject> {
     let id = command.dispatch_id;
     let found = dispatch(txn, id).ok_or_else(|| Reject::new(Code::NoSuchDispatch, [&id]))?;
     match found.state() {
-        // Planted: the word is given, and the dispatch waits on.
+        // Mutant: the cancellation is acknowledged, but the dispatch stays queued.
         State::Queued if palyra_fault::planted("cancelled-delivered") => {}
         State::Queued => {
             finish(txn, found, State::Cancelled, &command.reason);
         }
-        // It is under way.
+        // Cancellation is already in progress.
         State::Cancelling => {}
         state if state.is_bound() => ask_back(txn, &found, &command.reason),
         state => return Err(Reject::new(Code::DispatchEnded, [&id, &state.as_str()])),
@@ -433,7 +432,7 @@ fn cancel(txn: &mut Txn<'_>, command: &Cancel) -> Result<Reply, Reject> {
     Ok(Reply::done())
 }
 
-/// Asks the node of a bound dispatch to stop it. It has to answer within its patience, wherever it is.
+/// Asks the node to stop an assigned dispatch, and shortens the deadline to at most `limits::CANCEL_PATIENCE` from now.
 fn ask_back(txn: &mut Txn<'_>, found: &Dispatch, reason: &str) {
     let mut asked = found.clone();
     asked.set_state(State::Cancelling);
@@ -462,7 +461,7 @@ fn expire(txn: &mut Txn<'_>, command: &Expire) -> Result<Reply, Reject> {
     check::count("the list of dispatches", command.ids.len(), limits::EXPIRE_BATCH)?;
     let mut count = 0;
     let mut devices = BTreeSet::new();
-    // Planted: the clock of whoever sweeps decides what is late.
+    // Mutant: the sweeper's clock, not the log's, decides which dispatches are overdue.
     let believed = palyra_fault::planted("deadline-by-sweeper");
     for id in &command.ids {
         let late = |found: &Dispatch| believed || txn.now >= found.deadline_at;
@@ -479,7 +478,7 @@ fn expire(txn: &mut Txn<'_>, command: &Expire) -> Result<Reply, Reject> {
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// Ends a dispatch whose deadline has passed.
+/// Finishes a dispatch whose deadline has passed.
 pub(super) fn expire_one(txn: &mut Txn<'_>, found: Dispatch) -> Dispatch {
     let state = overdue(&found);
     let reason = found.reason.clone();
@@ -523,7 +522,7 @@ fn wake(txn: &mut Txn<'_>, command: &Wake) -> Result<Reply, Reject> {
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// How a dispatch ends.
+/// The final state and details of a dispatch.
 #[derive(Default)]
 pub(super) struct Conclusion {
     pub(super) state: State,
@@ -534,7 +533,7 @@ pub(super) struct Conclusion {
     pub(super) reported: bool,
 }
 
-/// Ends a dispatch without a word of its node.
+/// Finishes a dispatch without a report from its node.
 pub(super) fn finish(txn: &mut Txn<'_>, found: Dispatch, state: State, reason: &str) -> Dispatch {
     let ended = Conclusion {
         state,
@@ -544,7 +543,7 @@ pub(super) fn finish(txn: &mut Txn<'_>, found: Dispatch, state: State, reason: &
     end(txn, found, ended)
 }
 
-/// Ends a dispatch. The one place where that happens.
+/// Finishes a dispatch. Every path to a final state goes through this function.
 pub(super) fn end(txn: &mut Txn<'_>, found: Dispatch, how: Conclusion) -> Dispatch {
     let code = how.error.as_ref().map(|error| error.code.clone());
     let message = crate::journal::failure_message(txn, how.error.as_ref().map(|error| &error.message));

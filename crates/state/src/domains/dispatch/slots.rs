@@ -1,9 +1,8 @@
-//! How many dispatches a node is given at a time, and which comes next.
+//! Slots: how many dispatches a node runs at a time, and which one it gets next.
 //!
-//! A bound dispatch takes a slot of its node and one of its capability, from its delivery to its end. Counters say
-//! how many are taken, so that no transition counts records; every replica, and every leader, sees the same ones.
-//! Invariants: no slot is given beyond the limit that holds at that moment; while a node has a session and free
-//! slots, nothing waits that could have one.
+//! An assigned dispatch occupies one slot of its node and one of its capability until it finishes. Replicated counters
+//! track the occupied slots, so no transition has to scan records. Invariants: no slot is assigned beyond the current
+//! limit; while a node has a session and a free slot, no dispatch that could use the slot is waiting.
 
 use std::ops::ControlFlow;
 
@@ -17,7 +16,7 @@ use crate::read::Read;
 use crate::tables::{self, Text};
 use crate::txn::Txn;
 
-/// How many dispatches a node is given at a time.
+/// The maximum number of dispatches that a node runs at a time.
 #[must_use]
 pub fn device_slots(node: &Node) -> u32 {
     match node.max_concurrency {
@@ -26,8 +25,8 @@ pub fn device_slots(node: &Node) -> u32 {
     }
 }
 
-/// How many dispatches of one capability a node is given at a time. What it does not offer any more has no limit of
-/// its own: the node refuses it.
+/// The maximum number of dispatches of one capability that a node runs at a time. A capability that the node has
+/// stopped offering is unlimited, because the node rejects its dispatches.
 #[must_use]
 pub fn capability_slots(node: &Node, capability: &str) -> u32 {
     match node
@@ -57,7 +56,7 @@ pub fn capability_queue(node: &Node, capability: &str) -> u32 {
     }
 }
 
-/// How many dispatches of a capability are with a node, and how many wait.
+/// Counts a node's assigned and waiting dispatches of one capability.
 #[must_use]
 pub fn load(r: &dyn Read, device_id: Id, capability: &str) -> Load {
     tables::LOADS
@@ -65,13 +64,13 @@ pub fn load(r: &dyn Read, device_id: Id, capability: &str) -> Load {
         .unwrap_or_default()
 }
 
-/// Whether one more dispatch of this capability may be given to the node now.
+/// Whether the node has a free slot for another dispatch of this capability.
 pub(super) fn has_room(r: &dyn Read, node: &Node, capability: &str) -> bool {
     queue_length(r, node.device_id).bound < device_slots(node)
         && load(r, node.device_id, capability).bound < capability_slots(node, capability)
 }
 
-/// The waiting dispatch that comes next and has room; nothing while the node's own slots are taken.
+/// The next waiting dispatch whose capability has a free slot; `None` while all of the node's slots are occupied.
 #[must_use]
 pub fn next_runnable(r: &dyn Read, node: &Node) -> Option<Id> {
     if queue_length(r, node.device_id).bound >= device_slots(node) {
@@ -80,7 +79,7 @@ pub fn next_runnable(r: &dyn Read, node: &Node) -> Option<Id> {
     let mut busy: Vec<String> = Vec::new();
     tables::LOADS.visit(r, node.device_id, None, &mut |key, value| {
         let load = tables::LOADS.decode(value);
-        // The key is the name and a zero byte.
+        // The key is the capability's name followed by a zero byte.
         let name = key
             .split_last()
             .and_then(|(_, name)| std::str::from_utf8(name).ok());
@@ -88,7 +87,7 @@ pub fn next_runnable(r: &dyn Read, node: &Node) -> Option<Id> {
         busy.extend(name.filter(room).map(str::to_owned));
         ControlFlow::Continue(())
     });
-    // At most one look for each capability that somebody waits for.
+    // One lookup for each capability that has waiting dispatches.
     let heads = busy.iter().filter_map(|name| {
         let mut head = None;
         tables::WAITING.visit(r, (node.device_id, Text(name)), None, &mut |key, _| {
@@ -97,11 +96,11 @@ pub fn next_runnable(r: &dyn Read, node: &Node) -> Option<Id> {
         });
         head
     });
-    // Rank, order, id: as they stand in the key.
+    // The keys sort by rank, then log order, then id.
     heads.min().and_then(|key| Id::from_slice(&key[16..]))
 }
 
-/// Gives the node what waits, as long as there are slots. Answers how many it gave.
+/// Assigns waiting dispatches to the node while it has free slots. Returns the number assigned.
 pub(crate) fn fill(txn: &mut Txn<'_>, device_id: Id) -> u32 {
     let queue = queue_length(txn, device_id);
     if queue.open <= queue.bound {
@@ -128,7 +127,7 @@ pub(crate) fn fill(txn: &mut Txn<'_>, device_id: Id) -> u32 {
     given
 }
 
-/// Makes it the next attempt, in this session.
+/// Assigns a dispatch to this session as its next attempt.
 pub(super) fn bind(found: &mut Dispatch, session: &Session, now: u64) {
     found.set_state(State::Dispatched);
     found.epoch = session.epoch;
@@ -137,7 +136,7 @@ pub(super) fn bind(found: &mut Dispatch, session: &Session, now: u64) {
     found.assigned_at = now;
 }
 
-/// Takes it from its session: it waits again, until `not_before` at least.
+/// Puts an assigned dispatch back in the queue, to wait at least until `not_before`.
 pub(super) fn unbind(found: &mut Dispatch, not_before: u64) {
     found.set_state(State::Queued);
     found.epoch = 0;

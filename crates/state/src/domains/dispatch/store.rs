@@ -1,6 +1,6 @@
-//! Where dispatches lie: the record, its payload and result, and the indexes that follow its state.
+//! Storage of dispatches: the record, its payload and result, and the indexes derived from its state.
 //!
-//! Only [`insert`], [`update`] and [`forget_finished`] write, so that no index can lag behind its record.
+//! Only [`insert`], [`update`] and [`forget_finished`] write them, so an index cannot fall out of step with its record.
 
 use std::ops::ControlFlow;
 
@@ -14,7 +14,7 @@ use crate::rights::{self, Kind};
 use crate::tables::{self, Blob, Key, Text};
 use crate::txn::Txn;
 
-/// How many ended dispatches are read at a time to forget them.
+/// The number of finished dispatches that pruning reads at a time.
 const FORGET_PAGE: usize = 64;
 
 /// The payload of a dispatch.
@@ -29,58 +29,58 @@ pub fn result(r: &dyn Read, id: Id) -> Option<Bytes> {
     tables::RESULTS.get(r, id).map(|blob| blob.bytes)
 }
 
-/// The last lines that the program of a dispatch wrote, once it has ended.
+/// The last lines that a finished dispatch's program wrote.
 #[must_use]
 pub fn log_tail(r: &dyn Read, id: Id) -> Option<Bytes> {
     tables::LOG_TAILS.get(r, id).map(|blob| blob.bytes)
 }
 
-/// How many dispatches of a device have not ended, and how many of them are with it.
+/// Counts a device's unfinished dispatches, and how many of them are assigned.
 #[must_use]
 pub fn queue_length(r: &dyn Read, device_id: Id) -> QueueLength {
     tables::QUEUE_LENGTHS.get(r, device_id).unwrap_or_default()
 }
 
-/// Dispatches whose wait for the next attempt is over at `now`, at most `limit`: for the sweeper.
+/// Up to `limit` dispatches whose retry backoff has elapsed at `now`.
 #[must_use]
 pub fn due_again(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
     tables::DELAYED.due(r, now, limit)
 }
 
-/// Dispatches by id, from the one after `after` on, at most `limit`.
+/// Up to `limit` dispatches in id order, starting after `after`.
 #[must_use]
 pub fn list(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Dispatch> {
     tables::DISPATCHES.page(r, (), after, limit)
 }
 
-/// Dispatches of a device by id, ended ones too.
+/// A device's dispatches in id order, including finished ones.
 #[must_use]
 pub fn list_of_device(r: &dyn Read, device_id: Id, after: Option<Id>, limit: usize) -> Vec<Dispatch> {
     let ids = tables::DISPATCHES_OF.ids(r, device_id, after, limit);
     ids.into_iter().filter_map(|id| dispatch(r, id)).collect()
 }
 
-/// Dispatches in a state, by id.
+/// The dispatches in a state, in id order.
 #[must_use]
 pub fn by_state(r: &dyn Read, state: State, after: Option<Id>, limit: usize) -> Vec<Dispatch> {
     let ids = tables::DISPATCHES_BY_STATE.ids(r, state as u32, after, limit);
     ids.into_iter().filter_map(|id| dispatch(r, id)).collect()
 }
 
-/// Dispatches of a device that have not ended, by id.
+/// A device's unfinished dispatches, in id order.
 #[must_use]
 pub fn open_of_device(r: &dyn Read, device_id: Id, after: Option<Id>, limit: usize) -> Vec<Dispatch> {
     let ids = tables::QUEUES.ids(r, device_id, after, limit);
     ids.into_iter().filter_map(|id| dispatch(r, id)).collect()
 }
 
-/// Open dispatches whose deadline has passed at `now`, earliest first, at most `limit`: for the sweeper.
+/// Up to `limit` unfinished dispatches that are past their deadline at `now`, earliest first.
 #[must_use]
 pub fn due(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
     tables::DEADLINES.due(r, now, limit)
 }
 
-/// The earliest deadline of an open dispatch, or end of a wait for the next attempt: when the sweeper has to look next.
+/// The earliest dispatch deadline or end of a retry backoff, which is when the sweeper must run next.
 #[must_use]
 pub fn next_deadline(r: &dyn Read) -> Option<u64> {
     [tables::DEADLINES, tables::DELAYED]
@@ -89,16 +89,16 @@ pub fn next_deadline(r: &dyn Read) -> Option<u64> {
         .min()
 }
 
-/// Where an open dispatch lies, as its record says: it follows from nothing else.
+/// Which index and counters a dispatch belongs to. Derived from its record alone.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Waits for a slot or a session.
+    /// Waiting for a slot or a session.
     Waiting,
-    /// Waits for its next attempt.
+    /// In retry backoff until this time.
     Delayed(u64),
-    /// Is with its node.
+    /// Assigned to its node.
     Bound,
-    /// Has ended.
+    /// Finished.
     Ended,
 }
 
@@ -111,7 +111,7 @@ fn stage(found: &Dispatch) -> Stage {
     }
 }
 
-/// Writes a new, open dispatch.
+/// Stores a new dispatch, its payload and its index entries.
 pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
     txn.put(&tables::DISPATCHES, new.id, new);
     txn.put(
@@ -134,7 +134,7 @@ pub(super) fn insert(txn: &mut Txn<'_>, new: &Dispatch, payload: &Bytes) {
     txn.put(&tables::DISPATCH_TOTALS, (), &sums);
 }
 
-/// Writes a changed dispatch over what it was. An ended one leaves the queue.
+/// Updates a dispatch and its index entries. A finished dispatch is removed from the queue.
 pub(super) fn update(txn: &mut Txn<'_>, before: &Dispatch, changed: &Dispatch) {
     txn.put(&tables::DISPATCHES, changed.id, changed);
     let by_state = |it: &Dispatch| Some((it.state as u32, it.id));
@@ -151,7 +151,7 @@ pub(super) fn update(txn: &mut Txn<'_>, before: &Dispatch, changed: &Dispatch) {
     }
 }
 
-/// Counts an open dispatch where it lies now.
+/// Adds an open dispatch to the index and counters of its current stage.
 fn enter(txn: &mut Txn<'_>, found: &Dispatch) {
     match stage(found) {
         Stage::Ended => return,
@@ -162,7 +162,7 @@ fn enter(txn: &mut Txn<'_>, found: &Dispatch) {
     change_counts(txn, found, true);
 }
 
-/// Takes it from where it lay.
+/// Removes a dispatch from the index and counters of its previous stage.
 fn leave(txn: &mut Txn<'_>, found: &Dispatch) {
     match stage(found) {
         Stage::Ended => return,
@@ -173,7 +173,7 @@ fn leave(txn: &mut Txn<'_>, found: &Dispatch) {
     change_counts(txn, found, false);
 }
 
-/// The key of a waiting dispatch: node, capability, and its place among those that wait for both.
+/// The key of a waiting dispatch: node, capability, then its rank in that queue.
 pub(crate) fn waiting_key(found: &Dispatch) -> impl Key + '_ {
     ((found.device_id, Text(&found.capability)), found.rank())
 }
@@ -221,8 +221,8 @@ fn close(txn: &mut Txn<'_>, ended: &Dispatch) {
     txn.put(&tables::DISPATCH_TOTALS, (), &sums);
 }
 
-/// Forgets the oldest ended dispatches until neither their number nor their bytes are too many. Not a few at
-/// a time: one entry can end a whole queue.
+/// Deletes the oldest finished dispatches until their count and total size are within the limits. The work is not
+/// capped per entry, because one entry can finish a whole queue.
 pub(crate) fn forget_finished(txn: &mut Txn<'_>) {
     let mut sums = totals(txn);
     let full =

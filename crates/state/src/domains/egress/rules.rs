@@ -1,4 +1,4 @@
-//! What each command about egress does.
+//! Applies the egress commands.
 
 use super::{
     ATTESTATION_LABEL, ATTESTATION_LIFE, Action, AttestProxy, Policy, Proxy, QUARANTINE_CAUSE, REFUSALS,
@@ -12,13 +12,13 @@ use crate::tables::{EGRESS_POLICY, EGRESS_PROXIES};
 use crate::txn::Txn;
 use crate::{check, limits, runs, vault, workers};
 
-/// Each attestation of a worker reads all proxies.
+/// The maximum number of proxies. Kept small because each worker attestation reads them all.
 const PROXIES: usize = 32;
-/// An upgrade needs two builds for a while.
+/// The maximum number of builds per proxy. An upgrade needs two for a while.
 const BUILDS: usize = 8;
-/// A DNS name and a port.
+/// The maximum length of a DNS name plus a port.
 const HOST_MAX: usize = 260;
-/// Each renewal rewrites the lease. A version that falls out of its list is journaled once more.
+/// The maximum number of secret uses stored in a lease, which each renewal rewrites. An evicted use is journaled again.
 const USES: usize = 64;
 
 pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject> {
@@ -188,7 +188,7 @@ fn attest(txn: &mut Txn<'_>, command: &AttestProxy) -> Result<(), Reject> {
     Ok(())
 }
 
-/// The texts come from a tool, which must not escape its quarantine by making them unacceptable.
+/// Escapes and truncates text from a tool, so that it cannot avoid quarantine by making the report invalid.
 fn printable(text: &str) -> String {
     text.chars()
         .flat_map(char::escape_default)
@@ -199,7 +199,7 @@ fn printable(text: &str) -> String {
 fn refuse(txn: &mut Txn<'_>, command: &Refuse) -> Result<(), Reject> {
     let (before, run) = command.claim.check_report(txn, txn.now)?;
     let is_free = workers::worker(txn, before.worker_id).is_some_and(|worker| worker.quarantine.is_none());
-    // A lease that was ended by a quarantine must not bring it back after an operator has lifted it.
+    // A lease ended by a quarantine must not quarantine the worker again after an operator has released it.
     let is_late = is_free && before.end_reason() != runs::EndReason::Quarantined;
     let quarantines = command.counts && (before.is_live() || is_late);
     if !quarantines && before.refusals >= REFUSALS {

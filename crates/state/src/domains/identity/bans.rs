@@ -1,8 +1,7 @@
-//! Devices that were removed, and what stays refused of them.
+//! Removed devices. A [`Ban`] keeps rejecting a removed device's id and keys. Revocation (`rules`) comes first.
 //!
-//! What never lives here: the revocation (`rules`), which comes first. Invariants: a ban outlives the record of its
-//! device, holds its id and its keys until it is purged, and is never pushed out by others: when the table is full no
-//! more devices can be removed; certificates of a removed device stay recorded, as revoked, until they have expired.
+//! Invariants: a ban lasts until it is purged and is never evicted, so no more devices can be removed when the table is
+//! full; a removed device's certificates stay recorded as revoked until they expire.
 
 use super::rules::{rename, revoke, use_of};
 use super::{
@@ -16,48 +15,48 @@ use crate::reply::{Reply, Revoked};
 use crate::txn::Txn;
 use crate::{check, limits, nodes, tables, workers};
 
-/// A device that was removed.
+/// The record of a removed device, whose id and keys are rejected.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Ban {
     /// The device id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// What it was called.
+    /// The device's last name before removal.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Why it was revoked, or removed when that has a reason of its own.
+    /// The reason given for the removal, or else the reason for the revocation.
     #[prost(string, tag = "3")]
     pub reason: String,
-    /// When it was revoked.
+    /// When the device was revoked.
     #[prost(uint64, tag = "4")]
     pub revoked_at: u64,
-    /// Actor who revoked it.
+    /// The actor that revoked the device.
     #[prost(string, tag = "5")]
     pub revoked_by: String,
     /// Log index of the revocation.
     #[prost(uint64, tag = "6")]
     pub revoked_index: u64,
-    /// When it was removed.
+    /// When the device was removed.
     #[prost(uint64, tag = "7")]
     pub removed_at: u64,
-    /// Actor who removed it.
+    /// The actor that removed the device.
     #[prost(string, tag = "8")]
     pub removed_by: String,
-    /// SHA-256 of the SubjectPublicKeyInfo of each key that is known of it.
+    /// The SHA-256 of the SubjectPublicKeyInfo of each known key of the device.
     #[prost(message, repeated, tag = "9")]
     pub keys: Vec<Fingerprint>,
-    /// First moment at which all its certificates have expired; 0 when none was left.
+    /// When the device's last certificate expires; 0 if none was left.
     #[prost(uint64, tag = "10")]
     pub expires_at: u64,
 }
 
-/// What is refused of a removed device.
+/// The ban of a removed device.
 #[must_use]
 pub fn ban(r: &dyn Read, device_id: Id) -> Option<Ban> {
     tables::BANS.get(r, device_id)
 }
 
-/// Removed devices by id, at most `limit`, from the one after `after` on.
+/// Up to `limit` removed devices in id order, starting after `after`.
 #[must_use]
 pub fn bans(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Ban> {
     tables::BANS.page(r, (), after, limit)
@@ -69,7 +68,7 @@ pub fn bans_by_prefix(r: &dyn Read, prefix: &str, limit: usize) -> Vec<Ban> {
     tables::BANS.by_id_prefix(r, prefix, limit)
 }
 
-/// Refuses what a removed device is known by: its id, or one of its keys.
+/// Rejects the id or any key of a removed device.
 pub(crate) fn check_ban(r: &dyn Read, device_id: Id, spki: Option<Fingerprint>) -> Result<(), Reject> {
     let owner = spki.and_then(|spki| device_of_key(r, spki));
     match [Some(device_id), owner]
@@ -159,7 +158,7 @@ fn insert(txn: &mut Txn<'_>, known: &Device, reason: &str) {
     );
 }
 
-/// Forgets the expired certificates of a few removed devices: more than one entry adds, so that they do not pile up.
+/// Deletes the expired certificates of a few removed devices: more than one entry adds, so they do not pile up.
 fn forget_expired(txn: &mut Txn<'_>) {
     for (at, id) in tables::BANS_DUE.due_keys(txn, txn.now, limits::BANS_SWEPT) {
         txn.delete(&tables::BANS_DUE, (at, id));

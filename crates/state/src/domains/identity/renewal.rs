@@ -1,11 +1,9 @@
-//! The life of certificates after the first one: renewal, first use, recovery, rotation, and the counter that
-//! betrays a copied node.
+//! Certificate renewal, first use, recovery after expiry, rotation, and detection of cloned nodes.
 //!
-//! Invariants: a certificate that is issued and not used changes nothing; the first accepted command under it ends
-//! the holder's older ones in the same entry; a device's counter never goes down; a counter that was used is good
-//! for the same key only, so a request that is sent again is answered again and two machines with one folder are
-//! found at the second one's first renewal; a suspected device keeps its session and may go on renewing in order,
-//! and recovers not at all.
+//! Invariants: issuing a certificate does not affect older ones; the first accepted command that uses it supersedes
+//! them in the same entry. A device's counter never decreases, and a used counter is accepted only with the same key.
+//! So retries are idempotent, and a copy of a data directory is detected at its first conflicting renewal. A suspected
+//! clone keeps its session and may keep renewing in sequence, but cannot recover.
 
 use super::rules::{record_unused, works};
 use super::{
@@ -21,90 +19,90 @@ use crate::reply::{RenewalOutcome, Renewed, Reply, RotationRequested};
 use crate::txn::Txn;
 use crate::{check, cluster, journal, limits, tables};
 
-/// What the whole cluster holds certificates to.
+/// The cluster-wide certificate policy.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CertificatePolicy {
-    /// How long after its certificate's end a device may recover by itself; 0: never.
+    /// How long after its certificate expires a device may recover without pairing again; 0 disables recovery.
     #[prost(uint64, tag = "1")]
     pub recovery_ms: u64,
-    /// When it was set; 0 when it never was.
+    /// When the policy was set; 0 if never.
     #[prost(uint64, tag = "2")]
     pub set_at: u64,
-    /// Actor who set it; empty when nobody did.
+    /// The actor that set the policy; empty if it was never set.
     #[prost(string, tag = "3")]
     pub set_by: String,
 }
 
-/// Why a device is suspected to be two machines.
+/// The evidence that two machines are using one device's identity.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CloneSuspicion {
-    /// Since when.
+    /// When the suspicion arose.
     #[prost(uint64, tag = "1")]
     pub since: u64,
-    /// Where the renewal came from that was taken.
+    /// The source address of the accepted renewal.
     #[prost(string, tag = "2")]
     pub taken_from: String,
-    /// Where the request came from that gave it away.
+    /// The source address of the conflicting request.
     #[prost(string, tag = "3")]
     pub refused_from: String,
-    /// The counter in that request.
+    /// The counter in the conflicting request.
     #[prost(uint64, tag = "4")]
     pub shown_counter: u64,
     /// The device's counter at that time.
     #[prost(uint64, tag = "5")]
     pub counter: u64,
-    /// `renewal` or `recovery`.
+    /// The kind of the conflicting request: `renewal` or `recovery`.
     #[prost(string, tag = "6")]
     pub how: String,
 }
 
-/// A request of an operator that a device change its certificate and key.
+/// An operator's request that a device replace its certificate and key.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Rotation {
-    /// When it was asked for.
+    /// When the rotation was requested.
     #[prost(uint64, tag = "1")]
     pub requested_at: u64,
-    /// Actor who asked.
+    /// The actor that requested the rotation.
     #[prost(string, tag = "2")]
     pub requested_by: String,
-    /// Why; may be empty.
+    /// The reason for the rotation; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
-    /// First moment at which it is overdue.
+    /// When the rotation becomes overdue.
     #[prost(uint64, tag = "4")]
     pub deadline_at: u64,
     /// Log index of the request.
     #[prost(uint64, tag = "5")]
     pub index: u64,
-    /// When the device got its new certificate; 0 while it has not.
+    /// When the device received its new certificate; 0 if it has not yet.
     #[prost(uint64, tag = "6")]
     pub fetched_at: u64,
-    /// Log index at which that certificate was recorded; 0 while it was not.
+    /// The log index at which the new certificate was recorded; 0 if it was not yet.
     #[prost(uint64, tag = "7")]
     pub fetched_index: u64,
-    /// When the device first used it; 0 while it has not.
+    /// When the device first used the new certificate; 0 if it has not yet.
     #[prost(uint64, tag = "8")]
     pub used_at: u64,
 }
 
-/// How far a rotation has come.
+/// The progress of a certificate rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum RotationState {
-    /// The device has not answered yet.
+    /// The device has not requested a new certificate yet.
     Requested,
     /// The new certificate is issued, and not used yet.
     Fetched,
-    /// It is in use: done.
+    /// The new certificate is in use, so the rotation is complete.
     InUse,
-    /// The deadline has passed, and it is not in use.
+    /// The deadline has passed and the new certificate is not in use.
     Overdue,
 }
 
 named!(RotationState);
 
 impl Rotation {
-    /// How far it has come at `now`.
+    /// The rotation's progress at `now`.
     #[must_use]
     pub fn state(&self, now: u64) -> RotationState {
         if self.used_at != 0 {
@@ -125,7 +123,7 @@ impl Rotation {
     }
 }
 
-/// What the whole cluster holds certificates to.
+/// The current certificate policy.
 #[must_use]
 pub fn policy(r: &dyn Read) -> CertificatePolicy {
     tables::CERTIFICATE_POLICY
@@ -162,7 +160,7 @@ pub(super) fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply
     Ok(Reply::done())
 }
 
-/// Ends a holder's certificates that were recorded at `index` or before, save `kept`; says how many.
+/// Supersedes a holder's certificates recorded at or before `index`, except `kept`. Returns their number.
 pub(super) fn supersede_before(
     txn: &mut Txn<'_>,
     kind: CertificateKind,
@@ -186,7 +184,7 @@ pub(super) fn supersede_before(
     count
 }
 
-/// Takes note that the actor's certificate was used: at its first use the older ones of its holder end.
+/// Records a use of the actor's certificate. The first use supersedes the holder's older certificates.
 pub(crate) fn note_use(txn: &mut Txn<'_>) {
     let (fingerprint, device_id) = match txn.actor {
         Actor::Node {
@@ -285,21 +283,21 @@ pub(super) fn recover(txn: &mut Txn<'_>, command: &RecoverDevice) -> Result<Repl
         return Err(Reject::new(Code::CertificateRevoked, [&command.shown]));
     }
     check_window(txn, id, &shown)?;
-    // A newer certificate of this device has been used: whoever comes with this key is not who used it.
+    // A newer certificate of this device has been used, so the caller with this old key must be another machine.
     if shown.status() == CertificateStatus::Superseded || device.suspicion.is_some() {
         return suspect(txn, device, &asked);
     }
     next_certificate(txn, device, &asked)
 }
 
-/// The feature level from which on the time in which the cluster was off is no part of the window.
+/// The feature level from which cluster downtime does not count towards the recovery window.
 const OFF_IS_NO_DELAY: u32 = 4;
 
 /// Whether a device whose newest certificate is `shown` may recover now.
 fn check_window(txn: &Txn<'_>, id: Id, shown: &Certificate) -> Result<(), Reject> {
     let window = policy(txn).recovery_ms;
     let is_over = |delay: u64| txn.now >= shown.not_after.saturating_add(window).saturating_add(delay);
-    // Nobody could have let it recover then.
+    // The device could not have recovered while the cluster was down.
     let off = || match cluster::level(txn) {
         OFF_IS_NO_DELAY.. => journal::off_between(txn, shown.not_after, txn.now),
         _ => 0,
@@ -317,7 +315,7 @@ fn check_window(txn: &Txn<'_>, id: Id, shown: &Certificate) -> Result<(), Reject
     Err(Reject::new(Code::RecoveryClosed, [&id, &cause]))
 }
 
-/// Records the next certificate, answers the same again, or finds a copy.
+/// Records the next certificate, returns the same one for a retry, or detects a clone.
 fn next_certificate(txn: &mut Txn<'_>, mut device: Device, asked: &Asked<'_>) -> Result<Reply, Reject> {
     check::text("the source", asked.source, limits::REASON_MAX)?;
     if asked.counter == 0 {
@@ -340,14 +338,14 @@ fn next_certificate(txn: &mut Txn<'_>, mut device: Device, asked: &Asked<'_>) ->
         if !same && !device.resync {
             return suspect(txn, device, asked);
         }
-        // The same request, so late that its certificate ran out: nothing was taken, so nothing is counted. Or the
-        // first one after an operator vouched for the machine.
+        // Either a retry whose certificate has since expired, which does not advance the counter, or the first request
+        // after an operator vouched for the machine.
         counter = device.counter + u64::from(!same);
     }
     issue(txn, &mut device, asked, counter)
 }
 
-/// The newest certificate of a device, if it works.
+/// The device's newest valid certificate for its current key.
 fn working_with_key(txn: &Txn<'_>, device: &Device) -> Option<Fingerprint> {
     certificates_of(txn, CertificateKind::Node, &device.id.to_string())
         .into_iter()
@@ -363,7 +361,7 @@ fn issue(txn: &mut Txn<'_>, device: &mut Device, asked: &Asked<'_>, counter: u64
         .any(|known| known.spki == new.spki);
     claim_key(txn, new.spki, id)?;
     let fingerprint = record_unused(txn, CertificateKind::Node, &subject, new, counter)?;
-    // Making room may have let the key of a forgotten certificate go; a renewal with that key keeps it.
+    // Evicting an old certificate may have released this key, so claim it again.
     claim_key(txn, new.spki, id)?;
     device.spki = new.spki;
     device.counter = counter;
@@ -374,7 +372,7 @@ fn issue(txn: &mut Txn<'_>, device: &mut Device, asked: &Asked<'_>, counter: u64
         device.recovered_at = txn.now;
     }
     let (now, index) = (txn.now, txn.index);
-    // With the old key again it would be no rotation.
+    // A renewal with an old key does not count as a rotation.
     if let Some(rotation) = device
         .rotation
         .as_mut()
@@ -406,7 +404,7 @@ fn issue(txn: &mut Txn<'_>, device: &mut Device, asked: &Asked<'_>, counter: u64
     }))
 }
 
-/// Marks a device as two machines. Once is enough: the second that insists writes nothing more.
+/// Marks a device as a suspected clone. Further conflicting requests write nothing.
 fn suspect(txn: &mut Txn<'_>, mut device: Device, asked: &Asked<'_>) -> Result<Reply, Reject> {
     check::text("the source", asked.source, limits::REASON_MAX)?;
     let reply = Reply::Renewed(Renewed {

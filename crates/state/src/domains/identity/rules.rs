@@ -1,4 +1,4 @@
-//! How certificates and devices change, and when an actor is valid.
+//! Applies the device and certificate commands, and authenticates each command's actor.
 
 use super::{
     Action, Certificate, CertificateKind, CertificateStatus, Device, DeviceStatus, KeyOwner, NewCertificate,
@@ -24,7 +24,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
         Action::RenewOperatorCertificate(command) => renew_operator(txn, command),
         Action::RemoveDevice(command) => bans::remove(txn, command),
         Action::PurgeDevice(command) => bans::purge(txn, command),
-        // That it came with the certificate is all that it says; see `renewal::note_use`.
+        // The command only exists to use the certificate; see `renewal::note_use`.
         Action::ConfirmCertificate(_) => Ok(Reply::done()),
         Action::RotateDevice(command) => renewal::rotate(txn, command),
         Action::RecoverDevice(command) => renewal::recover(txn, command),
@@ -34,10 +34,10 @@ pub(crate) fn apply(txn: &mut Txn<'_>, action: &Action) -> Result<Reply, Reject>
     }
 }
 
-/// Whether an actor is who it says, and still let in, at `now`; answers whether its certificate was never used before.
+/// Checks that the actor's credential is valid at `now`. Returns whether this is its certificate's first use.
 ///
 /// # Errors
-/// The refusal, of the class `Denied`.
+/// A rejection of the class `Denied`.
 pub(crate) fn is_valid(r: &dyn Read, actor: &Actor, now: u64) -> Result<bool, Reject> {
     match actor {
         Actor::System | Actor::Anonymous { .. } => Ok(false),
@@ -61,7 +61,7 @@ pub(crate) fn is_valid(r: &dyn Read, actor: &Actor, now: u64) -> Result<bool, Re
         } => match tables::DEVICES.part::<Standing>(r, *device_id) {
             None if bans::ban(r, *device_id).is_some() => Err(Reject::new(Code::DeviceRevoked, [device_id])),
             None => Err(Reject::new(Code::CertificateUnknown, [fingerprint])),
-            // Planted: only the certificate is looked at, and of it everything but that it is revoked.
+            // Mutant: revocation is ignored, for the device and for its certificate.
             Some(device)
                 if device.status() == DeviceStatus::Revoked && !palyra_fault::planted("revoked-let-in") =>
             {
@@ -78,14 +78,14 @@ pub(crate) fn is_valid(r: &dyn Read, actor: &Actor, now: u64) -> Result<bool, Re
     }
 }
 
-/// Of a [`super::Device`], what says whether it is let in.
+/// The one field of [`super::Device`] that authentication reads.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Standing {
     #[prost(enumeration = "DeviceStatus", tag = "2")]
     status: i32,
 }
 
-/// Of a [`Certificate`], what says whether it lets its holder in.
+/// The fields of [`Certificate`] that authentication reads.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Shown {
     #[prost(enumeration = "CertificateKind", tag = "3")]
@@ -127,7 +127,7 @@ fn check_certificate(
     Ok(certificate.status() == CertificateStatus::Issued)
 }
 
-/// Whether a certificate lets its holder in at `now`.
+/// Whether a certificate is valid at `now`.
 pub(crate) fn works(certificate: &Certificate, now: u64) -> bool {
     let standing = matches!(
         certificate.status(),
@@ -136,13 +136,13 @@ pub(crate) fn works(certificate: &Certificate, now: u64) -> bool {
     standing && now < certificate.not_after
 }
 
-/// Whether a certificate lets its holder in at `now`, and has been used. Of one that never was nobody knows whether its
-/// key is anywhere: the answer that brought it may have been lost.
+/// Whether a certificate is valid at `now` and has been used. An unused certificate may have no holder, because the
+/// response that carried it may have been lost.
 fn is_in_use(certificate: &Certificate, now: u64) -> bool {
     certificate.status() == CertificateStatus::Active && now < certificate.not_after
 }
 
-/// The certificate in use that lets an operator in for longest, at `now`.
+/// The operator's used, valid certificate that expires last.
 pub(crate) fn longest_in_use(r: &dyn Read, name: &str, now: u64) -> Option<Certificate> {
     certificates_of(r, CertificateKind::Operator, name)
         .into_iter()
@@ -166,12 +166,12 @@ fn rename_device(txn: &mut Txn<'_>, command: &RenameDevice) -> Result<Reply, Rej
         id,
         [("before", before), ("name", name.to_owned())],
     );
-    // A worker that gets an earlier name back has its earlier permits again.
+    // A worker that returns to an earlier name regains its earlier permits.
     crate::runs::fill(txn, id);
     Ok(Reply::done())
 }
 
-/// Puts a device under its new name, and no longer under the old one. Empty: it has none.
+/// Moves a device in the name index from `old` to `new`. An empty name has no entry.
 pub(crate) fn rename(txn: &mut Txn<'_>, id: Id, old: &str, new: &str) {
     if !old.is_empty() {
         txn.delete(&tables::DEVICES_BY_NAME, (tables::Text(old), id));
@@ -181,7 +181,7 @@ pub(crate) fn rename(txn: &mut Txn<'_>, id: Id, old: &str, new: &str) {
     }
 }
 
-/// Records a certificate that is its holder's one certificate from now on.
+/// Records a certificate and supersedes all of its holder's others.
 pub(crate) fn record(
     txn: &mut Txn<'_>,
     kind: CertificateKind,
@@ -194,7 +194,7 @@ pub(crate) fn record(
     Ok(fingerprint)
 }
 
-/// [`record`] for a certificate that a restore has lost. It may have expired: its key lets a node recover.
+/// Like [`record`], for a certificate lost in a restore. It may have expired, as its key still lets a node recover.
 pub(crate) fn record_lost(
     txn: &mut Txn<'_>,
     kind: CertificateKind,
@@ -211,7 +211,7 @@ pub(crate) fn record_lost(
     .map(drop)
 }
 
-/// Records a certificate that takes the place of the holder's others when it is first used; see `renewal::note_use`.
+/// Records a certificate that supersedes the holder's others when it is first used; see `renewal::note_use`.
 pub(super) fn record_unused(
     txn: &mut Txn<'_>,
     kind: CertificateKind,
@@ -272,7 +272,7 @@ fn store(
     Ok(fingerprint)
 }
 
-/// A lost certificate may have expired, and the restore has removed its signer.
+/// Validates a new certificate. One lost in a restore may have expired, and its signer may have been removed.
 fn check_new(
     txn: &Txn<'_>,
     new: &NewCertificate,
@@ -301,9 +301,9 @@ fn check_new(
     Ok(())
 }
 
-/// Forgets certificates that are no use any more, oldest first, until one more fits. The one in use stays, also when
-/// it ran out: by its key the holder recovers. Where nothing else can go, an operator's oldest one that was never used
-/// does: each renewal whose answer was lost leaves one, and its key is nowhere.
+/// Deletes unusable certificates, oldest first, until another fits. The active one stays even if expired, because the
+/// holder needs its key to recover. As a last resort, deletes an operator's oldest unused certificate: each renewal
+/// whose response was lost leaves one behind, and nobody has its key.
 fn make_room(txn: &mut Txn<'_>, kind: CertificateKind, subject: &str) -> Result<(), Reject> {
     let mut kept = certificates_of(txn, kind, subject);
     while kept.len() >= limits::CERTIFICATES {
@@ -332,7 +332,7 @@ fn make_room(txn: &mut Txn<'_>, kind: CertificateKind, subject: &str) -> Result<
     Ok(())
 }
 
-/// Revokes every certificate of a holder; says how many.
+/// Revokes every certificate of a holder and returns their number.
 pub(crate) fn revoke_all(txn: &mut Txn<'_>, kind: CertificateKind, subject: &str) -> usize {
     let mut count = 0;
     for mut certificate in certificates_of(txn, kind, subject) {
@@ -346,7 +346,7 @@ pub(crate) fn revoke_all(txn: &mut Txn<'_>, kind: CertificateKind, subject: &str
     count
 }
 
-/// Gives a public key to a device, for as long as one of its certificates is kept.
+/// Assigns a public key to a device for as long as a certificate with that key is stored.
 pub(crate) fn claim_key(txn: &mut Txn<'_>, spki: Fingerprint, device_id: Id) -> Result<(), Reject> {
     bans::check_ban(txn, device_id, Some(spki))?;
     match device_of_key(txn, spki) {
@@ -381,7 +381,7 @@ fn revoke_device(txn: &mut Txn<'_>, command: &RevokeDevice) -> Result<Reply, Rej
     done(txn.index, false, cancelled)
 }
 
-/// Revokes a trusted device, with everything that it has; says how many dispatches that ended.
+/// Revokes a trusted device, its certificates and its work. Returns the number of cancelled dispatches.
 pub(super) fn revoke(txn: &mut Txn<'_>, device: &mut Device, reason: &str) -> u32 {
     let id = device.id;
     device.set_status(DeviceStatus::Revoked);
@@ -408,7 +408,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, device: &mut Device, reason: &str) -> u3
     cancelled
 }
 
-/// A reason, or the one before it when it is empty.
+/// Returns `reason`, or `before` if `reason` is empty.
 pub(super) fn use_of(reason: &str, before: &str) -> String {
     if reason.is_empty() { before } else { reason }.to_owned()
 }
@@ -446,7 +446,7 @@ fn revoke_operator_certificate(
         Actor::Operator { fingerprint, .. } => Some(*fingerprint),
         _ => None,
     };
-    // One that was never used is, by this command.
+    // The caller's own certificate counts as in use, because this command uses it.
     let another = |other: &Certificate| {
         other.fingerprint != certificate.fingerprint
             && (is_in_use(other, txn.now) || own == Some(other.fingerprint))
@@ -465,7 +465,7 @@ fn revoke_operator_certificate(
             ("reason", command.reason.clone()),
         ],
     );
-    // A token made before a renewal lies on the same machine, and its own certificate cannot be revoked any more.
+    // Tokens created under a superseded certificate are on the same machine, and that certificate cannot be revoked.
     let tokens = access::tokens(txn, Some(&certificate.subject));
     for parent in tokens.iter().filter_map(|(_, token)| token.parent) {
         let is_replaced = !access::is_token_key(parent)

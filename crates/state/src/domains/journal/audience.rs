@@ -1,11 +1,9 @@
-//! Who may see which rows of the journal, action by action: a closed table, and what is not in it is seen by
-//! operators and admins only.
+//! Visibility of journal rows: an [`Audience`] per action. Only operators and admins see all of an unlisted action.
 //!
-//! What never lives here: who asks (`control` has verified that). Invariants: a node sees rows about itself, about its
-//! own dispatches, and the few facts of the cluster that it acts upon, never another node's; of a row that it sees it
-//! learns the details that are listed and no others, neither which operator acted nor under which request; a viewer
-//! sees every row, but no client address and no peer address. A row that is shown in part carries no hash: it would
-//! not match.
+//! `control` authenticates the reader. Invariants: a node sees rows about itself, its own dispatches and the few
+//! cluster facts that it acts on, never about another node. It sees only the listed details, and not which operator or
+//! request caused the row. A viewer sees every row, but no client or peer address. A redacted row has no hash, because
+//! the hash would not match.
 
 use std::sync::LazyLock;
 
@@ -16,22 +14,22 @@ use crate::ids::{Digest, Id};
 /// Which nodes see a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Nodes {
-    /// None.
+    /// No node sees the row.
     Nobody,
-    /// The one that is its subject.
+    /// The node that is the row's subject.
     Subject,
-    /// The one that its detail `device` names.
+    /// The node named in the row's `device` detail.
     Device,
-    /// All.
+    /// Every node sees the row.
     All,
 }
 
-/// Who sees the rows of one action.
+/// The visibility rules for the rows of one action.
 #[derive(Clone, Copy, Debug)]
 pub struct Audience {
-    /// The action.
+    /// The action's name.
     pub action: &'static str,
-    /// Which nodes see it.
+    /// Which nodes see the rows.
     pub nodes: Nodes,
     /// The details that these nodes see.
     pub shown: &'static [&'static str],
@@ -48,7 +46,7 @@ pub(crate) const fn of(action: &'static str, nodes: Nodes, shown: &'static [&'st
     }
 }
 
-/// For operators alone: pairing is between them and a machine that has no certificate yet.
+/// An action that no node sees.
 pub(crate) const fn operators(action: &'static str, hidden: &'static [&'static str]) -> Audience {
     Audience {
         action,
@@ -188,7 +186,7 @@ const CORE: &[Audience] = &[
             &["fingerprint", "not_after"],
         )
     },
-    // A copy reads the feed of the machine that it is a copy of.
+    // Hidden from nodes, because a clone can read the original machine's feed.
     operators("identity.clone_cleared", &[]),
     operators("identity.clone_suspected", &["taken_from", "refused_from"]),
     of("identity.device_purged", Nodes::Subject, &[]),
@@ -258,7 +256,7 @@ const CORE: &[Audience] = &[
         Nodes::Subject,
         &["device", "epoch", "held", "kept", "end"],
     ),
-    // Why an operator did it is between operators: the worker is told that it ends.
+    // The worker learns that the lease was revoked, but not the operator's reason.
     of("lease.revoked", Nodes::Device, &["device", "run", "fence"]),
     of(
         "node.attached",
@@ -377,20 +375,20 @@ const CORE: &[Audience] = &[
     of("worker.violation", Nodes::Subject, &["lease", "kind", "message"]),
 ];
 
-/// Who sees the rows of an action; nothing when it is not in the table.
+/// The visibility rules of an action; `None` if the action is not listed.
 #[must_use]
 pub fn audience(action: &str) -> Option<&'static Audience> {
     all().find(|known| known.action == action)
 }
 
-/// Which node a row concerns.
+/// Which nodes a row is shown to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Concerns {
-    /// None.
+    /// No node.
     Nobody,
-    /// This one.
+    /// Only this node.
     Node(Id),
-    /// Every one.
+    /// Every node.
     All,
 }
 
@@ -406,7 +404,7 @@ pub fn concerns(row: &Row) -> Concerns {
     }
 }
 
-/// What this node sees of a row; nothing when it is not for it.
+/// The row as this node may see it; `None` if the node may not see it at all.
 #[must_use]
 pub fn for_node(row: &Row, device_id: Id) -> Option<Row> {
     let known = audience(&row.action)?;
@@ -433,8 +431,7 @@ pub fn for_node(row: &Row, device_id: Id) -> Option<Row> {
     })
 }
 
-/// What a viewer sees of a row: all of it, unless something in it is for operators. An action that is not in the table
-/// keeps its details to itself.
+/// The row as a viewer may see it, without operator-only details. An unlisted action has all its details removed.
 #[must_use]
 pub fn for_viewer(row: &Row) -> Row {
     let hides = |name: &str| audience(&row.action).is_none_or(|known| known.hidden.contains(&name));

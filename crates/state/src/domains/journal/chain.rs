@@ -1,8 +1,7 @@
-//! The hash chain over the journal, and its check: the same code online, offline, and on a copied data
-//! folder.
+//! The journal's hash chain and its verification, used online, offline and on a copied data directory.
 //!
-//! The chain of `prev_hash` is followed over the rows after the newest trimmed one. The older rows have holes between
-//! them, and are proved by the chain of their class (see `retention`).
+//! The `prev_hash` chain is verified for the rows after the newest trimmed row. Older rows have gaps between them, so
+//! they are verified by their class's own chain (see `retention`).
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -16,10 +15,10 @@ use crate::meta::meta;
 use crate::read::Read;
 use crate::tables;
 
-/// Bytes that a row of the usual size brings into its hash.
+/// The typical size in bytes of a row's hash input, used to preallocate the buffer.
 const HASHED: usize = 1024;
 
-/// SHA-256 over every field of the row but `hash`, each behind its length.
+/// The SHA-256 of every field of the row except `hash`, each prefixed with its length.
 #[must_use]
 pub fn row_hash(row: &Row) -> Digest {
     let mut all = Vec::with_capacity(HASHED);
@@ -44,16 +43,16 @@ pub fn row_hash(row: &Row) -> Digest {
     Digest::of(&all)
 }
 
-/// What a whole chain amounts to.
+/// The result of verifying a chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// How many rows.
+    /// The number of rows.
     pub rows: u64,
-    /// The first; zero when there is none.
+    /// The cursor of the first row; zero if there are no rows.
     pub first: Cursor,
-    /// The last; zero when there is none.
+    /// The cursor of the last row; zero if there are no rows.
     pub last: Cursor,
-    /// Hash of the last row; what the chain began from when there is none.
+    /// The hash of the last row, or the starting hash if there are no rows.
     pub head: Digest,
     /// SHA-256 over the chains of all classes of audit rows; zero below feature level 5.
     pub audit_head: Digest,
@@ -62,13 +61,13 @@ pub struct Summary {
 /// Where a chain breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// The row.
+    /// The cursor of the offending row.
     pub cursor: Cursor,
-    /// What is wrong with it.
+    /// A description of the problem.
     pub problem: &'static str,
-    /// What the hash would have to be.
+    /// The expected hash.
     pub expected: Digest,
-    /// What it is.
+    /// The hash that was found.
     pub found: Digest,
 }
 
@@ -84,10 +83,10 @@ impl fmt::Display for Broken {
 
 impl std::error::Error for Broken {}
 
-/// Checks rows in order, from one whose predecessor's hash is `start`.
+/// Verifies consecutive rows. `start` is the hash of the row before the first.
 ///
 /// # Errors
-/// [`Broken`] at the first row that does not fit.
+/// [`Broken`] at the first invalid row.
 pub fn verify(rows: impl IntoIterator<Item = Row>, start: Digest) -> Result<Summary, Broken> {
     let mut summary = Summary {
         head: start,
@@ -132,7 +131,7 @@ fn check_row(summary: &mut Summary, row: &Row) -> Result<(), Broken> {
     Ok(())
 }
 
-/// A row as it lies in the table: one that cannot be read is a finding here, and no reason to stop.
+/// Decodes a stored row. A corrupt row is reported as an error instead of halting the process.
 fn read_row(key: &[u8], value: &[u8]) -> Result<Row, Broken> {
     let number = |bytes: &[u8]| bytes.iter().fold(0u64, |sum, byte| (sum << 8) | u64::from(*byte));
     let (index, ordinal) = key.split_at(key.len().min(8));
@@ -153,8 +152,7 @@ fn read_row(key: &[u8], value: &[u8]) -> Result<Row, Broken> {
     Ok(row)
 }
 
-/// Compares the number of rows, the chain and the newest row found of each class with its ledger. Returns the heads of
-/// the audit classes, one after the other.
+/// Checks each class's row count and chain against its ledger. Returns the audit classes' heads, concatenated.
 fn check_classes(ledgers: &[super::Ledger], chains: Vec<(u64, Digest, Cursor)>) -> Result<Vec<u8>, Broken> {
     let mut heads = Vec::new();
     for ((class, it), (rows, head, last)) in Class::ALL.into_iter().zip(ledgers).zip(chains) {
@@ -177,10 +175,10 @@ fn check_classes(ledgers: &[super::Ledger], chains: Vec<(u64, Digest, Cursor)>) 
     Ok(heads)
 }
 
-/// Checks everything that a state holds, including that nothing is missing at either end.
+/// Verifies the whole stored journal, including that no row is missing at either end.
 ///
 /// # Errors
-/// [`Broken`] at the first row that does not fit.
+/// [`Broken`] at the first invalid row.
 pub fn verify_all(r: &dyn Read) -> Result<Summary, Broken> {
     let meta = meta(r);
     let mut summary = Summary {
@@ -202,14 +200,14 @@ pub fn verify_all(r: &dyn Read) -> Result<Summary, Broken> {
         if row.cursor() > meta.journal_trimmed {
             return check_row(&mut summary, &row);
         }
-        // The row before this one may be trimmed, so `prev_hash` has nothing to be compared with.
+        // The previous row may have been trimmed, so `prev_hash` cannot be checked.
         summary.head = row.prev_hash;
         check_row(&mut summary, &row)?;
         summary.head = meta.journal_trimmed_hash;
         Ok(())
     };
     let mut broken = None;
-    // Not from the trimmed cursor: rows hidden before it must be found too.
+    // Scan from the start, not from the trimmed cursor, so that rows hidden before it are found too.
     tables::JOURNAL.visit(
         r,
         (),

@@ -5,7 +5,7 @@
 
 use crate::extras::EXTRAS;
 
-/// A group of rows that is counted, chained and trimmed separately, so that traffic in one removes nothing of another.
+/// A group of rows that is counted, chained and trimmed separately, so a busy class cannot evict another's rows.
 ///
 /// Rows of every class except [`Class::Routine`] are audit rows. The numbers are keys in the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray)]

@@ -1,8 +1,8 @@
-//! How long the cluster was off, as its journal tells.
+//! Infers cluster downtime from the journal.
 //!
-//! A cluster that can write signs a list of revoked certificates every twelve hours, and the journal has an audit
-//! row for each, which only age removes. So a day without any row is a day on which it was off. Invariant: the answer
-//! follows from the rows alone, and is the same on every replica.
+//! A cluster that can write signs a CRL every twelve hours, and each one adds an audit row that only age removes. So a
+//! day without any row means that the cluster was down. Invariant: the result depends only on the rows, so it is the
+//! same on every replica.
 
 use std::ops::ControlFlow;
 
@@ -10,10 +10,10 @@ use super::{Cursor, read_after};
 use crate::read::Read;
 use crate::{limits, tables};
 
-/// The longest time between two rows of a cluster that runs.
+/// The longest gap between two rows while the cluster is running.
 const LONGEST: u64 = limits::DAY;
 
-/// What is read of a row: where it is, and when it was written.
+/// The fields of a row that this module reads: its log index and time.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct Mark {
     #[prost(uint64, tag = "1")]
@@ -22,8 +22,7 @@ struct Mark {
     at: u64,
 }
 
-/// For how much of the time from `since` to `now` the cluster was off, in milliseconds. What was trimmed counts as time
-/// in which it ran.
+/// The milliseconds between `since` and `now` during which the cluster was down. Trimmed periods count as uptime.
 pub(crate) fn off_between(r: &dyn Read, since: u64, now: u64) -> u64 {
     let held = after(r, crate::meta(r).journal_first.index.saturating_sub(1));
     let Some(first) = held else { return 0 };
@@ -32,13 +31,13 @@ pub(crate) fn off_between(r: &dyn Read, since: u64, now: u64) -> u64 {
         at: now,
     };
     let mut total = 0;
-    // Ranges whose ends are further apart than any two rows of a cluster that runs.
+    // Ranges still to search for gaps longer than `LONGEST`.
     let mut left = vec![(first, end)];
     while let Some((from, to)) = left.pop() {
         if to.at <= since || to.at.saturating_sub(from.at) <= LONGEST || from.index >= to.index {
             continue;
         }
-        // Two rows that follow each other, somewhere in between: what is before and behind them is looked at by itself.
+        // Check the gap between two adjacent rows near the middle, then search both halves.
         let middle = from.index + (to.index - from.index) / 2;
         let (before, behind) = (up_to(r, middle).unwrap_or(from), after(r, middle).unwrap_or(end));
         let pause = behind.at.saturating_sub(before.at);
@@ -50,7 +49,7 @@ pub(crate) fn off_between(r: &dyn Read, since: u64, now: u64) -> u64 {
     total
 }
 
-/// The first row behind an entry.
+/// The first row after the entry at `index`.
 fn after(r: &dyn Read, index: u64) -> Option<Mark> {
     let cursor = Cursor {
         index,
@@ -59,7 +58,7 @@ fn after(r: &dyn Read, index: u64) -> Option<Mark> {
     read_after(r, cursor, 1).pop()
 }
 
-/// The last row of an entry, or of one before it.
+/// The last row at or before the entry at `index`.
 fn up_to(r: &dyn Read, index: u64) -> Option<Mark> {
     let table = tables::JOURNAL.parts::<Mark>();
     let mut found = None;
@@ -95,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn only_days_without_a_row_count() {
+    fn only_gaps_longer_than_one_day_count_as_downtime() {
         let running: Vec<u64> = (0..200).map(|at| at * 12).collect();
         let off = |hours: &[u64], since: u64, now: u64| {
             off_between(&journal(hours), since * limits::HOUR, now * limits::HOUR) / limits::HOUR
@@ -107,7 +106,7 @@ mod tests {
             3_000 - 199 * 12,
             "it has just started again"
         );
-        // Off from 120 to 1000, and from 1012 to 1100.
+        // The cluster is down from hour 120 to 1000, and from 1012 to 1100.
         let mut hours: Vec<u64> = (0..=10).map(|at| at * 12).collect();
         hours.extend([1_000, 1_012, 1_100, 1_100, 1_112]);
         assert_eq!(off(&hours, 0, 1_112), 880 + 88);

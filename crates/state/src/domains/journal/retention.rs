@@ -17,22 +17,22 @@ use crate::read::Read;
 use crate::txn::Txn;
 use crate::{cluster, limits, tables};
 
-/// How long, and how many, rows are kept.
+/// Limits on the age and number of journal rows.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Retention {
     /// Rows older than this many milliseconds are removed, whatever their class.
     #[prost(uint64, tag = "1")]
     pub max_age_ms: u64,
-    /// The most rows of [`Class::Routine`].
+    /// The maximum number of [`Class::Routine`] rows.
     #[prost(uint64, tag = "2")]
     pub routine_rows: u64,
-    /// The most rows of each class of audit rows that machines write in volume.
+    /// The maximum number of rows in each high-volume audit class, such as renewals and denials.
     #[prost(uint64, tag = "3")]
     pub automatic_rows: u64,
 }
 
 impl Retention {
-    /// The most rows of a class; `None` when only age removes them.
+    /// The maximum number of rows of a class; `None` if only age removes them.
     #[must_use]
     pub fn max_rows(&self, class: Class) -> Option<u64> {
         match class {
@@ -43,7 +43,7 @@ impl Retention {
     }
 }
 
-/// The settings in force.
+/// The current retention settings.
 #[must_use]
 pub fn retention(r: &dyn Read) -> Retention {
     tables::JOURNAL_RETENTION.get(r, ()).unwrap_or(Retention {
@@ -53,19 +53,19 @@ pub fn retention(r: &dyn Read) -> Retention {
     })
 }
 
-/// The bookkeeping of one class.
+/// The row count, hash chain and trimming position of one class.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Ledger {
-    /// Rows that are held.
+    /// The number of stored rows.
     #[prost(uint64, tag = "1")]
     pub rows: u64,
-    /// The class's chain before the oldest row that is held.
+    /// The class's chain hash before its oldest stored row.
     #[prost(message, required, tag = "2")]
     pub start: Digest,
-    /// The class's chain after its newest row.
+    /// The class's chain hash after its newest row.
     #[prost(message, required, tag = "3")]
     pub head: Digest,
-    /// No row of the class lies before this cursor: trimming resumes here.
+    /// The cursor at which trimming resumes. The class has no earlier rows.
     #[prost(message, required, tag = "4")]
     pub oldest: Cursor,
     /// Time of the row at `oldest`.
@@ -74,7 +74,7 @@ pub struct Ledger {
     /// Trimming stopped at its budget, so the row at `oldest` may be of another class or due for removal.
     #[prost(bool, tag = "6")]
     pub unfinished: bool,
-    /// Rows of the class up to this cursor are gone; zero when none is.
+    /// The class's rows up to this cursor were trimmed; zero if none were.
     #[prost(message, required, tag = "7")]
     pub trimmed: Cursor,
     /// Time of the newest row that was removed because of the row limit; 0 when none was.
@@ -91,7 +91,7 @@ impl Ledger {
         self.head = extend(self.head, hash);
     }
 
-    /// Whether there is something to trim. Age counts an hour late, so that old rows go in batches.
+    /// Whether the class has rows to trim. The age limit has an hour of slack, so that old rows are removed in batches.
     fn is_due(&self, class: Class, retention: &Retention, now: u64) -> bool {
         let is_old = now.saturating_sub(self.oldest_at) > retention.max_age_ms + limits::HOUR;
         let is_full = retention.max_rows(class).is_some_and(|max| self.rows > max);
@@ -99,7 +99,7 @@ impl Ledger {
     }
 }
 
-/// A class's chain after one more row.
+/// Extends a class's chain hash with one more row.
 pub(super) fn extend(chain: Digest, row_hash: Digest) -> Digest {
     Digest::of([chain.to_bytes(), row_hash.to_bytes()].as_flattened())
 }
@@ -118,7 +118,7 @@ pub fn is_trim_due(r: &dyn Read, now: u64) -> bool {
     Class::ALL.into_iter().any(is_due)
 }
 
-/// The cursor after which no row is missing whose action begins with one of these comma-separated prefixes.
+/// The cursor after which no row was trimmed, considering only actions with one of these comma-separated prefixes.
 #[must_use]
 pub fn complete_after_for(r: &dyn Read, prefixes: &str) -> Cursor {
     let any = meta(r).journal_trimmed;
@@ -174,8 +174,8 @@ fn visit(r: &dyn Read, first: Cursor, mut each: impl FnMut(Stub) -> ControlFlow<
     r.scan(&from, &to, &mut |_, value| each(table.decode(value)));
 }
 
-/// Enters an entry's rows, which are already written, into the ledgers, and trims their classes. Returns false when
-/// the cluster does not trim by class yet.
+/// Adds an entry's stored rows to the ledgers and trims their classes. Returns false if the cluster does not trim by
+/// class yet.
 pub(super) fn account(txn: &mut Txn<'_>, meta: &mut Meta, rows: &[Row]) -> bool {
     let mut ledgers: [Option<Ledger>; Class::ALL.len()] = Default::default();
     for row in rows {
@@ -209,7 +209,7 @@ pub(super) fn account(txn: &mut Txn<'_>, meta: &mut Meta, rows: &[Row]) -> bool 
     true
 }
 
-/// Opens the ledgers with every row that is held, so that rows of a lower level get the same protection.
+/// Creates the ledgers from all stored rows, so that rows from a lower feature level get the same protection.
 fn open(txn: &mut Txn<'_>, meta: &Meta) -> bool {
     let empty = Ledger {
         trimmed: meta.journal_trimmed,
@@ -234,7 +234,7 @@ fn trim(
     retention: &Retention,
     budget: usize,
 ) {
-    // A few more than necessary, so that the next entries need not trim.
+    // Remove a few extra rows, so that the next entries need not trim.
     let keep = match retention.max_rows(class) {
         Some(max) if it.rows > max => max - limits::JOURNAL_TRIM,
         _ => u64::MAX,

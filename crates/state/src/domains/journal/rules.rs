@@ -24,7 +24,7 @@ pub struct Trim {}
 /// Records calls that a replica denied.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct RecordDenials {
-    /// At most [`limits::DENIAL_ROWS`]; each becomes a row `access.denied`.
+    /// At most [`limits::DENIAL_ROWS`] denials; each becomes an `access.denied` row.
     #[prost(message, repeated, tag = "1")]
     pub denials: Vec<Denial>,
 }

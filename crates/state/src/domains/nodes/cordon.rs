@@ -13,24 +13,24 @@ use crate::{check, limits, runs, tables, workers};
 /// The record of a cordon.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Cordoned {
-    /// Since when.
+    /// When the node was cordoned.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// The operator, as `Actor` prints itself.
+    /// The operator who cordoned the node, in the `Display` form of `Actor`.
     #[prost(string, tag = "2")]
     pub by: String,
-    /// Why; may be empty.
+    /// The reason for the cordon; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
 
-/// Keeps new work from a node; an earlier cordon stays as it is. Actor: an operator. Reply: `Done`.
+/// Stops a node from getting new work. An existing cordon is left unchanged. Actor: an operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Cordon {
-    /// The node.
+    /// The node to cordon.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Why; may be empty.
+    /// The reason for the cordon; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
@@ -38,10 +38,10 @@ pub struct Cordon {
 /// Lifts the cordon of a node, if it has one. Actor: an operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Uncordon {
-    /// The node.
+    /// The node to uncordon.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Why; may be empty.
+    /// The reason for lifting the cordon; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }

@@ -1,4 +1,4 @@
-//! How nodes register, and how sessions begin and end.
+//! Applies the commands that register nodes and open and close their sessions.
 
 use super::cordon::{cordon, uncordon};
 use super::status::{count_session, insert, turn};
@@ -81,7 +81,7 @@ fn register(txn: &mut Txn<'_>, command: &Register) -> Result<Reply, Reject> {
             ("capabilities", names.join(" ")),
         ],
     );
-    // More may run now, and its labels may be others.
+    // The node's limits or labels may have changed, so waiting work may now fit.
     dispatch::fill(txn, id);
     runs::fill(txn, id);
     Ok(Reply::Registered(Registered {
@@ -183,7 +183,7 @@ fn attach(txn: &mut Txn<'_>, command: &Attach) -> Result<Reply, Reject> {
         return Err(Reject::new(Code::ReplicaUnknown, [&command.replica_id]));
     }
     let mut node = node(txn, id).ok_or_else(|| Reject::new(Code::NodeNotRegistered, [&id]))?;
-    // Planted: epochs count by node, and a device that is registered anew begins where another had been.
+    // Mutant: epochs are counted per node, so a device that registers again can reuse an earlier epoch.
     let counted = palyra_fault::planted("epoch-by-node");
     let epoch = if counted { node.last_epoch + 1 } else { txn.index };
     if let Some(old) = node.session.take() {
@@ -279,7 +279,7 @@ fn detach_replica(txn: &mut Txn<'_>, command: &DetachReplica) -> Result<Reply, R
     };
     let mut count = 0;
     let mut after = None;
-    // Sessions that are spared must not hide those behind them, so walk on until the batch is full.
+    // Keep paging until the batch is full, so that spared sessions do not hide later ones.
     while count < limit {
         let page = sessions_of(txn, command.replica_id, after, limit);
         let Some(last) = page.last() else { break };
@@ -303,7 +303,7 @@ fn detach_replica(txn: &mut Txn<'_>, command: &DetachReplica) -> Result<Reply, R
     Ok(Reply::Counted(Counted { count: count as u32 }))
 }
 
-/// How long one waits for a node whose session ended, in milliseconds; 0 stands for the limits' value.
+/// Timeouts in milliseconds for a node whose session closed; 0 means the default from `limits`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Patience {
     suspect_for: u64,
@@ -311,7 +311,7 @@ struct Patience {
 }
 
 impl Patience {
-    /// When a node that may come back is late.
+    /// When a node that has not reconnected becomes offline.
     fn late_at(self, now: u64) -> u64 {
         let wait = match self.suspect_for {
             0 => limits::SUSPECT_FOR,
@@ -320,7 +320,7 @@ impl Patience {
         now.saturating_add(wait)
     }
 
-    /// When a node that is offline is gone; 0: never.
+    /// When an offline node is declared gone; 0 means never.
     fn gone_at(self, now: u64, node: &Node) -> u64 {
         let wait = match (node.lost_after, self.lost_after) {
             (0, 0) => limits::LOST_AFTER,
@@ -333,8 +333,8 @@ impl Patience {
     }
 }
 
-/// Ends a session, unless the node has another one; whether it did. The dispatches stay bound to it until the next
-/// attach or their deadline.
+/// Closes a session unless the node has a newer one, and returns whether it did. Its dispatches stay assigned until the
+/// next attach or their deadline.
 fn end_session(txn: &mut Txn<'_>, end: &SessionEnd, patience: Patience) -> bool {
     let is_it = |node: &Node| {
         node.session
@@ -354,7 +354,7 @@ fn end_session(txn: &mut Txn<'_>, end: &SessionEnd, patience: Patience) -> bool 
     true
 }
 
-/// Ends the session of a node that is not to come back, if it has one, and expects nothing of it any more.
+/// Closes the session, if any, of a node that is not expected to reconnect, and cancels its status timer.
 pub(crate) fn close_session(txn: &mut Txn<'_>, device_id: Id, reason: &str) {
     let Some(mut node) = node(txn, device_id) else {
         return;
@@ -376,7 +376,7 @@ fn close(txn: &mut Txn<'_>, node: &mut Node, to: NodeStatus, reason: &str, due_a
         return;
     };
     let id = node.device_id;
-    // Nobody heard it before it attached, whatever a replica says of its silence.
+    // Never earlier than the attach, however long the replica reports that the node was silent.
     node.last_seen_at = txn.now.saturating_sub(silent_for).max(session.attached_at);
     turn(txn, node, to, reason, due_at);
     txn.put(&tables::NODES, id, node);
@@ -403,7 +403,7 @@ fn lapse(txn: &mut Txn<'_>, command: &Lapse) -> Result<Reply, Reject> {
     };
     let (mut count, mut ended) = (0, 0);
     for id in &command.ids {
-        // What is gone may end a whole queue, and one entry does not end many of them.
+        // Declaring a node gone can finish its whole queue, so limit that work per entry.
         if ended >= limits::EXPIRE_BATCH as u32 {
             break;
         }
@@ -441,7 +441,7 @@ fn lapse(txn: &mut Txn<'_>, command: &Lapse) -> Result<Reply, Reject> {
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// Counts one more device that was ever paired.
+/// Counts a newly paired device, or rejects it if the device limit is reached.
 pub(crate) fn count_device(txn: &mut Txn<'_>) -> Result<(), Reject> {
     if totals(txn).devices >= limits::DEVICES {
         return Err(Reject::new(Code::TooManyDevices, [&limits::DEVICES]));
@@ -450,7 +450,7 @@ pub(crate) fn count_device(txn: &mut Txn<'_>) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Counts one more device that was removed, or one less.
+/// Updates the counters when a ban is added (`more`) or purged.
 pub(crate) fn count_ban(txn: &mut Txn<'_>, more: bool) {
     add_to_totals(txn, |sums| {
         if more {

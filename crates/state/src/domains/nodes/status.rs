@@ -1,8 +1,7 @@
-//! Where a node stands: its status, the conditions that it rests on, and the indexes that follow both.
+//! A node's status ([`NodeStatus`]), the [`Condition`]s that explain it, and the indexes derived from both.
 //!
-//! What never lives here: who may change what (`rules`), and clocks: what is due is due by the state's own
-//! time. Invariants: [`turn`] alone changes a status, so that no index and no counter can lag behind it; a
-//! condition's `since` moves only when its truth does.
+//! Deadlines use the state machine's clock; commands are validated in `rules`. Invariants: only [`turn`] changes a
+//! status, so indexes and counters cannot fall out of step; a condition's `since` changes only when its truth does.
 
 use super::{Node, node, totals};
 use crate::ids::Id;
@@ -10,7 +9,7 @@ use crate::read::Read;
 use crate::tables;
 use crate::txn::Txn;
 
-/// Where a node stands.
+/// The connection status of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr)]
@@ -18,16 +17,16 @@ use crate::txn::Txn;
 pub enum NodeStatus {
     /// No session, and none is expected soon.
     Offline = 0,
-    /// Has a session, or is on its way from a replica that sent it away to another.
+    /// Has a session, or is being redirected from one replica to another.
     Online = 1,
-    /// Its session ended without its saying so; it may come back any moment.
+    /// The session broke without notice; the node may reconnect at any moment.
     Suspect = 2,
-    /// Offline for longer than it may be: nothing waits for it any more.
+    /// Offline for longer than its `lost_after`, so no work waits for the node.
     Gone = 3,
 }
 
 impl NodeStatus {
-    /// All of them.
+    /// All statuses.
     pub const ALL: [NodeStatus; 4] = [
         NodeStatus::Online,
         NodeStatus::Suspect,
@@ -35,29 +34,29 @@ impl NodeStatus {
         NodeStatus::Gone,
     ];
 
-    /// Stable text form.
+    /// The status's stable name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 
-    /// From the text form.
+    /// Parses a status's name.
     #[must_use]
     pub fn parse(text: &str) -> Option<NodeStatus> {
         NodeStatus::ALL.into_iter().find(|status| status.as_str() == text)
     }
 }
 
-/// What a condition is about.
+/// The type of a node condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 pub enum ConditionKind {
-    /// The node has said what it is and can do.
+    /// The node has registered its platform and capabilities.
     Registered = 0,
-    /// A replica holds a session of it.
+    /// A replica holds a session with the node.
     Connected = 1,
-    /// It answers, as far as anybody can tell.
+    /// The node is sending heartbeats, as far as the cluster knows.
     Responsive = 2,
 }
 
@@ -68,44 +67,44 @@ named!(ConditionKind);
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 pub enum Truth {
-    /// Nobody can tell now.
+    /// It is currently unknown whether the condition holds.
     Unknown = 0,
-    /// It holds.
+    /// The condition holds.
     True = 1,
-    /// It does not.
+    /// The condition does not hold.
     False = 2,
 }
 
 named!(Truth);
 
-/// One thing that a status rests on.
+/// One observation that explains a node's status, like a Kubernetes condition.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Condition {
-    /// What it is about.
+    /// The condition's type.
     #[prost(enumeration = "ConditionKind", tag = "1")]
     pub kind: i32,
-    /// Whether it holds.
+    /// Whether the condition holds.
     #[prost(enumeration = "Truth", tag = "2")]
     pub truth: i32,
-    /// Why, in one stable word.
+    /// The reason, as one stable word.
     #[prost(string, tag = "3")]
     pub reason: String,
-    /// For people; may be empty.
+    /// A human-readable message; may be empty.
     #[prost(string, tag = "4")]
     pub message: String,
-    /// Since when it is so.
+    /// When `truth` last changed.
     #[prost(uint64, tag = "5")]
     pub since: u64,
 }
 
-/// Nodes of a status by device id, at most `limit`, from the one after `after` on.
+/// Up to `limit` nodes with this status, in device id order, starting after `after`.
 #[must_use]
 pub fn by_status(r: &dyn Read, status: NodeStatus, after: Option<Id>, limit: usize) -> Vec<Node> {
     let ids = tables::NODES_BY_STATUS.ids(r, status as u32, after, limit);
     ids.into_iter().filter_map(|id| node(r, id)).collect()
 }
 
-/// How many sessions this replica holds, as the state has it.
+/// The number of sessions that this replica holds, according to the replicated state.
 #[must_use]
 pub fn session_count(r: &dyn Read, replica_id: u64) -> u64 {
     tables::SESSION_COUNTS
@@ -114,13 +113,13 @@ pub fn session_count(r: &dyn Read, replica_id: u64) -> u64 {
         .sessions
 }
 
-/// Nodes whose status time has changed by `now`, longest due first, at most `limit`: for the sweeper.
+/// Up to `limit` nodes whose status change is due at `now`, earliest first.
 #[must_use]
 pub fn due(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
     tables::NODES_DUE.due(r, now, limit)
 }
 
-/// When the first of them is due: when the sweeper has to look next.
+/// The earliest time at which a node's status change is due, which is when the sweeper must run next.
 #[must_use]
 pub fn next_due(r: &dyn Read) -> Option<u64> {
     tables::NODES_DUE.next_due(r)
@@ -129,12 +128,12 @@ pub fn next_due(r: &dyn Read) -> Option<u64> {
 /// How many sessions one replica holds.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct SessionCount {
-    /// So many.
+    /// The number of sessions.
     #[prost(uint64, tag = "1")]
     pub sessions: u64,
 }
 
-/// A new node, offline, in the indexes that it belongs to.
+/// Initialises a new node as offline and adds it to the indexes.
 pub(super) fn insert(txn: &mut Txn<'_>, new: &mut Node) {
     new.set_status(NodeStatus::Offline);
     new.status_since = txn.now;
@@ -156,7 +155,7 @@ pub(super) fn insert(txn: &mut Txn<'_>, new: &mut Node) {
     txn.put(&tables::NODE_TOTALS, (), &sums);
 }
 
-/// Forgets the node of a device that is revoked, and so has no session and is not waited for.
+/// Deletes the node of a revoked device, which has no session or waiting work.
 pub(crate) fn forget(txn: &mut Txn<'_>, id: Id) {
     let Some(old) = node(txn, id) else { return };
     if old.due_at != 0 {
@@ -170,8 +169,8 @@ pub(crate) fn forget(txn: &mut Txn<'_>, id: Id) {
     txn.delete(&tables::NODES, id);
 }
 
-/// Gives a node its next status, with all that follows from it; time changes it again at `due_at`, unless that
-/// is 0. Whoever calls it writes the record.
+/// Changes a node's status and updates its indexes, counters and conditions. The status changes again at `due_at`,
+/// unless that is 0. The caller must store the record.
 pub(super) fn turn(txn: &mut Txn<'_>, node: &mut Node, to: NodeStatus, reason: &str, due_at: u64) {
     let (id, from) = (node.device_id, node.status());
     let due = |at: u64| (at != 0).then_some((at, id));
@@ -245,7 +244,7 @@ fn say(node: &mut Node, now: u64, kind: ConditionKind, truth: Truth, reason: &st
     }
 }
 
-/// One session more, or one less, at a replica.
+/// Adds `step` to a replica's session count.
 pub(super) fn count_session(txn: &mut Txn<'_>, replica_id: u64, step: i64) {
     let sessions = session_count(txn, replica_id).saturating_add_signed(step);
     if sessions == 0 {

@@ -1,4 +1,4 @@
-//! Attempts: counted before they are answered, given back by a right proof.
+//! Pairing attempts. Each is counted before the machine gets a response, and uncounted by a correct proof.
 
 use super::codes::{is_over, is_recent, open_pins};
 use super::rules::{change_totals, check_method, close, known, shown, usable};
@@ -125,7 +125,7 @@ fn burn(txn: &mut Txn<'_>, found: Code, source: &str) {
     );
 }
 
-/// Where in the code the attempt is, if it may still be proved or failed.
+/// The attempt's position in the code's list, if it can still be proved or failed.
 fn open_attempt(txn: &Txn<'_>, found: &Code, id: Id) -> Result<usize, Reject> {
     found
         .attempts
@@ -160,7 +160,7 @@ pub(super) fn refuse_revoked(txn: &Txn<'_>, device_id: Id) -> Result<(), Reject>
 pub(super) fn prove(txn: &mut Txn<'_>, command: &Prove) -> Result<Reply, Reject> {
     check_fields(txn, command)?;
     let mut found = known(txn, command.code_id)?;
-    // Planted: that the code is open was looked at before the entry, and no more.
+    // Mutant: the code is checked to be open only before the proposal, not in apply.
     if !palyra_fault::planted("code-checked-before-log") {
         found = usable(txn, found)?;
     }
@@ -221,8 +221,8 @@ fn check_fields(txn: &Txn<'_>, command: &Prove) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Takes the attempt off the counts. A ticket's secret cannot be guessed, so it may go without one; but closed
-/// is closed, save for attempts that began before.
+/// Uncounts a proved attempt. A ticket cannot be guessed, so it needs no attempt; but while pairing is suspended, only
+/// attempts that began earlier can succeed.
 fn give_back(txn: &mut Txn<'_>, found: &mut Code, command: &Prove) -> Result<(), Reject> {
     let Some(id) = command.attempt_id else {
         return match found.method() {
@@ -239,7 +239,7 @@ fn give_back(txn: &mut Txn<'_>, found: &mut Code, command: &Prove) -> Result<(),
     Ok(())
 }
 
-/// Refuses when too many requests wait; forgets the oldest decided one when too many are kept.
+/// Rejects if too many requests are pending, and deletes the oldest decided request if too many are stored.
 fn make_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
     if totals(txn).pending >= limits::REQUESTS_PENDING {
         for id in due_requests(txn, txn.now) {
@@ -253,7 +253,7 @@ fn make_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
         return Err(Reject::new(Refusal::TooManyPending, [&sums.pending]));
     }
     if sums.requests >= limits::REQUESTS {
-        // Fewer than `REQUESTS_PENDING` of them are pending, so one of these is not.
+        // Fewer than `REQUESTS_PENDING` requests are pending, so this page includes a decided one.
         let oldest = tables::PAIRINGS.list(txn, (), limits::REQUESTS_PENDING as usize);
         if let Some(old) = oldest
             .iter()
@@ -267,7 +267,7 @@ fn make_room(txn: &mut Txn<'_>) -> Result<(), Reject> {
 }
 
 fn new_request(txn: &Txn<'_>, command: &Prove, code: &Code) -> Request {
-    // The operator's name for the machine outranks what the machine calls itself.
+    // The operator's name for the machine takes precedence over the name that the machine reports.
     let name = if code.device_name.is_empty() {
         &command.device_name
     } else {

@@ -1,4 +1,4 @@
-//! Reading codes, and what the clock makes of them.
+//! Queries on pairing codes, including their effective status at a given time.
 
 use super::{Code, CodeStatus, Method, totals};
 use crate::ids::Id;
@@ -15,14 +15,14 @@ pub fn code(r: &dyn Read, id: Id) -> Option<Code> {
 /// The newest code with this number.
 #[must_use]
 pub fn code_by_number(r: &dyn Read, number: u32) -> Option<Code> {
-    // At most `limits::CODES` rows: an index would cost every mint more than this costs the few that ask.
+    // There are at most `limits::CODES` rows. An index would cost each mint more than this scan costs its rare callers.
     tables::CODES
         .list(r, (), usize::MAX)
         .into_iter()
         .rfind(|code| code.number == number)
 }
 
-/// All codes that are kept, oldest first.
+/// All stored codes, oldest first.
 #[must_use]
 pub fn codes(r: &dyn Read) -> Vec<Code> {
     tables::CODES.list(r, (), usize::MAX)
@@ -37,7 +37,7 @@ pub fn open_codes(r: &dyn Read, now: u64) -> Vec<Code> {
         .collect()
 }
 
-/// Codes that are written as open, but that the clock has ended: for the sweeper.
+/// The codes that are stored as open but have timed out at `now`, for the sweeper.
 #[must_use]
 pub fn due_codes(r: &dyn Read, now: u64) -> Vec<Id> {
     let ended = |code: &Code| code_status(code, now) != CodeStatus::Open;
@@ -48,7 +48,7 @@ pub fn due_codes(r: &dyn Read, now: u64) -> Vec<Id> {
         .collect()
 }
 
-/// Where a code stands at `now`: an open one may be expired, or burned because its last attempt ran out.
+/// The code's effective status at `now`. An open code may have expired, or be burned as its last attempt timed out.
 #[must_use]
 pub fn code_status(code: &Code, now: u64) -> CodeStatus {
     if code.status() != CodeStatus::Open {
@@ -69,7 +69,7 @@ pub fn code_status(code: &Code, now: u64) -> CodeStatus {
     CodeStatus::Open
 }
 
-/// Attempts without a right proof within the window that ends at `now`.
+/// The number of attempts without a correct proof in the window that ends at `now`.
 #[must_use]
 pub fn failures(r: &dyn Read, now: u64) -> usize {
     totals(r)
@@ -79,7 +79,7 @@ pub fn failures(r: &dyn Read, now: u64) -> usize {
         .count()
 }
 
-/// When pairing, closed by too many failures, opens again; `None` when it is open at `now`.
+/// When pairing resumes after too many failures; `None` if it is not suspended at `now`.
 #[must_use]
 pub fn reopens_at(r: &dyn Read, now: u64) -> Option<u64> {
     let recent: Vec<u64> = totals(r)
@@ -94,7 +94,7 @@ pub fn reopens_at(r: &dyn Read, now: u64) -> Option<u64> {
     recent.first().map(|oldest| oldest + limits::FAILURE_WINDOW)
 }
 
-/// Whether an attempt that began at `at` can be proved no more.
+/// Whether an attempt that began at `at` has timed out.
 pub(super) fn is_over(at: u64, now: u64) -> bool {
     now >= at.saturating_add(limits::ATTEMPT_TTL)
 }
@@ -104,7 +104,7 @@ pub(super) fn is_recent(at: u64, now: u64) -> bool {
     now < at.saturating_add(limits::FAILURE_WINDOW)
 }
 
-/// Codes that are written as open.
+/// The codes whose stored status is open.
 pub(super) fn open_rows(r: &dyn Read) -> Vec<Code> {
     let ids = tables::CODES_OPEN.ids(r, (), None, usize::MAX);
     ids.into_iter().filter_map(|id| code(r, id)).collect()

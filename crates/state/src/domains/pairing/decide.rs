@@ -1,4 +1,4 @@
-//! Requests: how they are written, and how operators decide them.
+//! Storing pairing requests, and approving, rejecting and expiring them.
 
 use super::rules::change_totals;
 use super::{
@@ -28,7 +28,7 @@ pub(super) fn insert(txn: &mut Txn<'_>, new: &Request) {
     });
 }
 
-/// Writes a pending request that is pending no more.
+/// Closes a pending request with this status, and closes its approval.
 fn decide(
     txn: &mut Txn<'_>,
     mut found: Request,
@@ -48,12 +48,12 @@ fn decide(
     found
 }
 
-/// Ends a pending request that nobody decided in time.
+/// Expires a pending request that nobody decided in time.
 pub(super) fn expire(txn: &mut Txn<'_>, found: Request) {
     end_undecided(txn, found, ApprovalState::Expired, "nobody decided in time");
 }
 
-/// Ends a pending request whose device asked again.
+/// Closes a pending request because its device made a newer one.
 pub(super) fn replace(txn: &mut Txn<'_>, found: Request) {
     end_undecided(
         txn,
@@ -99,7 +99,7 @@ fn open(txn: &Txn<'_>, id: Id) -> Result<Request, Reject> {
     let found = request(txn, id).ok_or_else(|| Reject::new(Code::NoSuchPairing, [&id]))?;
     match (found.status(), request_status(&found, txn.now)) {
         (_, RequestStatus::PendingApproval) => Ok(found),
-        // Planted: an approval may be used again.
+        // Mutant: an approved request can be decided again.
         (RequestStatus::Approved, _) if palyra_fault::planted("approval-used-twice") => Ok(found),
         (RequestStatus::PendingApproval, _) => {
             Err(Reject::new(Code::PairingExpired, [&id, &found.expires_at]))
@@ -126,9 +126,9 @@ pub(super) fn approve(txn: &mut Txn<'_>, command: &Approve) -> Result<Reply, Rej
     let subject = device_id.to_string();
     let before = identity::device(txn, device_id);
     if before.is_some() {
-        // Another machine gets the id and a name here, and with them what a policy reserves for these.
+        // Another machine takes over this id and gets a name, and so gains whatever a policy grants to either.
         crate::policy::check_rename(txn)?;
-        // Whoever pairs a known device again has lost its key, or somebody else has it.
+        // Pairing a known device again means that its key was lost or stolen.
         identity::revoke_all(txn, CertificateKind::Node, &subject);
         nodes::close_session(txn, device_id, "paired again");
         workers::on_paired_again(txn, device_id);
@@ -148,7 +148,7 @@ pub(super) fn approve(txn: &mut Txn<'_>, command: &Approve) -> Result<Reply, Rej
         paired_at: txn.now,
         paired_by: txn.actor.to_string(),
         spki: certificate.spki,
-        // It never goes down; the machine that is paired now begins anew.
+        // The counter never decreases, but the newly paired machine counts from the start, so it must resync.
         counter: before.as_ref().map_or(0, |before| before.counter),
         resync: before.is_some_and(|before| before.counter > 0),
         ..Device::default()

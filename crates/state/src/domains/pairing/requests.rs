@@ -1,4 +1,4 @@
-//! Reading pairing requests, and what the clock makes of them.
+//! Queries on pairing requests, including their effective status at a given time.
 
 use super::{Request, RequestStatus};
 use crate::ids::Id;
@@ -11,7 +11,7 @@ pub fn request(r: &dyn Read, id: Id) -> Option<Request> {
     tables::PAIRINGS.get(r, id)
 }
 
-/// Pairing requests by id, from the one after `after` on, at most `limit`.
+/// Up to `limit` pairing requests in id order, starting after `after`.
 #[must_use]
 pub fn requests(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Request> {
     tables::PAIRINGS.page(r, (), after, limit)
@@ -38,7 +38,7 @@ pub fn pending_of(r: &dyn Read, device_id: Id) -> Option<Request> {
         .and_then(|pending| request(r, pending.pairing_id))
 }
 
-/// Requests that are written as pending, but that the clock has ended: for the sweeper.
+/// The requests that are stored as pending but have expired at `now`, for the sweeper.
 #[must_use]
 pub fn due_requests(r: &dyn Read, now: u64) -> Vec<Id> {
     let ended = |request: &Request| request_status(request, now) != RequestStatus::PendingApproval;
@@ -49,7 +49,7 @@ pub fn due_requests(r: &dyn Read, now: u64) -> Vec<Id> {
         .collect()
 }
 
-/// Where a request stands at `now`: a pending one may be expired.
+/// The request's effective status at `now`: a pending request past its deadline counts as expired.
 #[must_use]
 pub fn request_status(request: &Request, now: u64) -> RequestStatus {
     match request.status() {
@@ -58,7 +58,7 @@ pub fn request_status(request: &Request, now: u64) -> RequestStatus {
     }
 }
 
-/// Requests that are written as pending.
+/// The requests whose stored status is pending.
 fn pending_rows(r: &dyn Read) -> Vec<Request> {
     let pending = tables::PAIRINGS_PENDING.list(r, (), usize::MAX);
     pending

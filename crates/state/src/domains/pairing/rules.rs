@@ -1,4 +1,4 @@
-//! How codes open and close.
+//! Applies the pairing commands, and opens and closes codes.
 
 use super::codes::open_rows;
 use super::{
@@ -91,13 +91,13 @@ fn mint(txn: &mut Txn<'_>, command: &MintCode) -> Result<Reply, Reject> {
     }))
 }
 
-/// Forgets the oldest closed code when there is no room for another.
+/// Deletes the oldest closed code if the table is full.
 fn make_room(txn: &mut Txn<'_>) {
     let mut sums = totals(txn);
     if sums.codes < limits::CODES {
         return;
     }
-    // At most `CODES_OPEN` of them are open, so one of these is not.
+    // At most `CODES_OPEN` codes are open, so this page includes a closed one.
     let oldest = tables::CODES.list(txn, (), limits::CODES_OPEN + 1);
     if let Some(old) = oldest.iter().find(|old| old.status() != CodeStatus::Open) {
         txn.delete(&tables::CODES, old.id);
@@ -153,7 +153,7 @@ fn expire(txn: &mut Txn<'_>, command: &Expire) -> Result<Reply, Reject> {
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// Writes down that the clock has ended an open code; says whether it had.
+/// Closes an open code that has expired or is burned. Returns whether it did.
 fn close_due(txn: &mut Txn<'_>, id: Id) -> bool {
     let Some(found) = code(txn, id).filter(|found| found.status() == CodeStatus::Open) else {
         return false;
@@ -170,7 +170,7 @@ fn close_due(txn: &mut Txn<'_>, id: Id) -> bool {
     true
 }
 
-/// Writes a code that is open no more.
+/// Closes a code with this status.
 pub(super) fn close(txn: &mut Txn<'_>, mut found: Code, status: CodeStatus) {
     found.set_status(status);
     found.closed_at = txn.now;
@@ -195,7 +195,7 @@ pub(super) fn usable(txn: &Txn<'_>, found: Code) -> Result<Code, Reject> {
     }
 }
 
-/// How people see a code.
+/// The code's display name, such as `C7`.
 pub(super) fn shown(found: &Code) -> String {
     format!("C{}", found.number)
 }

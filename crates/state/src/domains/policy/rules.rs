@@ -92,7 +92,7 @@ fn target_of(r: &dyn Read, id: Id) -> Option<Target> {
     Resource::of(r, id).map(|resource| resource.target())
 }
 
-/// The verdict, if its inputs are those of the state; nothing when no policy is in force.
+/// Returns the policy decision after checking that its inputs match the state; `None` if no policy is in force.
 fn current<'a>(
     txn: &Txn<'_>,
     policy_decision: Option<&'a PolicyDecision>,
@@ -126,7 +126,7 @@ fn denied(policy_decision: &PolicyDecision, request: &str, flags: &str) -> Rejec
     )
 }
 
-/// Refuses a dispatch unless a current verdict allows it, or no policy is in force.
+/// If a policy is in force, rejects a dispatch unless an up-to-date decision allows it.
 pub(crate) fn check_invoke(txn: &Txn<'_>, submit: &Submit) -> Result<(), Reject> {
     let (name, id) = (&submit.capability, submit.device_id);
     match current(txn, submit.policy_decision.as_deref())? {
@@ -143,7 +143,7 @@ pub(crate) fn check_invoke(txn: &Txn<'_>, submit: &Submit) -> Result<(), Reject>
     }
 }
 
-/// Refuses a run unless a current verdict allows it, or no policy is in force.
+/// If a policy is in force, rejects a run unless an up-to-date decision allows it.
 pub(crate) fn check_run(txn: &Txn<'_>, start: &StartRun) -> Result<(), Reject> {
     match current(txn, start.policy_decision.as_deref())? {
         Some(policy_decision) if !policy_decision.allowed => {
@@ -195,7 +195,7 @@ pub(crate) fn audit(txn: &Txn<'_>, policy_decision: Option<&PolicyDecision>) -> 
     ]
 }
 
-/// The key covers every input of the decision, so a permit stops matching as soon as one of them changes.
+/// The key of a permit. It hashes every input of the decision, so the permit stops matching when any input changes.
 fn permit_key(version: u64, principal: &Principal, tool: &str, worker: Target) -> Digest {
     let permit = Permit {
         version,
@@ -263,7 +263,7 @@ mod tests {
     use crate::read::MemRead;
 
     #[test]
-    fn versions_and_permits_are_bounded() {
+    fn stored_versions_and_permits_are_bounded() {
         let state = MemRead::new();
         let mut txn = Txn::new(&state, 1, 1, &Actor::System, Id::ZERO);
         let nearly_full = Head {

@@ -20,13 +20,13 @@ pub struct Principal {
     /// The token's name; empty for a certificate.
     #[prost(string, tag = "2")]
     pub token: String,
-    /// The role that it acts with.
+    /// The role that the principal acts with.
     #[prost(enumeration = "Role", tag = "3")]
     pub role: i32,
 }
 
 impl Principal {
-    /// The principal of an actor; nothing for other actors than operators.
+    /// The principal of an actor; `None` if the actor is not an operator.
     #[must_use]
     pub fn of(r: &dyn Read, actor: &Actor) -> Option<Principal> {
         let Actor::Operator { name, fingerprint } = actor else {
@@ -41,8 +41,8 @@ impl Principal {
     }
 }
 
-/// The name of the first API token in the chain that led to a credential. Otherwise a token could evade the rules
-/// about it by making another.
+/// The name of the first API token in a credential's chain. Using the first stops a token from evading its rules by
+/// creating another token.
 fn first_token(r: &dyn Read, shown: Digest) -> Option<String> {
     let chain = std::iter::successors(access::token(r, shown), |token| access::token(r, token.parent?));
     let tokens = chain
@@ -70,10 +70,10 @@ pub struct Resource {
     /// The device's name.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// As the node reports it.
+    /// The platform that the node reports.
     #[prost(string, tag = "3")]
     pub platform: String,
-    /// As the node reports them.
+    /// The labels that the node reports.
     #[prost(btree_map = "string, string", tag = "4")]
     pub labels: BTreeMap<String, String>,
 }
@@ -91,7 +91,7 @@ impl Resource {
         })
     }
 
-    /// The node with exactly these attributes.
+    /// A [`Target`] that identifies this node with exactly these attributes.
     #[must_use]
     pub fn target(&self) -> Target {
         Target {
@@ -101,13 +101,13 @@ impl Resource {
     }
 }
 
-/// A node as it was when it was judged.
+/// Identifies a node and the attributes that it had when the policy was evaluated.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Target {
     /// The device id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// SHA-256 of its [`Resource`].
+    /// The SHA-256 of the node's [`Resource`].
     #[prost(message, required, tag = "2")]
     pub attributes: Digest,
 }

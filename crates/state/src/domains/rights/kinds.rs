@@ -1,6 +1,6 @@
-//! The kinds of record that a principal leaves behind: the role that each needs, how to find it, and how it stops.
+//! The kinds of record that outlive their request ([`Kind`]): the role each needs, how to list it and how to stop it.
 //!
-//! Every `match` here is exhaustive. `tests/rights.txt` says why the other tables and commands need no kind.
+//! Every `match` here is exhaustive. `tests/rights.txt` explains why the other tables and commands need no kind.
 
 use super::APPROVED_RUN;
 use crate::access::Role;
@@ -13,10 +13,10 @@ use crate::runs::{self, RunState};
 use crate::txn::Txn;
 use crate::{Command, cluster, dispatch, schedules, tables, tasks};
 
-/// A kind of record that acts after the request that made it.
+/// A kind of record that can act after the request that created it has returned.
 ///
-/// Kinds stop in this order. Jobs, runs and grants come before the records whose end would close them, so that they are
-/// listed.
+/// Kinds are stopped in this order. Jobs, runs and grants come before the records whose stopping would close them, so
+/// that they appear in the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -32,9 +32,9 @@ pub enum Kind {
     Schedule = 3,
     /// An unused grant, with its pending approval.
     Grant = 4,
-    /// An open job. One that a schedule or task started has the origin of that.
+    /// An open job. If a schedule or task started it, it inherits that origin.
     Job = 5,
-    /// An open run, with the same rule.
+    /// An open run. If a schedule or task started it, it inherits that origin.
     Run = 6,
     /// An occurrence that `schedule run` or `backfill` asked for. Its id is `SCHEDULE@TIME`.
     Occurrence = 7,
@@ -63,7 +63,7 @@ impl Kind {
         }
     }
 
-    /// Stable word for what becomes of a record when its right ends.
+    /// The stable word for what happens to such a record when the right is lost, such as `revoked`.
     #[must_use]
     pub fn outcome(self) -> &'static str {
         self.facts().0
@@ -76,7 +76,7 @@ impl Kind {
     }
 }
 
-/// The role that a new record rests on.
+/// The role that a new record's operator must keep for the record to continue.
 pub(super) fn role_needed(txn: &Txn<'_>, kind: Kind, id: &str, operator: &str) -> Role {
     let is_foreign = |(name, _)| schedules::schedule(txn, name).is_some_and(|it| it.owner != operator);
     if kind == Kind::Occurrence && id.split_once('@').is_some_and(is_foreign) {
@@ -94,7 +94,7 @@ pub(crate) struct Open {
     pub(crate) operator: String,
     pub(crate) made_at: u64,
     pub(crate) token: Option<Fingerprint>,
-    /// Whether it can still start something.
+    /// Whether the record can still start work.
     pub(crate) is_active: bool,
 }
 
@@ -182,14 +182,14 @@ pub(crate) fn open(r: &dyn Read, kind: Kind, now: u64) -> Vec<Open> {
     }
 }
 
-/// The decision that an open run rests on. A run from below feature level 5 has none on record.
+/// The approval decision that an open run depends on. Runs from below feature level 5 have none recorded.
 fn approved_run(r: &dyn Read, run_id: Id) -> Option<Open> {
     let id = format!("{APPROVED_RUN}{run_id}");
     let approver = super::origin(r, Kind::Decision, &id)?.operator;
     Some(Open::new(id, &approver, runs::run(r, run_id)?.submitted_at, true))
 }
 
-/// Stops one record, and returns a few words about it. Returns nothing if it could not have started anything.
+/// Stops one record and returns a short description of it; `None` if it could not have started any work.
 pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> Option<String> {
     let (id, why) = (Id::parse(name), reason.to_owned());
     match kind {
@@ -249,7 +249,7 @@ pub(super) fn stop(txn: &mut Txn<'_>, kind: Kind, name: &str, reason: &str) -> O
     }
 }
 
-/// A job that has begun is cancelled too: otherwise a retry or a local confirmation would start it later.
+/// Cancels a job even if it has started, since a retry or a local confirmation could otherwise start it again.
 fn cancel_job(txn: &mut Txn<'_>, id: Id, reason: &str) -> Option<String> {
     let job = dispatch::dispatch(txn, id).filter(|job| job.state() != dispatch::State::Cancelling)?;
     let cancel = dispatch::Cancel {

@@ -1,9 +1,8 @@
-//! Files of runs: how they arrive in pieces, and how long they are kept.
+//! The input and output files of runs: chunked upload and retention.
 //!
-//! A file belongs to a run and is named by its digest. Pieces come in order, so that what has arrived is one
-//! number. A file whose bytes have another digest is dropped whole. Inputs arrive while the run waits for
-//! them; outputs under the live lease, and those of an attempt without a result go with it. What is left is
-//! kept as long as the run.
+//! A file belongs to a run and is named by its digest. Chunks arrive in order, so progress is a single offset. A file
+//! that does not match its digest is deleted. Inputs arrive while the run waits for them. Outputs arrive under the live
+//! lease, and are deleted if the attempt has no result. All other files are kept as long as the run.
 
 use sha2::{Digest as _, Sha256};
 
@@ -36,7 +35,7 @@ pub(super) fn put(txn: &mut Txn<'_>, command: &PutArtifact) -> Result<Reply, Rej
         check_input(txn, &found, command)?;
     }
     if command.size == 0 {
-        // Nothing of it has to be kept.
+        // An empty file needs no storage.
         return Ok(received(0, true, None));
     }
     let before = artifact(txn, found.id, command.digest).unwrap_or(Artifact {
@@ -77,7 +76,7 @@ pub(super) fn put(txn: &mut Txn<'_>, command: &PutArtifact) -> Result<Reply, Rej
     complete(txn, &found, &after, command)
 }
 
-/// All bytes are there: are they the right ones?
+/// Verifies the digest of a file whose last chunk has arrived.
 fn complete(
     txn: &mut Txn<'_>,
     found: &Run,
@@ -133,7 +132,7 @@ fn worker_of(found: &Run, file: &Artifact) -> String {
     worker.map_or_else(String::new, |id| id.to_string())
 }
 
-/// Counts a piece that has come.
+/// Stores a file's progress and adds the new chunk's size to the run's total.
 fn keep(txn: &mut Txn<'_>, found: &Run, file: &Artifact, added: u64) -> Run {
     txn.put(&tables::ARTIFACTS, (found.id, file.digest), file);
     let mut changed = found.clone();
@@ -146,7 +145,7 @@ fn chunk_key(found: &Run, digest: Digest, offset: u64) -> (Id, Digest, u32) {
     (found.id, digest, (offset / limits::ARTIFACT_CHUNK as u64) as u32)
 }
 
-/// Whether the piece is one that a file of this size has.
+/// Checks that the chunk's offset and length are valid for a file of this size.
 fn check_piece(command: &PutArtifact) -> Result<(), Reject> {
     let chunk = limits::ARTIFACT_CHUNK as u64;
     let (offset, size) = (command.offset, command.size);
@@ -210,7 +209,7 @@ fn check_output(txn: &Txn<'_>, found: &Run, command: &PutArtifact) -> Result<(),
     Ok(())
 }
 
-/// Makes room for a piece: files of ended runs go first.
+/// Makes room for a chunk by deleting files of finished runs, or rejects the chunk.
 fn check_room(txn: &mut Txn<'_>, command: &PutArtifact) -> Result<(), Reject> {
     let size = command.chunk.len() as u64;
     let limit = if matches!(txn.actor, Actor::Node { .. }) {
@@ -225,7 +224,7 @@ fn check_room(txn: &mut Txn<'_>, command: &PutArtifact) -> Result<(), Reject> {
     shares::check(txn, Pool::FileBytes, size)?;
     make_room(txn, size);
     let kept = totals(txn).artifact_bytes;
-    // Of runs that have ended and whose leases have not.
+    // Finished runs whose leases have not ended can still be using the space.
     if kept + size > limits::ARTIFACT_BYTES {
         return Err(Reject::new(Code::FilesFull, [&kept, &limits::ARTIFACT_BYTES]));
     }
@@ -242,14 +241,14 @@ fn is_missing_nothing(r: &dyn Read, found: &Run) -> bool {
     missing(r, found).is_empty()
 }
 
-/// Files of a list that are to be kept and have not arrived.
+/// The files in a manifest that should be stored but have not fully arrived.
 pub(super) fn absent(r: &dyn Read, run_id: Id, list: Option<&Manifest>) -> Vec<Digest> {
     let stored = list.map(Manifest::stored).unwrap_or_default();
     let is_there = |digest: &Digest| artifact(r, run_id, *digest).is_some_and(|file| file.complete);
     stored.into_keys().filter(|digest| !is_there(digest)).collect()
 }
 
-/// Drops outputs that the list does not name, and says what is left of `run` then.
+/// Deletes the outputs that are not in the manifest, and updates `run.artifact_bytes`.
 pub(super) fn keep_outputs(txn: &mut Txn<'_>, run: &mut Run, list: Option<&Manifest>) {
     let named = list.map(Manifest::stored).unwrap_or_default();
     for file in tables::ARTIFACTS.list(txn, run.id, usize::MAX) {

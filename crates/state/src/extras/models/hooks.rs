@@ -33,14 +33,16 @@ refusals! {
         "run `palyra {0} ls`";
     1801 BudgetSpent Exhausted:
         "budget {0} allows {1}: {2} are used, calls under way hold {3}, and this one needs {4}",
-        "it begins anew at {5@}, or an admin ({6}) can raise it: `palyra budget set --help`";
+        "wait until it resets at {5@}, or ask an admin ({6}) to raise it: `palyra budget set --help`",
+        displayed "budget {0} allows {1}: {2} are used, {3} are reserved by running calls, and this call needs {4}";
     1802 RateLimited Exhausted:
         "budget {0} allows {1}: {2} are used, calls under way hold {3}, and this one needs {4}",
-        "try again soon: it begins anew at {5@}, and an admin ({6}) can raise it";
+        "try again soon: it resets at {5@}, and an admin ({6}) can raise it",
+        displayed "budget {0} allows {1}: {2} are used, {3} are reserved by running calls, and this call needs {4}";
     1803 NotInProject Denied:
         "{0} {1}",
-        "name one of yours with `--project` or the header OpenAI-Project: `palyra project ls`";
+        "choose one of your projects with `--project` or the header OpenAI-Project: `palyra project ls`";
     1804 ProjectHasBudget Precondition:
         "project {0} has the budget {1}",
-        "remove that first: `palyra budget rm {1}`";
+        "remove the budget first: `palyra budget rm {1}`";
 }

@@ -24,7 +24,8 @@ refusals! {
         "run `palyra task ls`";
     1901 TaskEnded Precondition:
         "task {0} is over: {1}",
-        "see `palyra task tape {0}`";
+        "see `palyra task tape {0}`",
+        displayed "task {0} has already finished: {1}";
     1902 TooManyTasks Exhausted:
         "{0} tasks are open, which is the limit",
         "wait, or cancel some: `palyra task ls --state running`";

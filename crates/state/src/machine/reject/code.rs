@@ -5,7 +5,7 @@
 //!
 //! Apply copies some texts into the state, such as the reason why a schedule skipped an occurrence, and replicas of two
 //! releases must write the same bytes. So never edit a released message, nor a next step in `tests/golden/noted.txt`.
-//! To reword them for people, append `displayed "message", "next step"` to the row.
+//! To reword them for people, append `displayed "message"` or `displayed "message", "next step"` to the row.
 
 use std::fmt;
 
@@ -29,11 +29,12 @@ pub(crate) struct Refusal {
 
 /// Declares a constant of [`Code`] for each row, and lists the rows in `REFUSALS`. Numbers must ascend.
 macro_rules! refusals {
-    (@displayed) => { None };
-    (@displayed $texts:expr) => { Some($texts) };
+    (@displayed $stored_next:literal) => { None };
+    (@displayed $stored_next:literal $message:literal) => { Some([$message, $stored_next]) };
+    (@displayed $stored_next:literal $message:literal $next:literal) => { Some([$message, $next]) };
     ($(
         $number:literal $name:ident $class:ident: $message:literal, $next:literal
-        $(, displayed $new_message:literal, $new_next:literal)?;
+        $(, displayed $new_message:literal $(, $new_next:literal)?)?;
     )*) => {
         #[allow(non_upper_case_globals, reason = "codes are used like the variants of an enum")]
         impl crate::Code {
@@ -45,7 +46,7 @@ macro_rules! refusals {
             name: stringify!($name),
             class: crate::Class::$class,
             stored: [$message, $next],
-            displayed: refusals!(@displayed $([$new_message, $new_next])?),
+            displayed: refusals!(@displayed $next $($new_message $($new_next)?)?),
         }),*];
     };
 }

@@ -5,34 +5,39 @@ use super::refusals;
 refusals! {
     401 NoSuchCode NotFound:
         "there is no pairing code {0}",
-        "mint one with `palyra pairing code`";
+        "create one with `palyra pairing code`";
     402 CodeUsed Conflict:
         "pairing code {0} was used already",
-        "mint another with `palyra pairing code`";
+        "create another with `palyra pairing code`";
     403 CodeBurned Denied:
         "pairing code {0} is burned after {1} attempts",
-        "mint another with `palyra pairing code`";
+        "create another with `palyra pairing code`",
+        displayed "pairing code {0} is locked after {1} attempts";
     404 CodeExpired Expired:
         "pairing code {0} expired at {1@}",
-        "mint another with `palyra pairing code`";
+        "create another with `palyra pairing code`";
     405 CodeRevoked Denied:
         "pairing code {0} was taken back",
-        "ask the operator for another: `palyra pairing code`";
+        "ask the operator for another: `palyra pairing code`",
+        displayed "pairing code {0} was revoked";
     406 NoOpenCode Precondition:
         "no PIN is open",
-        "mint one with `palyra pairing code`";
+        "create one with `palyra pairing code`",
+        displayed "there is no active PIN";
     407 CodeAmbiguous Invalid:
         "{0} PINs are open, and the request names none",
-        "say which with `--code C<number>`";
+        "choose one with `--code C<number>`",
+        displayed "{0} PINs are active, and the request does not say which one to use";
     408 CodeMethod Invalid:
         "pairing code {0} is a {1}, not a {2}",
         "use the matching command: `palyra node pair --pin PIN --enrol HOST:PORT` or `--ticket TICKET`";
     409 PairingClosed Exhausted:
         "pairing is closed after {0} failed attempts; it reopens at {1@}",
-        "wait until then, and look at the sources in `palyra journal tail`";
+        "wait until then, and check where the attempts came from: `palyra journal tail`";
     410 TooManyCodes Exhausted:
         "{0} pairing codes are open",
-        "take one back with `palyra pairing revoke <code>`, or wait until one expires";
+        "revoke one with `palyra pairing revoke <code>`, or wait until one expires",
+        displayed "the limit of {0} active pairing codes is reached";
     411 CodeTtl Invalid:
         "a life of {0} ms is out of range",
         "ask for 30 s to 24 h",
@@ -49,7 +54,7 @@ refusals! {
         "run `palyra pairing show {0}`";
     415 PairingExpired Expired:
         "pairing request {0} expired at {1@}",
-        "mint a code with `palyra pairing code`, and pair the machine again";
+        "create a code with `palyra pairing code`, and pair the machine again";
     416 SasMismatch Denied:
         "the digits do not match those of pairing request {0}",
         "compare both screens again; if they differ, reject with `palyra pairing reject {0} --reason WHY`";
@@ -58,5 +63,5 @@ refusals! {
         "approve or reject some: `palyra pairing ls`";
     418 CodeClosed Precondition:
         "pairing code {0} is {1}",
-        "nothing is to be done; mint another with `palyra pairing code` if you need one";
+        "no action is needed; `palyra pairing code` creates a new code";
 }

@@ -5,19 +5,21 @@ use super::refusals;
 refusals! {
     901 RequestTooOld Expired:
         "the request id {0} is older than what is remembered",
-        "if you do not know what became of it, look before you send it again under a new id";
+        "check whether the request was applied before you send it again with a new id",
+        displayed "the request id {0} is too old to be deduplicated";
     902 RequestAhead Invalid:
         "the request id {0} is more than a day ahead of the cluster's clock",
         "set the machine's clock and send it again under a new id";
     903 RequestReused Conflict:
         "the request id {0} was used for {1}",
-        "send this one under a fresh id";
+        "send this request with a new id";
     904 NotAllowed Denied:
         "{0} may not ask for {1}",
-        "use a credential that may: `palyra context show` tells yours";
+        "use a credential that is allowed to; `palyra context show` shows the one in use";
     905 ReplicaUnknown Denied:
         "replica {0} is no member",
-        "run `palyra cluster status`";
+        "run `palyra cluster status`",
+        displayed "replica {0} is not a member of the cluster";
     906 FieldInvalid Invalid:
         "{0} is refused: {1}",
         "correct the request";
@@ -35,21 +37,22 @@ refusals! {
         "ask again: `palyra grant create --run new --tool <tool>`";
     913 FourEyes Denied:
         "{0} asked for approval {1}, and nobody allows what they asked for",
-        "ask another operator to decide it: `palyra approval decide {1} --allow`";
+        "ask another operator to decide it: `palyra approval decide {1} --allow`",
+        displayed "{0} requested approval {1}, so another operator must allow it";
     914 ApprovalOfPairing Invalid:
         "approval {0} is of a pairing request, which its own commands decide",
-        "run `palyra pairing approve {0}` or `palyra pairing reject {0} --reason WHY`";
+        "run `palyra pairing approve {0}` or `palyra pairing reject {0} --reason WHY`",
+        displayed "approval {0} is for a pairing request, which needs the pairing commands";
     915 DecisionTtl Invalid:
         "a decision for {0} ms is over the limit of {1}",
         "choose a shorter `--ttl`; `palyra approval policy show` has the limit",
-        displayed "a decision for {0~} is over the limit of {1~}",
-        "choose a shorter `--ttl`; `palyra approval policy show` has the limit";
+        displayed "a decision for {0~} is over the limit of {1~}";
     916 TooManyApprovals Exhausted:
         "{0} approvals {1} already",
         "decide some: `palyra approval ls`";
     917 TooManyGrants Exhausted:
         "{0} has {1} {2} already",
-        "use them, or take some back: `palyra grant ls`, `palyra grant revoke <id> --reason WHY`";
+        "use or revoke some: `palyra grant ls`, `palyra grant revoke <id> --reason WHY`";
     918 NoSuchGrant NotFound:
         "there is no grant {0}",
         "run `palyra grant ls`";
@@ -61,7 +64,7 @@ refusals! {
         "ask an operator to decide it: `palyra approval decide {1} --allow`";
     921 GrantDenied Denied:
         "grant {0} was denied by {1}: {2}",
-        "run `palyra grant show {0}`; another may be asked for";
+        "run `palyra grant show {0}`; you can request a new grant";
     922 GrantExpired Expired:
         "grant {0} expired at {1@}",
         "ask for another: `palyra grant create --run new --tool <tool>`";
@@ -70,7 +73,7 @@ refusals! {
         "see it with `palyra run get {1}`; another run needs another grant";
     924 GrantRevoked Denied:
         "grant {0} was revoked by {1}: {2}",
-        "run `palyra grant show {0}`; another may be asked for";
+        "run `palyra grant show {0}`; you can request a new grant";
     925 GrantTool Denied:
         "grant {0} is for tool {1}, not {2}",
         "start the run with that tool, or ask for a grant for {2}";
@@ -83,11 +86,11 @@ refusals! {
     928 GrantTtl Invalid:
         "a grant for {0} ms is over the limit of {1}",
         "choose a shorter `--ttl`",
-        displayed "a grant for {0~} is over the limit of {1~}",
-        "choose a shorter `--ttl`";
+        displayed "a grant for {0~} is over the limit of {1~}";
     929 DecisionVoid Denied:
         "grant {0} rests on a decision of {1}, who may not decide any more",
-        "ask for another: `palyra grant create --run new --tool <tool>`";
+        "ask for another: `palyra grant create --run new --tool <tool>`",
+        displayed "grant {0} was allowed by {1}, who has since lost the right to approve";
     930 GrantMismatch Denied:
         "grant {0} was approved for a different run; these differ: {1}",
         "use the options that `palyra approval describe {2}` shows, or leave out `--grant` to ask again";

@@ -20,40 +20,46 @@ refusals! {
         "name a workspace of the worker, and paths in it: relative, without `..`, each once";
     855 NoSuchFile NotFound:
         "run {0} has no file {1}",
-        "the files of a run are those that `palyra run get {0}` lists";
+        "`palyra run get {0}` lists the files of the run";
     856 PieceOrder Conflict:
         "the next piece of file {0} begins at {1}, not {2}",
-        "go on from {1}";
+        "resume from offset {1}",
+        displayed "the next chunk of file {0} must begin at offset {1}, not {2}";
     857 FileDigest Invalid:
         "file {0} has the digest {1}: it was dropped",
-        "send the file again from its beginning";
+        "send the file again from its beginning",
+        displayed "file {0} was discarded because its contents have the digest {1}";
     858 FilesFull Exhausted:
         "files of {0} bytes are kept for runs that have not ended, and {1} is the limit",
-        "wait until some runs end, or cancel them: `palyra run ls`";
+        "wait until some runs finish, or cancel them: `palyra run ls`",
+        displayed "the files of unfinished runs take {0} bytes; the limit is {1}";
     859 NoSuchLease NotFound:
         "there is no lease {0}",
         "run `palyra lease ls`";
     860 FenceStale Conflict:
         "the fence of {0} is {1}, and the message carries {2}",
-        "end what runs under fence {2}: it is not leased any more";
+        "stop the work with fencing token {2}: its lease is not valid",
+        displayed "the fencing token of {0} is {1}, but the message has {2}";
     861 LeaseOver Expired:
         "lease {0} is {1}: {2}",
-        "end what runs under it, clean up, and report it";
+        "stop the lease's work, clean up, and report the cleanup";
     862 SessionStale Conflict:
         "{0} is bound to session {1}, not {2}",
-        "attach again and report what is held";
+        "attach again and report the leases that the worker holds";
     863 LeaseForeign Denied:
         "lease {0} belongs to another worker",
-        "report of your own leases only";
+        "report only on this worker's leases";
     864 OutputMissing Precondition:
         "output {0} of run {1} has not arrived",
-        "send its pieces first, under the fence of the lease";
+        "upload the file first, with the lease's fencing token";
     865 TooManyRuns Exhausted:
         "{0} runs have not ended, and {1} is the limit",
-        "wait until some end, or cancel them: `palyra run ls`";
+        "wait until some finish, or cancel them: `palyra run ls`",
+        displayed "{0} runs are unfinished; the limit is {1}";
     866 RunsFull Exhausted:
         "runs of {0} bytes have not ended, and {1} is the limit",
-        "wait until some end, or cancel them: `palyra run ls`";
+        "wait until some finish, or cancel them: `palyra run ls`",
+        displayed "unfinished runs take {0} bytes; the limit is {1}";
     867 BadRunTime Invalid:
         "a {0} of {1} ms is out of range",
         "ask for {2} to {3} ms",

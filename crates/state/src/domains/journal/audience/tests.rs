@@ -1,4 +1,4 @@
-//! Every action has an audience, which sees no more than its share.
+//! Tests that every action has an audience, and that readers see only what they may.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ fn row(action: &str, actor: &str, subject: &str, detail: &[(&str, &str)]) -> Row
     }
 }
 
-/// Literals of the form `domain.action` in the sources of this crate that are no commands.
+/// The string literals of the form `domain.action` in this crate's sources, other than command names.
 fn written() -> Vec<String> {
     fn collect(folder: &std::path::Path, found: &mut Vec<String>) {
         #[allow(clippy::disallowed_methods)]
@@ -44,7 +44,7 @@ fn written() -> Vec<String> {
         }
     }
     fn is_action(piece: &str) -> bool {
-        // Each domain that has a command or a row is looked for, so that a new one cannot be missed.
+        // Search every domain that has a command or a row, so that a new domain cannot be missed.
         let names = crate::Command::ALL
             .iter()
             .copied()
@@ -67,7 +67,7 @@ fn written() -> Vec<String> {
 }
 
 #[test]
-fn every_action_is_in_the_table_once_and_in_order() {
+fn every_emitted_action_is_listed_exactly_once() {
     let names: Vec<&str> = AUDIENCES.iter().map(|known| known.action).collect();
     assert!(names.windows(2).all(|pair| pair[0] < pair[1]), "{names:?}");
     let written = written();
@@ -81,7 +81,7 @@ fn every_action_is_in_the_table_once_and_in_order() {
 }
 
 #[test]
-fn a_node_sees_its_own_and_nothing_of_another() {
+fn node_sees_only_its_own_rows() {
     let (own, other) = (Id::from_bytes([1; 16]), Id::from_bytes([2; 16]));
     let device = own.to_string();
     let finished = row(
@@ -114,7 +114,7 @@ fn a_node_sees_its_own_and_nothing_of_another() {
 }
 
 #[test]
-fn facts_of_the_cluster_reach_every_node_without_what_is_inside() {
+fn cluster_rows_reach_all_nodes_without_peer_addresses() {
     let moved = row(
         "cluster.replica_moved",
         "operator/anna",
@@ -126,7 +126,7 @@ fn facts_of_the_cluster_reach_every_node_without_what_is_inside() {
 }
 
 #[test]
-fn what_nobody_classified_is_for_operators() {
+fn unlisted_action_is_hidden_from_nodes_and_redacted_for_viewers() {
     let odd = row("odd.thing", "system", "x", &[("device", "y"), ("source", "z")]);
     assert_eq!(concerns(&odd), Concerns::Nobody);
     assert_eq!(for_node(&odd, Id::from_bytes([1; 16])), None);
@@ -134,7 +134,7 @@ fn what_nobody_classified_is_for_operators() {
 }
 
 #[test]
-fn a_viewer_sees_no_addresses_of_strangers() {
+fn viewer_does_not_see_anonymous_caller_addresses() {
     let attempt = row(
         "pairing.attempt",
         "anonymous/192.0.2.7",
