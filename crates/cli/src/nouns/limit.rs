@@ -26,7 +26,7 @@ pub(crate) enum Verb {
     /// Remove the limits of an operator or a token, so that the defaults apply
     #[command(visible_aliases = ["remove", "delete"], after_help = "Example:\n  palyra limit rm anna/ci")]
     Rm {
-        /// The principal whose limits to remove: OPERATOR, OPERATOR/TOKEN, or '*' for the setting that applies to all operators
+        /// The principal to reset: OPERATOR, OPERATOR/TOKEN, or '*' for the setting that applies to all operators
         principal: String,
     },
     /// Show how full each shared pool is, and your share of it
