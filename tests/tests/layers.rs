@@ -1,6 +1,6 @@
-//! Holds the layering of docs/ARCHITECTURE.md: who may depend on whom, who owns which library, under which licences.
+//! Enforces the layers of docs/ARCHITECTURE.md: dependencies between crates, owners of libraries, and licences.
 //!
-//! It reads `cargo metadata`, so that an edge between crates cannot appear unnoticed.
+//! The tests read `cargo metadata`, so a new dependency between crates cannot go unnoticed.
 #![allow(clippy::unwrap_used)]
 
 #[path = "layers/modules.rs"]
@@ -12,7 +12,7 @@ use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package};
 
 /// Our crates, and the crates of ours that each may depend on, not counting dev-dependencies.
 const LAYERS: &[(&str, &[&str])] = &[
-    // In place of a library of openraft's.
+    // The stub that replaces a dependency of openraft.
     ("base2histogram", &[]),
     ("palyra-fault", &[]),
     ("palyra-host", &[]),
@@ -135,7 +135,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Members outside of the product: they may depend on anything, and nothing of the product may depend on them.
+/// Workspace members outside the product. They may depend on anything, but no product crate may depend on them.
 const OUTSIDE: &[&str] = &[
     "palyra-tests",
     "palyra-jepsen",
@@ -146,7 +146,7 @@ const OUTSIDE: &[&str] = &[
     "palyra-jepsen-switch",
 ];
 
-/// Members that know nothing of ours: a checker that shared code with what it judges would share its mistakes.
+/// Members that may not depend on our crates: a checker that shared code with the product would share its bugs.
 const STRANGERS: &[&str] = &[
     "palyra-jepsen-check",
     "palyra-jepsen-faultfs",
@@ -154,14 +154,14 @@ const STRANGERS: &[&str] = &[
     "palyra-jepsen-switch",
 ];
 
-/// Libraries that one crate owns: only the crates named may depend on them, also for tests.
+/// Restricted libraries, and the only crates that may depend on them, including in tests.
 const OWNERS: &[(&str, &[&str])] = &[
     ("rocksdb", &["palyra-storage"]),
     ("openraft", &["palyra-replica", "palyra-jepsen-sim"]),
     ("rusqlite", &["palyra-search"]),
     ("croner", &["palyra-calendar"]),
     ("bincode", &["palyra-replica"]),
-    // The bench makes certificates for etcd, and the tests of the server for mocks of outside systems.
+    // The bench creates certificates for etcd, and the server's tests create them for mocks of outside systems.
     ("rcgen", &["palyra-pki", "palyra-bench", "palyra-server"]),
     ("etcd-client", &["palyra-bench"]),
     ("cedar-policy", &["palyra-policy"]),
@@ -170,7 +170,7 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("quinn", &["palyra-quic", "palyra-server", "palyra-client"]),
 ];
 
-/// What some crates must never see, directly: the pure ones no runtime, the harness no insides of what it attacks.
+/// Forbidden direct dependencies: pure crates get no runtime, and the harness gets no server internals.
 const BANNED: &[(&str, &[&str])] = &[
     (
         "palyra-state",
@@ -190,7 +190,7 @@ const BANNED: &[(&str, &[&str])] = &[
     ("palyra-jepsen", &["palyra-server", "palyra-control"]),
 ];
 
-/// Licences that agree with Apache-2.0 in a binary, as SPDX terms; any one side of an `OR` is enough.
+/// SPDX licences that are compatible with Apache-2.0 in a binary. One side of an `OR` is enough.
 const LICENCES: &[&str] = &[
     "Apache-2.0",
     "Apache-2.0 WITH LLVM-exception",
@@ -222,7 +222,7 @@ fn members(metadata: &Metadata) -> BTreeMap<String, &Package> {
 }
 
 #[test]
-fn every_member_stands_in_the_table() {
+fn every_workspace_member_is_in_layer_table() {
     let metadata = metadata();
     let known: BTreeSet<String> = LAYERS
         .iter()
@@ -238,7 +238,7 @@ fn every_member_stands_in_the_table() {
 }
 
 #[test]
-fn dependencies_follow_the_layers() {
+fn dependencies_follow_layer_table() {
     let metadata = metadata();
     let members = members(&metadata);
     for (name, allowed) in LAYERS {
@@ -273,7 +273,7 @@ fn dependencies_follow_the_layers() {
 }
 
 #[test]
-fn libraries_stay_with_their_owners() {
+fn restricted_libraries_are_used_only_by_allowed_crates() {
     let metadata = metadata();
     for (name, package) in &members(&metadata) {
         for dependency in &package.dependencies {
@@ -308,9 +308,9 @@ fn pre_releases_and_frozen_formats_are_pinned_exactly() {
     }
 }
 
-/// Who only wants the simulation does not wait for a database: docs/decisions/builds.md.
+/// Building only the simulator must not compile RocksDB: docs/design/decisions/builds.md.
 #[test]
-fn the_simulation_needs_no_database() {
+fn simulator_does_not_depend_on_rocksdb() {
     let tree = |package: &str| {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let output = std::process::Command::new(cargo)
@@ -326,9 +326,9 @@ fn the_simulation_needs_no_database() {
     assert!(simulation.contains("openraft") && !simulation.contains("librocksdb-sys"));
 }
 
-/// `crates/histogram` keeps nothing of what openraft counts: whoever could read it would read zeros.
+/// `crates/histogram` discards openraft's samples, so `runtime-stats` would report only zeros.
 #[test]
-fn nobody_reads_the_figures_that_are_not_kept() {
+fn openraft_runtime_stats_feature_is_off() {
     let resolved = metadata().resolve.unwrap();
     let openraft = |node: &&cargo_metadata::Node| node.id.repr.contains("openraft@");
     let node = resolved.nodes.iter().find(openraft).unwrap();
@@ -342,8 +342,8 @@ fn nobody_reads_the_figures_that_are_not_kept() {
     );
 }
 
-/// Whether one side of every `OR` in an SPDX expression (no nesting beyond parentheses around `OR`) is allowed. Some
-/// authors write it as `/` or in lower case.
+/// Whether every `OR` in an SPDX expression has an allowed side. Only parentheses around `OR` may nest. `/` and
+/// lower-case `or` also count as `OR`.
 fn licence_allowed(expression: &str) -> bool {
     let flat = expression.replace('/', " OR ").replace(" or ", " OR ");
     flat.split(" AND ").all(|part| {
@@ -354,7 +354,7 @@ fn licence_allowed(expression: &str) -> bool {
 }
 
 #[test]
-fn licences_agree_with_ours() {
+fn dependency_licences_are_compatible() {
     assert!(licence_allowed("MIT OR GPL-3.0") && licence_allowed("MIT or GPL-3.0"));
     assert!(licence_allowed("ISC AND (Apache-2.0 OR ISC)"));
     assert!(!licence_allowed("MIT AND GPL-3.0"));

@@ -1,5 +1,5 @@
-//! Bugs that are planted for the fault harness never get into a product: a release with them does not compile, and an
-//! ordinary binary has none of their names in it.
+//! Checks that mutants (deliberate bugs for the fault harness) cannot reach the product: a release build with them does
+//! not compile, and ordinary binaries contain none of their names.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ fn root() -> PathBuf {
     std::env::current_dir().unwrap().parent().unwrap().to_path_buf()
 }
 
-/// Names of bugs in the sources of the product.
+/// Returns the names of all mutants in the product's sources.
 fn names() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for entry in walkdir::WalkDir::new(root().join("crates"))
@@ -28,10 +28,10 @@ fn names() -> BTreeSet<String> {
     found
 }
 
-/// Those of the names that are in a file.
+/// Returns the mutant names that occur in the file.
 fn in_file(path: &Path) -> Vec<String> {
     let mut bytes = std::fs::read(path).unwrap();
-    // As text, which is searched much faster than bytes are.
+    // Convert to a string, which is much faster to search than bytes.
     bytes
         .iter_mut()
         .filter(|byte| !byte.is_ascii())
@@ -44,7 +44,7 @@ fn in_file(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_release_with_planted_bugs_does_not_compile() {
+fn release_build_with_mutants_does_not_compile() {
     let folder = tempfile::tempdir().unwrap();
     let check = |profile: &[&str]| {
         Command::new(env!("CARGO"))
@@ -72,12 +72,12 @@ fn a_release_with_planted_bugs_does_not_compile() {
 }
 
 #[test]
-fn the_ordinary_binaries_have_no_bug_s_name_in_them() {
+fn ordinary_binaries_contain_no_mutant_names() {
     for name in ["palyrad", "palyra"] {
         let path = palyra_tests::cluster::binary(name);
         assert_eq!(in_file(&path), Vec::<String>::new(), "in {}", path.display());
     }
-    // What is looked for is there in a binary that has them: `jepsen mutants` puts one here.
+    // Control case: the search finds the names in a binary with mutants, which `jepsen mutants` builds here.
     let folder = palyra_tests::cluster::binary("palyrad");
     let planted = folder.with_file_name("planted").join("palyrad");
     if planted.exists() {

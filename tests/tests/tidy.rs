@@ -1,20 +1,20 @@
-//! House rules that no compiler holds: a module doc in every file, files that one reads in a sitting, no leftovers,
-//! documents that point at things that exist, and a page for every error code.
+//! Style rules that the compiler does not check: a module doc in every file, file and line lengths, no leftover
+//! markers, working links in the documentation, and a page for every error code.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-/// Lines of a source file; tests and generated code are held to it as well.
+/// The most lines in a source file, including tests and generated code.
 const FILE_LINES_MAX: usize = 600;
-/// Characters of a source line. Code is formatted to 110; a sentence of a comment may run a word further.
+/// The most characters in a source line. Code is formatted to 110, and comments may be slightly longer.
 const LINE_CHARS_MAX: usize = 120;
 
 fn root() -> PathBuf {
     std::env::current_dir().unwrap().parent().unwrap().to_path_buf()
 }
 
-/// All files of the checkout with one of the endings, outside of build and run folders.
+/// Returns the path and text of every file with one of the suffixes, outside the build and run directories.
 fn files(endings: &[&str]) -> Vec<(PathBuf, String)> {
     let root = root();
     walkdir::WalkDir::new(&root)
@@ -42,7 +42,7 @@ fn report(problems: Vec<String>) {
 }
 
 #[test]
-fn every_source_file_says_what_lives_in_it() {
+fn every_source_file_has_module_doc() {
     let problems = files(&[".rs"])
         .into_iter()
         .filter(|(_, text)| !text.lines().take(3).any(|line| line.starts_with("//!")))
@@ -52,7 +52,7 @@ fn every_source_file_says_what_lives_in_it() {
 }
 
 #[test]
-fn files_are_read_in_a_sitting() {
+fn files_and_lines_stay_within_length_limits() {
     let mut problems = Vec::new();
     for (path, text) in files(&[".rs"]) {
         let lines = text.lines().count();
@@ -76,15 +76,15 @@ fn files_are_read_in_a_sitting() {
 }
 
 #[test]
-fn nothing_is_left_over() {
-    // Spelled in two halves, so that this file does not find itself.
+fn sources_contain_no_leftover_markers() {
+    // Each marker is split in two, so that this file does not match.
     let leftovers = [
         ["TO", "DO"],
         ["FIX", "ME"],
         ["todo", "!("],
         ["unimple", "mented!("],
         ["dbg", "!("],
-        // With a reason it says who runs the test instead.
+        // An ignored test must give a reason that says what runs it instead.
         ["#[ign", "ore]"],
     ];
     let mut problems = Vec::new();
@@ -102,7 +102,7 @@ fn nothing_is_left_over() {
 
 /// The standard test harness captures `println!`, so `tests/run` would not count such a skip.
 #[test]
-fn skips_are_written_past_the_output_capture() {
+fn skip_messages_bypass_output_capture() {
     let captured = ["println!(", "\"skipped"].concat();
     let problems = files(&[".rs"])
         .into_iter()
@@ -114,7 +114,7 @@ fn skips_are_written_past_the_output_capture() {
 
 /// `cargo test -p` selects other features than the workspace does, and so compiles every library again.
 #[test]
-fn no_text_tells_the_reader_to_test_one_package() {
+fn docs_never_suggest_testing_single_package() {
     let command = ["cargo test", " -p palyra"].concat();
     let problems = files(&[".md", ".rs"])
         .into_iter()
@@ -124,7 +124,7 @@ fn no_text_tells_the_reader_to_test_one_package() {
     report(problems);
 }
 
-/// Four-digit error codes that stand as string literals or words in a text.
+/// Returns the error codes (`E` or `N` and four digits) that appear as string literals in the text.
 fn codes(text: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let starts = text.match_indices("\"E").chain(text.match_indices("\"N"));
@@ -139,12 +139,12 @@ fn codes(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_error_code_has_a_page_and_every_page_a_code() {
+fn error_codes_and_error_pages_match() {
     let used: BTreeSet<String> = files(&[".rs"])
         .into_iter()
         .filter(|(path, _)| path.starts_with("crates") && path.components().any(|c| c.as_os_str() == "src"))
         .flat_map(|(_, text)| codes(&text))
-        .chain(palyra_state::Code::ALL.iter().map(ToString::to_string))
+        .chain(palyra_state::Code::all().map(|code| code.to_string()))
         .collect();
     let pages: BTreeSet<String> = std::fs::read_dir(root().join("docs/errors"))
         .unwrap()
@@ -162,14 +162,14 @@ fn every_error_code_has_a_page_and_every_page_a_code() {
         .difference(&pages)
         .map(|c| format!("docs/errors/{c}.md is missing"))
         .collect();
-    // The state machine's codes, E0xxx, are numbers in the log; its own test holds them to their pages.
+    // The state machine's codes (E0xxx) are numbers in the source. Its own tests check their pages.
     let unused = pages.difference(&used).filter(|code| !code.starts_with("E0"));
     problems.extend(unused.map(|c| format!("docs/errors/{c}.md: nothing answers with this code")));
     report(problems);
 }
 
 #[test]
-fn documents_point_at_things_that_exist() {
+fn markdown_links_point_to_existing_files() {
     let root = root();
     let mut problems = Vec::new();
     for (path, text) in files(&[".md"]) {
@@ -192,13 +192,13 @@ fn documents_point_at_things_that_exist() {
 }
 
 #[test]
-fn decisions_are_listed() {
-    let index = std::fs::read_to_string(root().join("docs/decisions/README.md")).unwrap();
-    let problems = std::fs::read_dir(root().join("docs/decisions"))
+fn decision_index_lists_every_record() {
+    let index = std::fs::read_to_string(root().join("docs/design/decisions/README.md")).unwrap();
+    let problems = std::fs::read_dir(root().join("docs/design/decisions"))
         .unwrap()
         .filter_map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned()))
         .filter(|name| name.ends_with(".md") && name != "README.md" && !index.contains(name.as_str()))
-        .map(|name| format!("docs/decisions/README.md does not list {name}"))
+        .map(|name| format!("docs/design/decisions/README.md does not list {name}"))
         .collect();
     report(problems);
 }

@@ -1,10 +1,10 @@
-//! Instructions of a step of the feed and of an admission check, over an engine in memory.
+//! Instruction counts for one step of a feed and for an admission check, on the in-memory engine.
 //!
-//! Run by `./tests/run --full`, which compares the counts with `tests/budgets.txt`. The state is that of
-//! `crates/state/tests/kit/large.rs`; only the body of a function below is counted. An admission reads two clocks,
-//! which is one system call each, and takes the same way whatever they say.
+//! `./tests/run --full` runs these benchmarks and compares the counts with `tests/budgets.txt`. The state comes from
+//! `crates/state/tests/kit/large.rs`, and only the body of each benchmark function is counted. An admission reads two
+//! clocks, at one system call each, and follows the same code path for any clock value.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
-// The macros of the benchmarks make public items, and code that would open files if `perf` were asked to count.
+// The benchmark macros generate public items, and code that opens files when `perf` does the counting.
 #![allow(missing_docs, unreachable_pub, clippy::disallowed_types)]
 
 #[path = "../../state/tests/kit/mod.rs"]
@@ -27,27 +27,27 @@ use palyra_state::{Cursor, cluster, journal};
 use palyra_storage::{Batch, Disk, Engine as _, Family, MemEngine};
 use tokio::runtime::{Builder, Runtime};
 
-/// Rows that the feed hands over at a time.
+/// The number of rows that the feed returns per step.
 const PAGE: usize = 256;
 
-/// Where the state lies while the benchmarks run.
+/// The file that caches the state while the benchmarks run.
 fn file() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_TARGET_TMPDIR"), "/counted-readers-state"))
 }
 
-/// A runtime that nothing runs on but while something is awaited.
+/// A single-threaded runtime, whose tasks run only inside `block_on`.
 fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-/// A replica that has this state, opened and not started.
+/// Opens a replica with the state of `world`, without starting it.
 async fn opened(world: &World) -> Replica {
     let engine = MemEngine::open(&Disk::new("r1")).unwrap();
     let pairs: Vec<(&[u8], &[u8])> = world.state.iter().collect();
     for pairs in pairs.chunks(1_000) {
         let mut batch = Batch::new();
         for (key, value) in pairs {
-            // State keys lie under the generation, which is 0 in an engine that says nothing about it.
+            // State keys are prefixed with the generation, which is 0 if the engine has none recorded.
             let key = [&[0; 4], *key].concat();
             batch.put(Family::State, key, value.to_vec());
         }
@@ -60,7 +60,7 @@ async fn opened(world: &World) -> Replica {
         .unwrap()
 }
 
-/// A follower who has not seen the newest `rows` rows.
+/// Returns a feed whose reader has not yet seen the newest `rows` rows.
 fn follower(rows: usize) -> &'static mut Feed {
     let world = large::kept(&file());
     let last = journal::last_rows(&world.state, rows + 1);
@@ -81,13 +81,13 @@ fn feed_step(feed: &'static mut Feed) -> Option<FeedItem> {
     black_box(feed).try_next()
 }
 
-/// The control plane of a cluster of one, which leads and has heard from itself; and who calls.
+/// The control plane of a running single-replica cluster, and the identity of the caller.
 struct Calling {
     control: Control,
     peer: PeerIdentity,
 }
 
-/// Bytes that look random and are always the same.
+/// Returns a deterministic generator of pseudo-random bytes.
 fn repeatable() -> impl FnMut(&mut [u8]) {
     let mut word: u64 = 0x9E37_79B9_7F4A_7C15;
     move |out| {
@@ -141,7 +141,7 @@ fn calling(role: CertificateRole, name: &str) -> &'static Calling {
         };
         replica.start();
         replica.initialize().await.unwrap();
-        // A view says up to which entry it goes: from the first one on.
+        // A view has a log index only after the first entry is applied.
         replica.applied().wait_for(|index| *index > 0).await.unwrap();
         let control = Control::start(config, replica, keys(&born.cluster_id.to_string(), &domain));
         while control.check_fresh().is_err() {

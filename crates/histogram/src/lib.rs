@@ -1,13 +1,13 @@
-//! What openraft names of `base2histogram`, without the library's tables: 26 MiB in each replica.
+//! A stub of the `base2histogram` API that openraft uses. The real library's tables take 26 MiB in each replica.
 //!
-//! openraft counts batches and messages in histograms, and hands them out with its feature `runtime-stats` alone, which
-//! Palyra does not use. What lives here: the same names, which keep nothing. Whoever turns that feature on takes the
-//! library back, by removing `[patch.crates-io]` from the workspace's manifest (docs/decisions/openraft.md).
+//! openraft records batch and message counts in histograms, but exposes them only with its `runtime-stats` feature,
+//! which Palyra does not use. These types have the same names and store nothing. To enable that feature, restore the
+//! real library by removing `[patch.crates-io]` from the workspace manifest (docs/design/decisions/openraft.md).
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Forgets what it is told.
+/// A histogram that discards every sample.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()>(PhantomData<T>);
 
@@ -18,7 +18,7 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// One that has nothing in it, and never will.
+    /// Creates a histogram, which always stays empty.
     #[must_use]
     pub fn new() -> Self {
         Histogram(PhantomData)
@@ -30,14 +30,14 @@ impl<T> Histogram<T> {
     /// Does nothing.
     pub fn record_n(&mut self, _value: u64, _count: u64) {}
 
-    /// Those of no samples.
+    /// Returns statistics that are all zero.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::default()
     }
 }
 
-/// All zero.
+/// Percentile statistics. In this stub they are always zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names are the library's, and say what they are")]
 pub struct PercentileStats {
@@ -58,18 +58,18 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// A chart of nothing.
+/// A chart that is always empty.
 #[derive(Debug, Clone, Default)]
 pub struct AsciiChart;
 
 impl AsciiChart {
-    /// An empty one.
+    /// Creates an empty chart.
     #[must_use]
     pub fn new() -> Self {
         AsciiChart
     }
 
-    /// The same.
+    /// Ignores the histogram, and returns the chart unchanged.
     #[must_use]
     pub fn add(self, _name: &str, _histogram: Histogram) -> Self {
         self

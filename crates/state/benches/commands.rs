@@ -1,9 +1,10 @@
-//! Instructions of apply for each command, and of encoding and decoding entries and records.
+//! Instruction counts for applying each command, and for encoding and decoding entries and records.
 //!
-//! Run by `./tests/run --full`, which compares the counts with `tests/budgets.txt`. A case is prepared over a state of
-//! realistic size (`tests/kit/large.rs`); only the body of a function below is counted. No clock and no chance is read.
+//! `./tests/run --full` runs these benchmarks and compares the counts with `tests/budgets.txt`. Each case is prepared
+//! on a state of realistic size (`tests/kit/large.rs`). Only the function bodies are counted, and they use no clock or
+//! randomness.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
-// The macros of the benchmarks make public items, and code that would open files if `perf` were asked to count.
+// The benchmark macros generate public items, and code that opens files when `perf` does the counting.
 #![allow(missing_docs, unreachable_pub, clippy::disallowed_types)]
 
 #[path = "../tests/kit/cases.rs"]
@@ -22,12 +23,12 @@ use kit::large;
 use palyra_state::{Applied, Envelope, Id, decode, nodes, tables};
 use prost::Message as _;
 
-/// Where the state lies while the benchmarks run.
+/// The file that caches the state while the benchmarks run.
 fn file() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_TARGET_TMPDIR"), "/counted-state"))
 }
 
-/// A case that is never dropped: freeing the state is none of what is counted.
+/// Prepares a case and leaks it, so that freeing the state is not counted.
 fn prepared(name: &str) -> &'static Case {
     let case = Box::leak(Box::new(cases::case(large::kept(&file()), name)));
     large::settle();

@@ -1,4 +1,4 @@
-//! The egress decision: a table of cases by kind, and properties of the parser and the decision. URLs are text only.
+//! Tests of the egress allowlist: tables of cases, and properties of the parser and the decision. No URL is fetched.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -34,7 +34,7 @@ fn code(decision: Result<Target, Denial>) -> &'static str {
     decision.map_or_else(|denial| denial.code, |_| "yes")
 }
 
-/// Each line is a kind, a decision, and the texts behind `https://` that get it.
+/// Each line has a category, the expected decision, and URLs without their `https://` prefix.
 const URLS: &str = r"
 exact     yes    api.test API.Test. api.test?q api.test#@x.test api.test/@x.test
 exact     E1302  test www.api.test api.tes api.test.x.test x.test/api.test x.test#.org.test
@@ -56,7 +56,7 @@ private   E1304  10.0.0.1 [fd00::1]
 loopback  E1305  127.0.0.1 [::1] [::ffff:7f00:1] localhost a.LOCALHOST.
 ";
 
-/// Each line is the decision without and with `allow_private = true`, and answers that get it.
+/// Each line has the expected decisions without and with `allow_private = true`, then the DNS answers to test.
 const ANSWERS: &str = "
 yes   yes    1.0.0.0 9.255.255.255 11.0.0.0 100.63.255.255 100.128.0.0 126.255.255.255 128.0.0.0 169.253.255.255
 yes   yes    169.255.0.0 172.15.255.255 172.32.0.0 192.0.1.0 192.0.3.0 192.169.0.0 198.17.255.255 198.20.0.0
@@ -81,7 +81,7 @@ fn cases(table: &str) -> Vec<(&str, &str, &str)> {
 }
 
 #[test]
-fn cases_by_kind() {
+fn urls_and_dns_answers_get_expected_decisions() {
     let (closed, open) = (list(&[]), list(&PRIVATE_RANGES));
     for (kind, decision, rest) in cases(URLS) {
         let url = format!("https://{rest}");
@@ -101,7 +101,7 @@ fn cases_by_kind() {
 }
 
 #[test]
-fn only_an_untolerated_decision_on_the_destination_counts() {
+fn only_denials_of_untolerated_destinations_count_as_violations() {
     let list = list(&["100.64.0.0/24"]);
     assert!(judge(&list, "HTTPS://api.test", "100.64.0.255").is_ok());
     for (url, answers, rule, counts) in [
@@ -119,7 +119,7 @@ fn only_an_untolerated_decision_on_the_destination_counts() {
     }
 }
 
-/// Checks a property on seeded cases; `PROPTEST_CASES` and `PROPTEST_RNG_SEED` choose others.
+/// Checks a property on seeded random cases. `PROPTEST_CASES` and `PROPTEST_RNG_SEED` set the count and seed.
 fn for_all(mut property: impl FnMut(&mut TestRng)) {
     let number = |name: &str, usual| std::env::var(name).map_or(usual, |text| text.parse::<u64>().unwrap());
     let seed = number("PROPTEST_RNG_SEED", 1).to_le_bytes().repeat(4);
@@ -129,7 +129,7 @@ fn for_all(mut property: impl FnMut(&mut TestRng)) {
     }
 }
 
-/// A case of the table after up to three random edits.
+/// Returns a random case from the table, with up to three random edits.
 fn mutated(rng: &mut TestRng, cases: &[(&str, &str, &str)]) -> String {
     let mut below = |bound: usize| rng.next_u32() as usize % bound;
     let mut bytes = cases[below(cases.len())].2.as_bytes().to_vec();
@@ -146,7 +146,7 @@ fn mutated(rng: &mut TestRng, cases: &[(&str, &str, &str)]) -> String {
 }
 
 #[test]
-fn an_allowed_url_names_a_listed_host_for_a_lenient_parser_too() {
+fn allowed_url_has_listed_host_even_for_lenient_parser() {
     let (list, cases) = (list(&[]), cases(URLS));
     for_all(|rng| {
         let rest = mutated(rng, &cases);
@@ -170,7 +170,7 @@ fn an_allowed_url_names_a_listed_host_for_a_lenient_parser_too() {
 }
 
 #[test]
-fn the_canonical_form_is_a_fixed_point() {
+fn canonicalising_allowlist_is_idempotent() {
     let cases = [cases(URLS), cases(ANSWERS)].concat();
     for_all(|rng| {
         let (mut list, entry) = (Allowlist::default(), mutated(rng, &cases));
@@ -189,7 +189,7 @@ fn the_canonical_form_is_a_fixed_point() {
 }
 
 #[test]
-fn an_address_has_one_decision_in_any_form_and_company() {
+fn address_decision_is_same_in_every_form_and_dns_answer() {
     let (list, host) = (list(&[]), Host::parse("api.test").unwrap());
     let allows = |answers: &[IpAddr]| list.judge_answers(&host, answers).is_ok();
     for_all(|rng| {

@@ -1,6 +1,6 @@
-//! The attack table against apply: what each attack is refused with, and that none leaves a worker admitted.
+//! Replays the attacks of `attacks.txt` against apply. Each must get its listed refusal and leave no worker admitted.
 //!
-//! `cargo test --workspace --test state attacks -- --nocapture` prints the table as it came out.
+//! `cargo test --workspace --test state attacks -- --nocapture` prints the results as a table.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::kit::attack::{self, Attack, Shown};
 use crate::kit::{self, World, commands, operator};
 use palyra_state::{Actor, Applied, Code, identity, invariants, nodes, workers};
 
-/// A cluster with a policy, and a worker in a session that has not attested.
+/// A cluster with a worker policy, and an attached worker that has not attested yet.
 fn world() -> World {
     let mut world = World::born();
     kit::workers::pair(&mut world, "n1");
@@ -27,19 +27,19 @@ fn show(world: &mut World, shown: Shown) -> Applied {
     world.run(node, attest)
 }
 
-/// What was prepared for the statement that is the attack.
+/// The setup for the attacking statement.
 struct Stage {
-    /// Who shows it.
+    /// The node that submits the statement.
     node: Actor,
-    /// In which session; nothing: the present one.
+    /// The session epoch to submit it in. `None` means the current session.
     epoch: Option<u64>,
-    /// Whether a challenge is opened for it.
+    /// Whether to open a challenge before submitting the statement.
     open: bool,
-    /// The statement, if it was made before.
+    /// The statement, if an earlier step created it.
     kept: Option<Shown>,
 }
 
-/// Plays an attack; what came of the statement that is the attack.
+/// Plays an attack, and returns the result of applying its statement.
 fn play(world: &mut World, attack: &Attack) -> Applied {
     let mut stage = Stage {
         node: world.node("n1"),
@@ -65,7 +65,7 @@ fn play(world: &mut World, attack: &Attack) -> Applied {
     world.run(stage.node, attest)
 }
 
-/// Steps about what holds around the statement.
+/// Plays a setup step that changes the policy, the worker's status or the submitting node.
 fn circumstances(world: &mut World, stage: &mut Stage, step: &str) {
     let mut words = step.split(' ');
     match (words.next().unwrap(), words.next().unwrap_or_default()) {
@@ -84,13 +84,13 @@ fn circumstances(world: &mut World, stage: &mut Stage, step: &str) {
     }
 }
 
-/// Steps about a statement, or a challenge, before the one that is shown.
+/// Plays a setup step about an earlier statement or challenge.
 fn earlier(world: &mut World, stage: &mut Stage, step: &str) {
     let mut words = step.split(' ');
     let (word, how) = (words.next().unwrap(), words.next().unwrap_or_default());
     stage.open = false;
     match (word, how) {
-        // A worker that was judged once, and that nobody asked again.
+        // The worker has used up its challenge, and gets no new one.
         ("challenge", "none") => {
             kit::workers::attests(world, "n1", &["sdk 9"]);
             return;
@@ -149,7 +149,7 @@ fn quarantine(world: &mut World, reverify: bool) {
     }
 }
 
-/// What came of an attack: severity, code, and the action of the journal's row.
+/// Returns the severity, error code and journal action that an attack caused.
 fn judged(applied: &Applied) -> (String, String, String) {
     let refused = applied
         .rows
@@ -181,7 +181,7 @@ fn judged(applied: &Applied) -> (String, String, String) {
 }
 
 #[test]
-fn every_attack_is_refused_as_the_table_says() {
+fn every_attack_gets_its_listed_refusal() {
     let table = attack::table();
     assert!(table.len() >= 40, "{} attacks", table.len());
     println!(
@@ -193,7 +193,7 @@ fn every_attack_is_refused_as_the_table_says() {
         let mut world = world();
         let applied = play(&mut world, attack);
         let (severity, code, journal) = judged(&applied);
-        // Whatever it reports now, nothing is given to it.
+        // The worker must not be admitted even after it reports its leases.
         let (node, report) = (
             world.node("n1"),
             kit::workers::reconcile(&mut world, "n1", Vec::new()),
@@ -234,7 +234,7 @@ fn every_attack_is_refused_as_the_table_says() {
 }
 
 #[test]
-fn names_are_unique_and_every_code_of_a_statement_is_hit() {
+fn attack_names_are_unique_and_cover_every_attestation_error() {
     let table = attack::table();
     let names: BTreeSet<&str> = table.iter().map(|attack| attack.name).collect();
     assert_eq!(names.len(), table.len());
@@ -246,9 +246,9 @@ fn names_are_unique_and_every_code_of_a_statement_is_hit() {
     assert!(missing.is_empty(), "no attack meets {missing:?}");
 }
 
-/// Each attack changes something that makes a difference: the honest statement, in the same world, is accepted.
+/// The control case: in the same world, the unmodified statement is accepted.
 #[test]
-fn honest_statements_of_all_levels_pass() {
+fn honest_statements_pass_at_every_evidence_level() {
     for (steps, evidence) in [
         (&[][..], workers::Evidence::Supervisor),
         (&["evidence 3", "quote good"], workers::Evidence::Hardware),
@@ -270,9 +270,9 @@ fn honest_statements_of_all_levels_pass() {
     }
 }
 
-/// What is not required may be left out, and a level that is enough for a tool is enough.
+/// A statement may omit what the policy does not require, and needs only the tool's minimum evidence level.
 #[test]
-fn a_policy_that_wants_less_admits_less() {
+fn lenient_policy_admits_weaker_statement() {
     let mut world = world();
     let mut easy = attack::policy_after("policy open-egress").unwrap();
     easy.capabilities[0].min_evidence = workers::Evidence::SelfReported as i32;
@@ -287,9 +287,9 @@ fn a_policy_that_wants_less_admits_less() {
     assert_eq!(outcome.evidence(), workers::Evidence::SelfReported);
 }
 
-/// A changed byte anywhere in what is shown breaks it; nobody's key but the worker's makes it whole again.
+/// Changing any byte invalidates the statement, and only the worker's key could sign it again.
 #[test]
-fn no_byte_of_a_statement_can_be_changed() {
+fn statement_with_any_byte_changed_is_refused() {
     let mut fresh = world();
     fresh.checked = false;
     kit::workers::challenged(&mut fresh, "n1");
@@ -310,7 +310,7 @@ fn no_byte_of_a_statement_can_be_changed() {
 }
 
 #[test]
-fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
+fn drifted_worker_stays_quarantined_until_reverification_passes() {
     let mut world = world();
     kit::workers::attests(&mut world, "n1", &[]);
     let outcome = kit::workers::attests(&mut world, "n1", &["build other"]);
@@ -318,7 +318,7 @@ fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
     let id = world.id("n1");
     let held = workers::worker(&world.state, id).unwrap();
     assert_eq!(held.quarantine.unwrap().cause, "digest_drift");
-    // By itself it comes back by nothing.
+    // Neither a new challenge, a new session nor a release lifts the quarantine.
     let (node, open) = (world.node("n1"), kit::workers::challenge(&mut world, "n1"));
     world.refuse("E0803", node.clone(), open);
     let attach = commands::attach(&mut world, "n1", 1, &[]);
@@ -340,7 +340,7 @@ fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
             reason,
         },
     );
-    // Failing leaves it, and the request stands.
+    // A failed attestation keeps the quarantine, and the reverify request stays open.
     assert!(
         kit::workers::attests(&mut world, "n1", &["build other"])
             .refusal
@@ -352,9 +352,9 @@ fn a_worker_that_drifted_is_quarantined_until_somebody_asks_and_it_passes() {
     assert!(workers::worker(&world.state, id).unwrap().quarantine.is_none());
 }
 
-/// A fault that honest workers have, a clock or a slow answer, costs nothing that they had.
+/// Faults that honest workers can have, such as clock skew or a slow response, do not cancel an admission.
 #[test]
-fn a_low_fault_leaves_the_older_statement_alone() {
+fn low_severity_refusal_keeps_previous_attestation() {
     let mut world = world();
     kit::workers::attests(&mut world, "n1", &[]);
     assert!(
@@ -372,7 +372,7 @@ fn a_low_fault_leaves_the_older_statement_alone() {
 }
 
 #[test]
-fn a_new_policy_is_held_against_what_was_accepted() {
+fn new_policy_rechecks_admitted_workers() {
     let mut world = world();
     for name in ["n2", "n3"] {
         kit::workers::pair(&mut world, name);
@@ -406,7 +406,7 @@ fn a_new_policy_is_held_against_what_was_accepted() {
 }
 
 #[test]
-fn time_takes_a_statement_a_binding_and_a_session() {
+fn statement_egress_binding_and_offline_worker_expire() {
     let mut world = world();
     kit::workers::attests(&mut world, "n1", &["expires +10m"]);
     let id = world.id("n1");
@@ -417,7 +417,7 @@ fn time_takes_a_statement_a_binding_and_a_session() {
     let applied = world.accept(Actor::System, workers::Lapse { ids });
     assert_eq!(applied.rows[0].action, "worker.statement_expired");
     assert!(!kit::workers::is_admitted(&mut world, "n1"));
-    // The binding of an honest statement ends after twelve hours, and with it what rests on it.
+    // The egress binding expires after twelve hours, which also limits the attestation's lifetime.
     let outcome = kit::workers::attests(&mut world, "n1", &["expires +1d"]);
     assert_eq!(outcome.expires_at, world.at + 12 * 3_600_000);
     let epoch = kit::workers::epoch(&mut world, "n1");
@@ -434,7 +434,7 @@ fn time_takes_a_statement_a_binding_and_a_session() {
 }
 
 #[test]
-fn a_removed_device_takes_its_worker_along_and_a_quarantine_is_not_reaped() {
+fn quarantined_worker_is_not_reaped_but_is_removed_with_its_device() {
     let mut world = world();
     kit::workers::attests(&mut world, "n1", &[]);
     quarantine(&mut world, false);

@@ -1,4 +1,4 @@
-//! What a restore ends, whom it lets in again, and when the schedule is due.
+//! Tests of backups: what a restore invalidates, which certificates it readmits, and when a backup is due.
 
 use palyra_state::backup::{Readmit, Record, Schedule, SetSchedule, Step, backups, caveats};
 use palyra_state::identity::{self, CertificateKind, NewCertificate};
@@ -24,7 +24,7 @@ fn node(world: &mut World, certificate: &str) -> Actor {
 }
 
 #[test]
-fn a_lost_certificate_replaces_the_known_one_until_its_holder_renews() {
+fn readmitted_certificate_replaces_known_one_and_renewal_closes_readmission() {
     let mut world = with_a_node();
     let (lost, register) = (
         readmit(&mut world, "n1", "lost"),
@@ -52,7 +52,7 @@ fn a_lost_certificate_replaces_the_known_one_until_its_holder_renews() {
 }
 
 #[test]
-fn no_other_certificate_is_readmitted() {
+fn ineligible_certificates_are_not_readmitted() {
     let cases: [fn(&mut World, &mut Readmit); 9] = [
         |_, of_another_key| of_another_key.is_issuer_known = false,
         |_, backdated_by_the_new_cluster| backdated_by_the_new_cluster.certificate.authority = 2,
@@ -108,8 +108,8 @@ fn by_unknown_authority(mut lost: Readmit, issuer: (u64, u32)) -> Readmit {
 }
 
 #[test]
-fn only_an_authority_that_could_issue_after_the_backup_vouches() {
-    // At the backup, replica 1 has its second authority and replica 2 is removed. The restore makes replica 3.
+fn readmission_requires_ca_that_could_issue_after_backup() {
+    // At the backup, replica 1 has its second intermediate CA and replica 2 is removed. The restore creates replica 3.
     for (issuer, is_issuer_known, booked_to) in [
         ((1, 1), true, None),
         ((1, 1), false, None),
@@ -151,7 +151,7 @@ fn only_an_authority_that_could_issue_after_the_backup_vouches() {
 }
 
 #[test]
-fn an_authority_that_the_new_cluster_has_retired_vouches_for_nobody() {
+fn certificate_from_ca_retired_after_restore_is_not_readmitted() {
     let mut world = with_a_node();
     restore(&mut world, true);
     world.accept(replica(2), commands::rotate_authority(2, 2, 1));
@@ -171,7 +171,7 @@ fn an_authority_that_the_new_cluster_has_retired_vouches_for_nobody() {
 }
 
 #[test]
-fn the_admin_of_a_discarded_restore_is_a_stranger() {
+fn admin_of_discarded_restore_is_not_readmitted() {
     let mut world = with_a_node();
     for _ in 0..2 {
         restore(&mut world, true);
@@ -184,7 +184,7 @@ fn the_admin_of_a_discarded_restore_is_a_stranger() {
 }
 
 #[test]
-fn a_lost_certificate_can_be_revoked_before_it_is_shown() {
+fn lost_certificate_can_be_revoked_before_readmission() {
     let (mut world, lost) = (World::born(), of_operator("root"));
     let revoke = identity::RevokeOperatorCertificate {
         fingerprint: lost.certificate.fingerprint(),
@@ -199,7 +199,7 @@ fn a_lost_certificate_can_be_revoked_before_it_is_shown() {
 }
 
 #[test]
-fn a_rotation_waits_for_an_operator_whom_it_would_cut_off_and_ends_readmission() {
+fn root_rotation_waits_for_readmitted_operator_and_closes_readmission() {
     let (mut world, admin) = (with_a_node(), operator("restored"));
     restore(&mut world, true);
     world.accept(Actor::System, by_unknown_authority(of_operator("root"), (5, 1)));
@@ -242,7 +242,7 @@ fn a_rotation_waits_for_an_operator_whom_it_would_cut_off_and_ends_readmission()
 }
 
 #[test]
-fn a_new_root_or_kek_makes_the_schedule_due() {
+fn new_root_or_kek_makes_backup_due() {
     let changes: [&[&str]; 2] = [
         &["root ca.begin_root root=2"],
         &[
@@ -269,7 +269,7 @@ fn a_new_root_or_kek_makes_the_schedule_due() {
 }
 
 #[test]
-fn what_the_lost_cluster_may_have_used_is_not_used_again() {
+fn restore_invalidates_what_lost_cluster_may_have_used() {
     let (mut world, root) = (with_a_node(), operator("root"));
     let mut register = commands::register(&mut world, "n1");
     register.capabilities = vec![
@@ -324,7 +324,7 @@ fn what_the_lost_cluster_may_have_used_is_not_used_again() {
 }
 
 #[test]
-fn a_later_restore_of_one_backup_begins_above_what_the_earlier_has_written() {
+fn second_restore_of_backup_starts_above_indexes_of_first() {
     let (mut first, mut second) = (with_a_node(), with_a_node());
     restore(&mut first, true);
     second.advance(60_000);
@@ -334,7 +334,7 @@ fn a_later_restore_of_one_backup_begins_above_what_the_earlier_has_written() {
 }
 
 #[test]
-fn the_schedule_goes_by_its_own_runs_and_retries_failures_sooner() {
+fn backup_schedule_counts_only_own_runs_and_retries_failures_sooner() {
     let mut world = World::born();
     world.raise_level(4);
     world.accept(
@@ -380,7 +380,7 @@ fn with_schedule(level: u32, schedule: Schedule) -> World {
 }
 
 #[test]
-fn a_failed_trial_or_pruning_keeps_the_interval_and_its_retry_does_not_postpone_the_next_backup() {
+fn failed_restore_test_or_pruning_does_not_move_next_backup() {
     for (step, is_trial_due) in [(Step::Prune, false), (Step::Trial, true)] {
         let mut world = with_schedule(5, schedule());
         let run = stored(1, world.index);
@@ -441,7 +441,7 @@ fn rekey(world: &mut World, from: &str, to: &str) {
 }
 
 #[test]
-fn a_rekey_reseals_the_session_token() {
+fn rekey_reseals_s3_session_token() {
     let temporary = Schedule {
         s3_token_sealed: "token".into(),
         ..schedule()
@@ -464,7 +464,7 @@ fn a_rekey_reseals_the_session_token() {
 }
 
 #[test]
-fn the_first_rekey_without_an_export_is_remembered_until_the_key_in_use_is_exported() {
+fn first_unexported_rekey_is_tracked_until_current_kek_is_exported() {
     let mut old = with_schedule(4, schedule());
     rekey(&mut old, "k1", "k2");
     assert_eq!(backups(&old.state).unexported_since, 0);

@@ -1,5 +1,5 @@
-//! What is left of removed devices is bounded, is never pushed out, and goes when it is of no use any more. And what is
-//! left of certificates that nobody fetched.
+//! Tests of the records that remain of removed devices (limited in number, never evicted, deleted when useless), and of
+//! certificates that were never fetched.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use palyra_state::{Actor, limits, nodes, tables};
 use prost::Message;
 
 #[test]
-fn removed_devices_are_bounded_and_none_is_pushed_out() {
+fn full_ban_table_refuses_removal_instead_of_evicting() {
     let mut world = World::born();
     world.pair("n1");
     world.pair("n2");
@@ -38,7 +38,7 @@ fn removed_devices_are_bounded_and_none_is_pushed_out() {
 }
 
 #[test]
-fn certificates_of_removed_devices_are_forgotten_once_they_have_expired() {
+fn certificates_of_removed_devices_are_deleted_after_expiry() {
     let mut world = World::born();
     for name in ["n1", "n2", "n3", "n4", "n5", "n6"] {
         world.pair(name);
@@ -89,7 +89,7 @@ fn certificates_of_removed_devices_are_forgotten_once_they_have_expired() {
 }
 
 #[test]
-fn renewals_whose_answers_were_lost_lock_no_operator_out() {
+fn lost_renewal_responses_do_not_lock_operator_out() {
     let mut world = World::born();
     let root = operator("root");
     for number in 0..2 * limits::CERTIFICATES {
@@ -99,7 +99,7 @@ fn renewals_whose_answers_were_lost_lock_no_operator_out() {
         };
         world.accept(root.clone(), renew);
     }
-    // Nobody knows whether their keys are anywhere: without the one in use there might be no admin.
+    // The keys of the unused certificates may be lost, so revoking the one in use could leave no admin.
     let revoke = identity::RevokeOperatorCertificate {
         fingerprint: kit::fingerprint("root"),
         reason: String::new(),

@@ -1,4 +1,4 @@
-//! The limits of the company sign-in; `scripts/company.txt` has its rules.
+//! Tests of the limits of company sign-in. `scripts/company.txt` tests its rules.
 
 use palyra_state::access::{self, CompanySignIn};
 use palyra_state::limits;
@@ -6,7 +6,7 @@ use palyra_state::limits;
 use crate::kit::{World, commands, id_at, replica};
 
 #[test]
-fn the_oldest_session_makes_room_and_a_long_login_is_cut() {
+fn oldest_session_is_evicted_and_long_login_is_truncated() {
     let mut world = World::born();
     world.raise_level(4);
     let login = "x".repeat(limits::REASON_MAX);

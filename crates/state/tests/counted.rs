@@ -1,5 +1,5 @@
-//! The cases whose instructions are counted (`benches/commands.rs`): there is one for each command, it is run, and its
-//! entry is accepted.
+//! Checks the instruction-count benchmarks (`benches/commands.rs`): every command has a case, the case is listed in the
+//! benchmark, and apply accepts its entry.
 
 #[path = "kit/cases.rs"]
 mod cases;
@@ -12,7 +12,7 @@ use crate::kit::large;
 
 /// `UPDATE_EXPECT=1` rewrites the list of cases in `benches/commands.rs`.
 #[test]
-fn every_command_has_a_case_that_is_run() {
+fn every_command_has_benchmark_case() {
     let cases = cases::names();
     let found: BTreeSet<&str> = cases.iter().copied().collect();
     assert_eq!(BTreeSet::from_iter(Command::ALL.iter().copied()), found);
@@ -37,7 +37,7 @@ fn every_command_has_a_case_that_is_run() {
 }
 
 #[test]
-fn every_case_is_accepted_and_the_state_is_always_the_same() {
+fn benchmark_cases_are_accepted_and_large_state_survives_reload() {
     let world = large::large();
     let file = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("large-state");
     large::keep(&world, &file);

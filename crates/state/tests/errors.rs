@@ -1,4 +1,4 @@
-//! Every code has its page in `docs/errors`, and every page its code.
+//! Checks that every error code has a page in `docs/errors`, and that every page has a code.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -65,7 +65,7 @@ fn index_lists_every_page() {
 }
 
 #[test]
-fn every_code_has_a_page() {
+fn every_error_code_has_page() {
     for code in Code::all() {
         let path = pages().join(format!("{code}.md"));
         let page =
@@ -84,9 +84,9 @@ fn every_code_has_a_page() {
 }
 
 #[test]
-fn every_page_of_a_refusal_has_a_code() {
+fn every_refusal_page_has_error_code() {
     let codes: BTreeSet<String> = Code::all().map(|code| format!("{code}.md")).collect();
-    // Other planes of errors may have pages of other letters or numbers beside these.
+    // The directory also holds pages for other error families, with other letters or numbers.
     let mine = |name: &str| {
         let domain = name.strip_prefix("E0").and_then(|rest| rest.get(..1));
         matches!(domain, Some("1" | "2" | "3" | "4" | "5" | "6" | "7" | "8" | "9"))
@@ -98,7 +98,7 @@ fn every_page_of_a_refusal_has_a_code() {
 }
 
 #[test]
-fn a_refusal_names_its_arguments_and_survives_its_encoding() {
+fn refusal_formats_its_arguments_and_survives_encoding() {
     let reject = Reject::new(Code::JoinTokenUsed, [&"T", &2]);
     assert_eq!(reject.code(), "E0107");
     assert_eq!(reject.message(), "join token T was used already, by replica 2");
@@ -108,7 +108,7 @@ fn a_refusal_names_its_arguments_and_survives_its_encoding() {
 }
 
 #[test]
-fn times_are_dates() {
+fn timestamps_in_messages_are_shown_as_dates() {
     let reject = Reject::new(Code::JoinTokenExpired, [&"T", &1_795_262_400_000_u64]);
     assert_eq!(
         reject.message(),
@@ -117,7 +117,7 @@ fn times_are_dates() {
 }
 
 #[test]
-fn texts_are_complete_sentences_without_an_end() {
+fn error_texts_are_not_empty_and_have_no_final_period() {
     for code in Code::all() {
         let reject = Reject::decode(prost_message(code.number()).as_slice()).unwrap();
         for text in [reject.message(), reject.next()] {
@@ -127,7 +127,7 @@ fn texts_are_complete_sentences_without_an_end() {
 }
 
 #[test]
-fn pages_quote_what_is_said() {
+fn error_pages_quote_actual_messages() {
     for code in Code::all() {
         let reject = Reject::decode(prost_message(code.number()).as_slice()).unwrap();
         let page = std::fs::read_to_string(pages().join(format!("{code}.md"))).unwrap();
@@ -144,7 +144,7 @@ fn sentence(text: &str) -> String {
 }
 
 #[test]
-fn a_code_of_a_later_version_does_not_pass_for_another() {
+fn unknown_error_code_is_reported_as_from_later_version() {
     let reject = Reject::decode(prost_message(990).as_slice()).unwrap();
     assert_eq!(
         (reject.code().as_str(), reject.class()),
@@ -154,7 +154,7 @@ fn a_code_of_a_later_version_does_not_pass_for_another() {
 }
 
 #[test]
-fn an_argument_cannot_pose_as_another() {
+fn placeholders_inside_arguments_are_not_expanded() {
     let reject = Reject::new(Code::JoinTokenName, [&"{1}", &"r2", &"{0}"]);
     assert_eq!(
         reject.message(),
@@ -162,7 +162,7 @@ fn an_argument_cannot_pose_as_another() {
     );
 }
 
-/// A refusal without arguments, as bytes: field 1, a number.
+/// Encodes a refusal without arguments: only field 1, the code's number.
 fn prost_message(number: i32) -> Vec<u8> {
     let mut bytes = vec![0x08];
     prost::encoding::encode_varint(number as u64, &mut bytes);

@@ -1,9 +1,9 @@
-//! Competing leases, late messages, pauses and restarts against apply, with judges that know nothing of its
-//! tables: a resource that takes only rising fences, and a list of the programs that run on the workers.
+//! Tests mutual exclusion of leases against apply, with late messages, pauses and restarts. The checkers do not read
+//! the state's tables: they are a resource that accepts only rising fencing tokens, and a list of running programs.
 //!
-//! A worker here does what a good one does: it begins when its acceptance was accepted, counts its deadline
-//! from the moment at which it sent what was answered, and kills at it also when it is paused. All that it
-//! sends may arrive late, twice, or never.
+//! The simulated workers are correct. Each starts a program only after its accept is committed, counts the deadline
+//! from when it sent the request, and kills the program at the deadline even if paused. Any message may be delayed,
+//! duplicated or lost.
 
 mod checks;
 
@@ -24,7 +24,7 @@ struct Program {
     fence: u64,
     slot: u32,
     epoch: u64,
-    /// When its warden kills it, whatever happens.
+    /// The time at which the watchdog kills the program.
     until: u64,
     ttl: u64,
 }
@@ -33,11 +33,11 @@ struct Program {
 struct Machine {
     epoch: u64,
     programs: BTreeMap<Id, Program>,
-    /// Leases of which something may be left: the disk remembers them over a restart.
+    /// The fencing tokens of leases that may still need cleanup. They are on disk, so they survive a restart.
     traces: BTreeMap<Id, u64>,
 }
 
-/// Something on its way, and when it was sent.
+/// A message in flight, with the time at which it was sent.
 #[derive(Clone)]
 struct Letter {
     sent: u64,
@@ -45,7 +45,7 @@ struct Letter {
     command: Command,
 }
 
-/// What the judges know of a lease, from rows and answers alone.
+/// A lease as the checkers see it, built only from journal rows and replies.
 struct ObservedLease {
     run_id: Id,
     worker_id: Id,
@@ -61,12 +61,12 @@ struct Sim {
     machines: Vec<Machine>,
     letters: Vec<Letter>,
     known: BTreeMap<Id, ObservedLease>,
-    /// The highest fence that each run's resource has seen.
+    /// The highest fencing token that each run's resource has seen.
     resource: BTreeMap<Id, u64>,
     newest: u64,
     started: u64,
     reached: BTreeMap<&'static str, u32>,
-    /// Whether each step is held to the rules about steps, which takes a copy of the state.
+    /// Whether to check the per-step invariants, which needs a copy of the state at each step.
     strict: bool,
 }
 
@@ -116,7 +116,7 @@ impl Sim {
         }
     }
 
-    /// `pace` steps take as long as one would: so many workers act at the same time.
+    /// Plays the steps with waits divided by `pace`, so that more workers act concurrently.
     fn play(&mut self, steps: &[Step], pace: u64, every: usize) {
         for (number, step) in steps.iter().enumerate() {
             self.world.advance(step.wait / pace);
@@ -186,7 +186,7 @@ impl Sim {
         self.run(operator("root"), start.into()).unwrap();
     }
 
-    /// The worker sees its offers and takes them; the acceptance is on its way.
+    /// The worker reads its offers and sends an accept for each.
     fn poll(&mut self, machine: usize) {
         let (id, epoch) = (self.id(machine), self.machines[machine].epoch);
         for offer in runs::offers(&self.world.state, id, epoch) {
@@ -198,7 +198,7 @@ impl Sim {
             self.machines[machine].traces.insert(offer.id, offer.fence);
             self.send(machine, accept.into());
         }
-        // What the ledger wants ended, the worker kills. Cleaning takes it a while.
+        // The worker kills the programs of leases that the state wants stopped. Cleanup happens in a later step.
         for end in runs::to_end(&self.world.state, id) {
             self.machines[machine].programs.remove(&end.lease_id);
             self.machines[machine]
@@ -213,13 +213,13 @@ impl Sim {
         self.letters.push(Letter { sent, from, command });
     }
 
-    /// One of its programs writes to its resource, and perhaps ends.
+    /// One of the worker's programs writes to its resource, and may finish.
     fn work(&mut self, machine: usize, step: &Step) {
         let programs: Vec<(Id, Program)> = self.machines[machine].programs.clone().into_iter().collect();
         let Some((lease_id, program)) = programs.get(step.two % programs.len().max(1)) else {
             return;
         };
-        // The resource is the judge: it never sees an old fence after a newer one.
+        // The resource must never see an older fencing token after a newer one.
         let seen = self.resource.entry(program.run_id).or_default();
         assert!(
             program.fence >= *seen,
@@ -246,7 +246,7 @@ impl Sim {
         self.send(machine, finish.into());
     }
 
-    /// One letter arrives, one in eight twice.
+    /// Delivers one message. One message in eight stays queued, to be delivered again.
     fn deliver(&mut self, step: &Step) {
         if self.letters.is_empty() {
             return;
@@ -332,7 +332,7 @@ impl Sim {
         }
     }
 
-    /// The worker's process begins anew; its wardens have killed what ran. With `forgets`, its disk is new,
+    /// Restarts the worker process, after its watchdogs have killed all programs. With `forgets`, its disk is wiped
     /// too.
     fn restart(&mut self, machine: usize, forgets: bool) {
         self.machines[machine].programs.clear();
@@ -343,7 +343,7 @@ impl Sim {
         self.reach("restarted");
     }
 
-    /// A new session: what the worker has is compared.
+    /// Opens a new session, in which the worker reports its leases for reconciliation.
     fn report(&mut self, machine: usize) {
         let (actor, worker_id) = (self.actor(machine), self.id(machine));
         let attach = commands::attach(&mut self.world, &self.names[machine], 1, &[]);
@@ -383,7 +383,7 @@ impl Sim {
         self.reach("reported");
     }
 
-    /// The worker cleans what it does not run, and says so.
+    /// The worker cleans up each lease that has no running program, and reports the cleanup.
     fn clean(&mut self, machine: usize) {
         let mine = &mut self.machines[machine];
         let programs = &mine.programs;
@@ -394,7 +394,7 @@ impl Sim {
             .map(|(id, fence)| (*id, *fence))
             .collect();
         for (lease_id, fence) in over {
-            // What is on its way may begin still, or bring the result: it is not clean before.
+            // A message in flight may still start the program or carry its result, so the lease is not clean yet.
             let waits = self
                 .letters
                 .iter()
@@ -446,7 +446,7 @@ impl Sim {
         }
     }
 
-    /// Everything arrives, everything ends: no slot is lost.
+    /// Delivers all messages and lets all runs finish, then checks that no slot has leaked.
     fn drain(&mut self) {
         for letter in std::mem::take(&mut self.letters) {
             self.arrive(&letter);
@@ -497,14 +497,14 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn no_two_programs_of_one_run_and_no_stale_fence(steps in prop::collection::vec(step(), 1..400)) {
+    fn run_never_executes_twice_at_once_or_with_stale_fencing_token(steps in prop::collection::vec(step(), 1..400)) {
         Sim::new(3, 2, true).play(&steps, 1, 16);
     }
 }
 
-/// Thousands of leases on many workers.
+/// Runs the same checks with thousands of leases on many workers.
 #[test]
-fn thousands_of_leases_compete() {
+fn exclusion_holds_for_thousands_of_competing_leases() {
     use proptest::strategy::ValueTree as _;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();

@@ -1,5 +1,5 @@
-//! Every field of every command has a bound: one step below it is accepted, one above is refused, with nothing
-//! changed.
+//! Tests the size limit of every command field: a value at the limit is accepted, and a larger one is refused without
+//! changing the state.
 
 mod about_cluster;
 mod authorities;
@@ -19,8 +19,8 @@ use palyra_state::nodes::Effect;
 use palyra_state::{Actor, Command, Envelope, cluster, decode, dispatch, limits, nodes, pairing, tables};
 use prost::Message as _;
 
-/// A world with the admin `root`, the node `n1` with a session, an open code `c`, a proof of it on the way, a
-/// pairing request `p` that waits, and an open dispatch `d`.
+/// A world with the admin `root`, the attached node `n1`, an open pairing code `c`, a pending pairing request `p` and
+/// an open dispatch `d`.
 struct Stage {
     world: World,
     node: Actor,
@@ -52,14 +52,14 @@ fn bytes(length: usize) -> Bytes {
     Bytes::from(vec![b'x'; length])
 }
 
-/// Makes a command with a field of this size.
+/// Builds a command whose field has the given size.
 type Make = fn(&mut Stage, usize) -> (Actor, Command);
 
-/// A field: its name, its limit, the code for more, and the command that has it.
+/// A field under test: its name, its limit, the error code above the limit, and a builder for its command.
 type Field = (&'static str, usize, &'static str, Make);
 
 #[test]
-fn a_field_at_its_limit_is_accepted_and_one_above_is_refused() {
+fn field_at_limit_is_accepted_and_above_limit_is_refused() {
     let fields = [
         CLUSTER,
         PEOPLE,
@@ -454,7 +454,7 @@ const NODES: &[Field] = &[
 ];
 
 #[test]
-fn lives_have_a_lower_end() {
+fn ttl_below_minimum_is_refused() {
     for (ttl_ms, fits) in [
         (limits::CODE_TTL_MIN, true),
         (limits::CODE_TTL_MIN - 1, false),
@@ -474,7 +474,7 @@ fn lives_have_a_lower_end() {
 }
 
 #[test]
-fn texts_hold_no_control_characters() {
+fn text_with_control_characters_is_refused() {
     for symbol in ['\0', '\n', '\u{1b}', '\u{7f}', '\u{9b}'] {
         let mut stage = stage();
         let reason = format!("a{symbol}b");
@@ -487,7 +487,7 @@ fn texts_hold_no_control_characters() {
 }
 
 #[test]
-fn tables_that_take_long_to_fill_are_full_at_their_limit() {
+fn large_tables_refuse_new_records_at_their_limit() {
     let mut world = World::born();
     world.pair("n1");
     let mint = commands::mint(&mut world, "c", "ticket");
@@ -526,7 +526,7 @@ fn tables_that_take_long_to_fill_are_full_at_their_limit() {
 }
 
 #[test]
-fn a_number_that_no_enum_has_is_of_a_later_version() {
+fn unknown_enum_number_is_treated_as_from_later_version() {
     let mut stage = stage();
     let world = &mut stage.world;
     let mut register = commands::register(world, "n1");

@@ -1,7 +1,7 @@
-//! Golden bytes: every record and every command, one hex line each. The log and the state outlive the binary,
-//! so these bytes never change; a new field adds a line, and the old lines stay and must still decode.
+//! Golden encodings of every record and command, one hex line each. Logs and state outlive the binary, so these bytes
+//! must never change. A new field adds a line, and the old lines must still decode.
 //!
-//! `UPDATE_EXPECT=1` adds lines for new names. It does not rewrite a line: that takes a hand, and a reason.
+//! `UPDATE_EXPECT=1` adds lines for new names. It never rewrites a line: that needs a manual edit and a reason.
 
 mod approvals;
 mod authorities;
@@ -31,7 +31,7 @@ use palyra_state::{
 use records::{id, records, text};
 
 #[test]
-fn bytes_never_change() {
+fn encodings_match_golden_bytes() {
     let path = Path::new(".").join("tests/golden.txt");
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     let mut golden: BTreeMap<String, String> = text
@@ -100,19 +100,19 @@ fn samples() -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
-fn commands_decode_to_what_they_were() {
+fn commands_survive_encoding_round_trip() {
     for (name, envelope) in envelopes() {
         assert_eq!(decode(&envelope.encode()), Ok(envelope), "{name}");
     }
 }
 
 #[test]
-fn what_is_not_understood_is_an_error() {
+fn malformed_or_unknown_command_fails_to_decode() {
     let (_, envelope) = envelopes().into_iter().next().unwrap();
     let bytes = envelope.encode();
     assert!(decode(&bytes[..bytes.len() - 1]).is_err());
     assert!(decode(&[]).is_err());
-    // Field 40 is no command of this version: the command is missing, not empty.
+    // An unknown field number must decode as a missing command, not as an empty one.
     let mut later = Envelope::new(
         envelope.request_id,
         Actor::System,
@@ -207,8 +207,7 @@ fn command_samples() -> BTreeMap<String, Vec<u8>> {
         .collect()
 }
 
-/// What is no message and lies on disk all the same: tags and key layouts of tables, the numbers of every enum, and
-/// the two hashes.
+/// Samples of on-disk formats other than messages: table tags, key layouts, enum numbers and the two hashes.
 fn shape_samples() -> BTreeMap<String, Vec<u8>> {
     let mut samples: BTreeMap<String, Vec<u8>> = tables::ALL
         .iter()
@@ -253,7 +252,7 @@ fn shape_samples() -> BTreeMap<String, Vec<u8>> {
             .collect();
         samples.insert(format!("enum.{name}"), text.into_bytes());
     }
-    // A journal verifies, and replicas agree, only while these are computed as they always were.
+    // Journal verification and replica comparison break if the computation of these hashes ever changes.
     let mut world = World::born();
     let node = world.pair("n1");
     let attach = commands::attach(&mut world, "n1", 1, &[]);
@@ -267,7 +266,7 @@ fn shape_samples() -> BTreeMap<String, Vec<u8>> {
     samples
 }
 
-/// The number of each variant of each enum that lies on disk.
+/// The variant numbers of every enum that is stored on disk.
 fn enums() -> Vec<(&'static str, Vec<(String, i32)>)> {
     fn numbers<E: TryFrom<i32> + std::fmt::Debug>() -> Vec<(String, i32)> {
         let known = |number: i32| {
@@ -307,7 +306,7 @@ fn enums() -> Vec<(&'static str, Vec<(String, i32)>)> {
     ]
 }
 
-/// One envelope for each command, by actors in turn.
+/// Returns one envelope for each command, cycling through the kinds of actor.
 fn envelopes() -> BTreeMap<String, Envelope> {
     let mut world = World::new();
     let device_id = world.id("n1");
@@ -331,7 +330,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
     commands.extend(pairing_commands(&mut world));
     commands.extend(node_commands(&mut world));
     commands.extend(dispatches::dispatch_commands(&mut world));
-    // What came later follows: the place in the list is in the request id, and so in the bytes.
+    // Only append here: the position in the list determines the request id, and so the golden bytes.
     commands.extend(liveness_commands(&mut world));
     let ids = vec![world.id("d1")];
     commands.push(dispatch::Wake { ids }.into());
@@ -347,7 +346,7 @@ fn envelopes() -> BTreeMap<String, Envelope> {
         )
     });
     let mut named: BTreeMap<String, Envelope> = named.collect();
-    // By themselves, so that what others append does not move them.
+    // These groups have their own number ranges, so appending to another group does not renumber them.
     let ca = (300..).zip(authorities::commands(&mut world));
     let bans = (400..).zip(ban_commands(&mut world));
     let certificates = (500..).zip(certificate_commands(&mut world));

@@ -1,4 +1,4 @@
-//! A grant starts only the run that its approver saw, and some tokens cannot approve.
+//! Tests that a grant starts only the run that its approver saw, and that `no_approve` tokens cannot approve.
 
 use palyra_state::access::{self, CreateToken, Role};
 use palyra_state::approvals::{
@@ -45,7 +45,7 @@ pub(crate) fn run(run_id: Id) -> StartRun {
     }
 }
 
-/// Changes of [`run`], each with the part that a refusal names.
+/// An edit of [`run`], with the name that the refusal gives to the changed part.
 type Change = (&'static str, fn(&mut StartRun));
 const CHANGES: [Change; 13] = [
     ("parameters", |run| run.params = r#"{"column":99}"#.into()),
@@ -80,7 +80,7 @@ fn world_at(level: u32) -> World {
     world
 }
 
-/// The request for a grant of `run`, or for an unbound one.
+/// Builds a request for a grant that is bound to `run`, or unbound if `run` is `None`.
 fn request(world: &World, run: Option<StartRun>) -> CreateGrant {
     let run_id = id_at(1, world.index);
     CreateGrant {
@@ -170,7 +170,7 @@ fn default_options_match_whether_or_not_they_are_spelled_out() {
 }
 
 #[test]
-fn summary_is_written_from_the_run() {
+fn approval_summary_is_generated_from_run() {
     let mut world = world_at(5);
     let padded = format!("{}{{\"name\": \"a\u{202e}b\"}}", " ".repeat(limits::SUMMARY_MAX));
     let grant = ask(
@@ -194,7 +194,7 @@ fn summary_is_written_from_the_run() {
 }
 
 #[test]
-fn run_that_cannot_start_opens_no_approval() {
+fn invalid_run_creates_no_approval() {
     let mut world = world_at(5);
     let changes: [fn(&mut StartRun); 4] = [
         |run| run.timeout_ms = limits::RUN_TIMEOUT_MAX + 1,
@@ -216,7 +216,7 @@ fn run_that_cannot_start_opens_no_approval() {
 }
 
 #[test]
-fn standing_decision_covers_only_other_parameters_and_inputs() {
+fn standing_approval_covers_only_changes_to_parameters_and_inputs() {
     let mut world = world_at(5);
     allowed(&mut world, Some(run(Id::ZERO)), Scope::Timeboxed);
     assert!(!ask(&mut world, None).covered, "an unbound grant");
@@ -236,7 +236,7 @@ fn standing_decision_covers_only_other_parameters_and_inputs() {
 }
 
 #[test]
-fn policy_forbids_unbound_grants_also_from_before_level_5() {
+fn policy_also_forbids_unbound_grants_created_before_level_5() {
     let mut world = world_at(4);
     let pending = ask(&mut world, None);
     let active = allowed(&mut world, None, Scope::Timeboxed);
@@ -267,7 +267,7 @@ fn policy_forbids_unbound_grants_also_from_before_level_5() {
 }
 
 #[test]
-fn only_its_task_can_use_a_tasks_grant() {
+fn task_grant_can_be_used_only_by_its_task() {
     for asked_at in [4, 5] {
         let mut world = world_at(asked_at);
         world.accept(operator("root"), models::command("set_provider", 0));
@@ -320,7 +320,7 @@ fn schedule_approval_shows_deadline_limits_and_labels() {
 }
 
 #[test]
-fn large_runs_that_wait_have_a_share_and_are_dropped_at_the_decision() {
+fn pending_large_runs_have_quota_and_are_deleted_on_decision() {
     let mut world = world_at(5);
     world.checked = false;
     let large = StartRun {
@@ -425,7 +425,7 @@ fn no_approve_token_and_its_descendants_start_work_but_decide_nothing() {
 }
 
 #[test]
-fn no_approve_token_takes_back_only_its_operators_requests() {
+fn no_approve_token_withdraws_only_its_own_operators_requests() {
     let mut world = world_at(5);
     let agent = CreateToken {
         no_approve: true,

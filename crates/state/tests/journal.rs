@@ -1,4 +1,4 @@
-//! Retention of the journal: classes of rows, trimming, and the proof of what is left.
+//! Tests of journal retention: row classes, trimming, and verification of the remaining rows.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,7 @@ fn settle(world: &mut World) {
 }
 
 #[test]
-fn audit_rows_of_every_level_outlast_routine_traffic_and_denials() {
+fn audit_rows_survive_floods_of_routine_and_denial_rows() {
     let mut world = small();
     let audit = rows_of(&world.state, Class::Audit);
     assert!(audit.iter().any(|row| row.action == "pairing.approved"));
@@ -100,7 +100,7 @@ fn audit_rows_are_removed_after_400_days() {
 }
 
 #[test]
-fn a_lower_limit_is_reached_in_bounded_batches() {
+fn lowered_row_limit_trims_in_bounded_batches() {
     let mut world = small();
     world.accept(operator("root"), set(0, 0, 20_000));
     for _ in 0..500 {
@@ -164,7 +164,7 @@ fn verify_finds_every_removed_or_rewritten_audit_row_between_trimmed_ranges() {
 }
 
 #[test]
-fn mixed_traffic_keeps_the_journal_provable() {
+fn journal_stays_verifiable_under_mixed_traffic() {
     for mut seed in 1..4u64 {
         let mut world = small();
         world.accept(operator("root"), set(2, 0, 0));
@@ -184,7 +184,7 @@ fn mixed_traffic_keeps_the_journal_provable() {
 }
 
 #[test]
-fn retention_is_set_by_admins_within_bounds_and_once() {
+fn setting_retention_needs_admin_and_valid_values_and_is_idempotent() {
     let mut world = World::born();
     world.raise_level(4);
     world.refuse("E0115", operator("root"), set(30, 0, 0));
@@ -203,7 +203,7 @@ fn retention_is_set_by_admins_within_bounds_and_once() {
 }
 
 #[test]
-fn a_failed_job_has_its_message_in_its_row_from_level_5_on() {
+fn failed_job_row_includes_error_message_from_level_5() {
     for (level, message) in [(4, ""), (5, "disk full")] {
         let mut world = World::born();
         let node = world.pair("n1");
@@ -230,7 +230,7 @@ fn a_failed_job_has_its_message_in_its_row_from_level_5_on() {
 }
 
 #[test]
-fn every_action_has_a_class() {
+fn every_journal_action_has_retention_class() {
     for known in AUDIENCES.iter() {
         assert!(
             Class::by_rule(known.action).is_some(),
@@ -241,9 +241,9 @@ fn every_action_has_a_class() {
     assert_eq!(Class::of("unknown.action"), Class::Audit);
 }
 
-/// `UPDATE_EXPECT=1` rewrites the table, which ends the page.
+/// `UPDATE_EXPECT=1` rewrites the table at the end of the page.
 #[test]
-fn the_manual_lists_every_action_with_its_class() {
+fn manual_lists_every_journal_action_with_its_class() {
     const HEAD: &str = "| class | actions |\n|---|---|\n";
     let mut groups: BTreeMap<(&str, Class), Vec<String>> = BTreeMap::new();
     for known in AUDIENCES.iter() {

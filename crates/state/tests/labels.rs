@@ -1,4 +1,4 @@
-//! Selectors by label: what kubectl's documentation says of them, and any of them against its meaning.
+//! Tests of label selectors: the cases from kubectl's documentation, and random selectors against a reference model.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ fn labels(text: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn selectors_mean_what_kubectl_means() {
+fn selectors_match_as_in_kubectl() {
     let nodes = ["role=web site=brno", "role=db site=brno", "site=praha", ""].map(labels);
     for (text, expected) in [
         ("role=web", [true, false, false, false]),
@@ -40,7 +40,7 @@ fn selectors_mean_what_kubectl_means() {
 }
 
 #[test]
-fn what_is_no_selector_is_refused() {
+fn malformed_selectors_are_refused() {
     for text in [
         "",
         ",",
@@ -59,7 +59,7 @@ fn what_is_no_selector_is_refused() {
 }
 
 #[test]
-fn equal_labels_are_labels() {
+fn equality_selectors_convert_to_labels() {
     let read = |text| Selector::parse(text).unwrap();
     assert_eq!(
         read("role=web,site=brno,note=a=b").as_labels(),
@@ -75,7 +75,7 @@ fn equal_labels_are_labels() {
     assert_eq!(read(r"dir=C:\new").equalities(), labels(r"dir=C:\new"));
 }
 
-/// Names and values: few, so that they meet, and some with signs that have a meaning.
+/// Generates label names and values from a small set, so that they collide. Some contain selector syntax.
 fn word() -> impl Strategy<Value = String> {
     prop::sample::select(vec![
         "a",
@@ -92,7 +92,7 @@ fn word() -> impl Strategy<Value = String> {
     .prop_map(str::to_owned)
 }
 
-/// One requirement as people write it, and the same as a rule.
+/// One requirement of a selector, which can be rendered as text and evaluated directly.
 #[derive(Clone, Debug)]
 struct Asked {
     key: String,
@@ -160,7 +160,7 @@ proptest! {
     })]
 
     #[test]
-    fn any_selector_means_all_that_it_asks_and_reads_as_itself(
+    fn random_selector_matches_reference_model_and_round_trips(
         asked in prop::collection::vec(asked(), 1..4),
         labels in prop::collection::btree_map(word(), word(), 0..6),
     ) {

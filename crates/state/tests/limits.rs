@@ -1,4 +1,4 @@
-//! Every list, queue and payload has a limit, and reaching it is a refusal or a forgetting, never growth.
+//! Tests that every list, queue and payload has a limit, at which the state refuses or prunes instead of growing.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use palyra_state::{
 use prost::Message;
 
 #[test]
-fn codes_open_at_one_time() {
+fn open_pairing_codes_are_limited() {
     let mut world = World::born();
     for number in 0..limits::CODES_OPEN {
         let mint = commands::mint(&mut world, &format!("c{number}"), "pin");
@@ -23,14 +23,14 @@ fn codes_open_at_one_time() {
     }
     let mint = commands::mint(&mut world, "one-more", "pin");
     world.refuse("E0410", operator("root"), mint.clone());
-    // When their time has passed they make room by themselves.
+    // Expired codes do not count towards the limit.
     world.advance(limits::CODE_TTL);
     world.accept(operator("root"), mint);
     assert_eq!(pairing::open_codes(&world.state, world.at).len(), 1);
 }
 
 #[test]
-fn closed_codes_are_forgotten_oldest_first() {
+fn closed_codes_are_pruned_oldest_first() {
     let mut world = World::born();
     world.checked = false;
     for number in 0..limits::CODES + 40 {
@@ -52,7 +52,7 @@ fn closed_codes_are_forgotten_oldest_first() {
 }
 
 #[test]
-fn requests_that_wait_and_requests_that_are_kept() {
+fn pending_and_stored_pairing_requests_are_limited() {
     let mut world = World::born();
     world.checked = false;
     let ask = |world: &mut World, number: u64| {
@@ -67,7 +67,7 @@ fn requests_that_wait_and_requests_that_are_kept() {
     }
     let prove = ask(&mut world, 9_999);
     world.refuse("E0417", replica(1), prove);
-    // Those that nobody decided make room by themselves.
+    // Expired requests do not count towards the limit.
     world.advance(limits::REQUEST_TTL);
     for number in 10_000..10_000 + limits::REQUESTS {
         let prove = ask(&mut world, number);
@@ -89,7 +89,7 @@ fn requests_that_wait_and_requests_that_are_kept() {
 }
 
 #[test]
-fn a_right_proof_gives_its_attempt_back() {
+fn correct_proof_is_not_counted_as_failed_attempt() {
     let mut world = World::born();
     let mint = commands::mint(&mut world, "c1", "pin");
     let code_id = mint.code_id;
@@ -105,7 +105,7 @@ fn a_right_proof_gives_its_attempt_back() {
 }
 
 #[test]
-fn certificates_of_a_device() {
+fn certificates_per_device_are_limited() {
     let mut world = World::born();
     let node = world.pair("n1");
     let device_id = world.id("n1");
@@ -124,7 +124,7 @@ fn certificates_of_a_device() {
         world.accept(node.clone(), renew(number));
     }
     world.refuse("E0308", node.clone(), renew(99));
-    // An expired one makes room, and its key is let go.
+    // An expired certificate is evicted to make room, and its key is released.
     world.advance(86_400_000);
     world.accept(node, NewNotAfter(renew(99)).later());
     let subject = device_id.to_string();
@@ -142,7 +142,7 @@ fn certificates_of_a_device() {
     );
 }
 
-/// A renewal that is valid for two days more.
+/// Wraps a renewal to extend its certificate's validity by two days.
 struct NewNotAfter(identity::RenewCertificate);
 
 impl NewNotAfter {
@@ -153,7 +153,7 @@ impl NewNotAfter {
 }
 
 #[test]
-fn a_queue_and_everything_that_empties_it() {
+fn node_queue_is_limited_and_drains_on_expiry_and_revocation() {
     let mut world = World::born();
     let node = world.pair("n1");
     let register = commands::register(&mut world, "n1");
@@ -173,13 +173,13 @@ fn a_queue_and_everything_that_empties_it() {
         1 + limits::BOUND_PER_DEVICE as usize,
         "the rest waits"
     );
-    // Deadlines come in order, in batches.
+    // Dispatches expire in deadline order, in batches.
     world.advance(300_000);
     let due = dispatch::due(&world.state, world.at, limits::EXPIRE_BATCH);
     assert_eq!(due.len(), limits::EXPIRE_BATCH);
     assert_eq!(dispatch::next_deadline(&world.state), Some(kit::T0 + 1_000));
     world.accept(Actor::System, dispatch::Expire { ids: due });
-    // What waits and is too late is not given to the node: the free slots find the 44 others.
+    // Filling the freed slots expires the other 44 overdue dispatches, instead of assigning them.
     assert_eq!(dispatch::due(&world.state, world.at, 1_000), []);
     let device_id = world.id("n1");
     assert_eq!(
@@ -193,7 +193,7 @@ fn a_queue_and_everything_that_empties_it() {
 }
 
 #[test]
-fn ended_dispatches_are_forgotten_oldest_first() {
+fn finished_dispatches_are_pruned_oldest_first() {
     let mut world = World::born();
     world.pair("n1");
     world.checked = false;
@@ -218,7 +218,7 @@ fn ended_dispatches_are_forgotten_oldest_first() {
 }
 
 #[test]
-fn join_tokens_and_replicas() {
+fn join_tokens_and_replicas_are_limited() {
     let mut world = World::born();
     for number in 0..limits::JOIN_TOKENS {
         let mint = commands::mint_token(&mut world, &format!("t{number}"), &format!("r{}", number + 2));
@@ -230,7 +230,7 @@ fn join_tokens_and_replicas() {
         let allocate = commands::allocate(&mut world, &format!("t{number}"), &format!("r{}", number + 2));
         world.accept(replica(1), allocate);
     }
-    // A used token makes room for another, but there is no room for its replica.
+    // A used token frees room for a new token, but the replica limit still applies.
     world.accept(operator("root"), mint);
     let allocate = commands::allocate(&mut world, "one-more", "rx");
     world.refuse("E0113", replica(1), allocate);
@@ -238,7 +238,7 @@ fn join_tokens_and_replicas() {
 }
 
 #[test]
-fn a_lost_replica_is_detached_in_batches_that_spare_those_who_came_back() {
+fn batch_detach_of_lost_replica_spares_reconnected_nodes() {
     let mut world = World::born();
     let mut newest = 0;
     for number in 0..7 {
@@ -267,7 +267,7 @@ fn a_lost_replica_is_detached_in_batches_that_spare_those_who_came_back() {
 }
 
 #[test]
-fn batches_of_ends_and_of_late_nodes_have_an_end() {
+fn detach_and_lapse_batches_are_limited() {
     let mut world = World::born();
     let device_id = world.id("n1");
     let ended = nodes::SessionEnd {
@@ -302,9 +302,9 @@ fn batches_of_ends_and_of_late_nodes_have_an_end() {
     world.refuse("E0906", replica(1), long);
 }
 
-/// What waits for nodes that are gone ends a queue or a few at a time, and never many in one entry.
+/// One log entry cancels the queues of only a few gone nodes, so that its size stays bounded.
 #[test]
-fn one_entry_does_not_end_the_queues_of_many_nodes() {
+fn one_entry_does_not_cancel_queues_of_many_nodes() {
     let mut world = World::born();
     let names: Vec<String> = (0..3).map(|number| format!("n{number}")).collect();
     for name in &names {
@@ -347,7 +347,7 @@ fn one_entry_does_not_end_the_queues_of_many_nodes() {
 }
 
 #[test]
-fn names_prefixes_and_pages() {
+fn devices_can_be_paged_and_found_by_id_prefix() {
     let mut world = World::born();
     for number in 0..5 {
         world.pair(&format!("n{number}"));
@@ -369,7 +369,7 @@ fn names_prefixes_and_pages() {
     assert!(identity::devices_by_prefix(&world.state, "7Z", 10).is_empty());
 }
 
-/// The state with its bookkeeping changed: what takes very long to reach is pretended.
+/// Edits the state's metadata directly, to simulate a condition that would take too long to reach.
 fn pretend(world: &mut World, change: impl FnOnce(&mut Meta)) {
     let mut known = meta(&world.state);
     change(&mut known);
@@ -383,7 +383,7 @@ fn put(world: &mut World, key: Vec<u8>, record: &impl Message) {
 }
 
 #[test]
-fn the_journal_is_trimmed_by_as_much_as_an_entry_brings() {
+fn journal_trimming_keeps_up_with_large_entry() {
     let mut world = World::born();
     world.pair("n1");
     world.checked = false;
@@ -398,7 +398,7 @@ fn the_journal_is_trimmed_by_as_much_as_an_entry_brings() {
     let known = meta(&world.state);
     assert_eq!(known.journal_rows, limits::JOURNAL_ROWS - limits::JOURNAL_TRIM);
     assert!(known.journal_trimmed > Default::default());
-    // A node that comes and goes cannot make it grow.
+    // A reader that starts from the beginning now finds a gap.
     assert!(matches!(
         journal::rows_after(&world.state, Default::default(), 1),
         Rows::Gap { .. }
@@ -406,7 +406,7 @@ fn the_journal_is_trimmed_by_as_much_as_an_entry_brings() {
 }
 
 #[test]
-fn bytes_that_wait_in_the_cluster_and_dispatches_without_any() {
+fn open_dispatch_byte_limit_includes_fixed_cost_per_dispatch() {
     let mut world = World::born();
     world.pair("n1");
     let submit = commands::submit(&mut world, "d1", "n1", "echo");
@@ -430,7 +430,7 @@ fn bytes_that_wait_in_the_cluster_and_dispatches_without_any() {
 }
 
 #[test]
-fn bytes_of_ended_dispatches_are_forgotten_at_once() {
+fn finished_dispatches_over_byte_limit_are_pruned_immediately() {
     let mut world = World::born();
     world.pair("n1");
     world.checked = false;
@@ -445,7 +445,7 @@ fn bytes_of_ended_dispatches_are_forgotten_at_once() {
         dispatch_id
     };
     let ids: Vec<_> = (0..200).map(|number| cancel(&mut world, number)).collect();
-    // As if some of them had been large: 150 have to go, and one more to make room for the next.
+    // Pretend that some were large: 150 must be pruned, plus one to make room for the next.
     let sums = dispatch::Totals {
         finished_bytes: limits::FINISHED_BYTES + 149_500,
         ..dispatch::totals(&world.state)
@@ -462,7 +462,7 @@ fn bytes_of_ended_dispatches_are_forgotten_at_once() {
 }
 
 #[test]
-fn requests_that_are_remembered_in_all() {
+fn deduplication_table_is_limited_in_total() {
     let mut world = World::born();
     let kept = id_at(world.at, 1);
     let mint = commands::mint(&mut world, "c1", "ticket");
@@ -472,7 +472,7 @@ fn requests_that_are_remembered_in_all() {
     let next = commands::mint(&mut world, "c2", "ticket");
     world.accept(operator("root"), next);
     assert!(meta(&world.state).requests_seen <= limits::DEDUP_MAX);
-    // The oldest gave way, and is refused rather than applied again. Genesis went before it.
+    // The oldest request, after genesis, was evicted. Its retry is refused instead of being applied again.
     let more = commands::mint(&mut world, "c3", "ticket");
     world.accept(operator("root"), more);
     let again = world.apply(&first);
@@ -480,7 +480,7 @@ fn requests_that_are_remembered_in_all() {
 }
 
 #[test]
-fn what_is_refused_for_its_length_is_not_remembered_in_full() {
+fn refusal_of_oversized_text_is_stored_truncated() {
     let mut world = World::born();
     let node = world.pair("n1");
     let long = "\u{1b}[31m".repeat(40_000);
@@ -507,7 +507,7 @@ fn what_is_refused_for_its_length_is_not_remembered_in_full() {
 }
 
 #[test]
-fn a_stranger_cannot_fill_a_journal_row() {
+fn anonymous_source_is_truncated_in_journal_row() {
     let mut world = World::born();
     let mint = commands::mint(&mut world, "c1", "pin");
     world.accept(operator("root"), mint);
@@ -520,9 +520,9 @@ fn a_stranger_cannot_fill_a_journal_row() {
 }
 
 #[test]
-fn a_command_of_a_later_level_is_refused_until_the_cluster_has_it() {
+fn command_is_refused_until_cluster_reaches_its_feature_level() {
     let mut world = World::born();
-    // The first level is every command's of this version: pretend that the cluster is older than that.
+    // This command needs only the first feature level, so pretend that the cluster is below that level.
     let mut born = cluster::cluster(&world.state).unwrap();
     born.feature_level = limits::FIRST_FEATURE_LEVEL - 1;
     put(&mut world, tables::CLUSTER.key(()), &born);
@@ -541,7 +541,7 @@ fn a_command_of_a_later_level_is_refused_until_the_cluster_has_it() {
 }
 
 #[test]
-fn an_authority_that_issued_much_is_retired_in_steps() {
+fn ca_with_many_certificates_is_retired_in_steps() {
     let mut world = World::born();
     world.checked = false;
     world.accept(replica(1), commands::rotate_authority(1, 2, 1));
@@ -566,7 +566,7 @@ fn an_authority_that_issued_much_is_retired_in_steps() {
 }
 
 #[test]
-fn one_device_has_its_share_of_the_bytes_that_wait() {
+fn open_dispatch_bytes_are_limited_per_device() {
     let mut world = World::born();
     world.pair("n1");
     let submit = commands::submit(&mut world, "d1", "n1", "echo");

@@ -1,4 +1,4 @@
-//! The tests of the state machine, as one program: by themselves, each would compile the kit anew.
+//! The tests of the state machine. They are one program so that the test kit is compiled only once.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 #[path = "kit/script/mod.rs"]

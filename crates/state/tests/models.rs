@@ -1,4 +1,4 @@
-//! Budgets hold whatever calls are open, and nobody steps out of one.
+//! Tests that model budgets hold with any set of open calls, and that no caller can bypass a budget.
 
 use palyra_state::Actor;
 use palyra_state::access::Role;
@@ -37,7 +37,7 @@ fn provider_settings_need_level_5_and_are_bounded() {
 }
 
 #[test]
-fn reservations_share_the_room_and_repetitions_change_nothing() {
+fn reservations_share_budget_and_repeated_commands_are_idempotent() {
     let mut world = limited(|_| {});
     for number in [1, 1] {
         world.accept(operator("ann"), reserve(number, 1));
@@ -61,7 +61,7 @@ fn reservations_share_the_room_and_repetitions_change_nothing() {
 }
 
 #[test]
-fn a_lost_call_is_charged_as_reserved_and_the_refusal_says_everything() {
+fn lost_call_is_charged_as_reserved_and_refusal_explains_budget() {
     let mut world = limited(|it| it.tokens = Some(650));
     world.accept(operator("ann"), reserve(1, 1));
     assert!(world.accept(Actor::System, command("expire", 0)).rows.is_empty());
@@ -88,7 +88,7 @@ fn a_lost_call_is_charged_as_reserved_and_the_refusal_says_everything() {
 }
 
 #[test]
-fn a_window_never_goes_back_and_open_calls_cross_it() {
+fn budget_window_never_moves_back_and_open_calls_carry_over() {
     let mut world = limited(|_| {});
     world.accept(operator("ann"), reserve(1, 1));
     world.accept(Actor::System, settle(1, 400, 1));
@@ -112,7 +112,7 @@ fn a_window_never_goes_back_and_open_calls_cross_it() {
 }
 
 #[test]
-fn a_new_limit_keeps_the_counts_unless_they_are_reset() {
+fn changing_budget_limit_keeps_usage_unless_reset() {
     let mut world = limited(|it| (it.tokens, it.requests) = (None, Some(1)));
     let raised = budget(|it| (it.tokens, it.requests) = (None, Some(2)));
     world.accept(operator("ann"), reserve(1, 1));
@@ -130,7 +130,7 @@ fn a_new_limit_keeps_the_counts_unless_they_are_reset() {
 }
 
 #[test]
-fn a_budget_counts_whom_it_names() {
+fn budget_applies_only_to_its_principal_or_project() {
     for (principal, project, others_may) in [
         ("", "", false),
         ("ann", "", true),
@@ -156,7 +156,7 @@ fn a_budget_counts_whom_it_names() {
 }
 
 #[test]
-fn calls_stay_within_the_callers_projects() {
+fn caller_can_use_only_own_projects() {
     let (mut world, within) = (limited(|it| it.tokens = Some(9_000)), |name: &str| Reserve {
         project: name.to_owned(),
         ..reserve(1, 1)

@@ -1,4 +1,4 @@
-//! Random histories: invariants after each entry, and one log makes one state.
+//! Property tests on random histories: invariants hold after each entry, and the same log gives the same state.
 
 #[path = "kit/history/mod.rs"]
 mod history;
@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use prost::Message as _;
 
-/// Commands that are done again rather than remembered: doing them again does nothing.
+/// Commands that are idempotent by nature, so apply runs them again instead of deduplicating them.
 const SWEEPS: [&str; 15] = [
     "approvals.expire",
     "egress.use_secret",
@@ -38,14 +38,14 @@ const SWEEPS: [&str; 15] = [
 /// Plays a history on a fresh cluster; every step is checked by `World::apply`.
 fn play(steps: &[Step]) -> World {
     let mut world = fleet();
-    // Every other history is that of a cluster whose replicas are all of today.
+    // Half of the histories run at the newest feature level.
     if steps.len().is_multiple_of(2) {
         world.raise_level(limits::FEATURE_LEVEL);
     }
     if steps.len() % 4 == 2 {
         history::proxies::begin_leases(&mut world);
     }
-    world.effective.clear(); // what the fleet took says nothing about histories
+    world.effective.clear(); // commands of the setup do not count as coverage
     if steps.len().is_multiple_of(16) {
         crate::kit::journal::run_all(&mut world);
     }
@@ -84,15 +84,15 @@ fn play(steps: &[Step]) -> World {
     world
 }
 
-/// A request that was answered.
+/// A request that was applied, with its reply.
 struct Sent {
     envelope: Envelope,
     answer: Result<Reply, Reject>,
-    /// The state could repeat the answer right after it.
+    /// Whether the request was in the deduplication table right after it was applied.
     remembered: bool,
 }
 
-/// Whether a retry now would get an answer from memory. Nothing is changed.
+/// Whether a retry would now be deduplicated. Does not change the state.
 fn remembers(world: &World, envelope: &Envelope) -> bool {
     let next = Position {
         term: 1,
@@ -101,13 +101,13 @@ fn remembers(world: &World, envelope: &Envelope) -> bool {
     apply(&world.state, next, world.at, envelope, &envelope.encode()).duplicate
 }
 
-/// A retry gets the very same answer, or is refused because it was forgotten; it never has an effect. What was not
-/// remembered, such as the refusal of a session that is over, is decided anew, and that answer counts from then on.
+/// Retries a request, which must get the same reply or be refused as too old. A request that was not stored for
+/// deduplication, such as one refused for a closed session, is decided again, and the new reply counts from then on.
 fn send_again(world: &mut World, sent: &mut Sent) {
     let envelope = &sent.envelope;
     let again = world.apply(envelope);
     let name = envelope.command.name();
-    // Level 4 remembers no sweep of a replica, so one that level 3 had remembered is decided anew.
+    // Level 4 does not deduplicate a replica's sweeps, so a sweep that level 3 stored is decided again.
     let is_raised = palyra_state::cluster::cluster(&world.state).is_some_and(|born| born.feature_level >= 4);
     let by_operator = matches!(envelope.actor, palyra_state::Actor::Operator { .. });
     sent.remembered &= !is_raised || by_operator || !SWEEPS.contains(&name);
@@ -139,7 +139,7 @@ fn replay(state: &mut MemRead, log: &[(u64, Vec<u8>)], from: u64) {
     }
 }
 
-/// Few enough for every run; `PROPTEST_CASES=5000` looks further. A failure prints the line that replays it.
+/// Runs few cases by default; set `PROPTEST_CASES=5000` for more. A failure prints the command that replays it.
 fn config() -> ProptestConfig {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let seed = number("PROPTEST_RNG_SEED").unwrap_or_else(|| RandomState::new().build_hasher().finish());
@@ -163,7 +163,7 @@ proptest! {
     }
 
     #[test]
-    fn one_log_makes_one_state(
+    fn replaying_same_log_gives_same_state(
         steps in prop::collection::vec(step(), 1..120),
         cut in any::<prop::sample::Index>(),
     ) {
@@ -173,7 +173,7 @@ proptest! {
         prop_assert_eq!(state_hash(&straight), state_hash(&world.state));
         prop_assert_eq!(&straight, &world.state);
 
-        // A snapshot anywhere, and the rest of the log on top of it.
+        // Take a snapshot at a random index, and apply the rest of the log to it.
         let cut = cut.index(world.log.len());
         let mut early = MemRead::new();
         replay(&mut early, &world.log[..cut], 1);
@@ -185,7 +185,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_breaks_the_journal(
+    fn changed_byte_fails_journal_verification(
         steps in prop::collection::vec(step(), 20..80),
         at in any::<prop::sample::Index>(),
         bit in 0u8..8,
@@ -202,7 +202,7 @@ proptest! {
         let original = Row::decode(value.as_slice()).unwrap();
         let byte = at.index(value.len());
         value[byte] ^= 1 << bit;
-        // An unknown field is no change of the row.
+        // Skip flips that leave the decoded row unchanged, as in an unknown field.
         prop_assume!(Row::decode(value.as_slice()).as_ref() != Ok(&original));
         let mut state = world.state.clone();
         state.absorb(&BTreeMap::from([(key, Some(value.into()))]));
@@ -210,7 +210,7 @@ proptest! {
     }
 }
 
-/// Journal rows that need more than their command to come about.
+/// Journal rows that the histories must produce, and that a command writes only under certain conditions.
 const ROWS: &[&str] = &[
     "approval.expired",
     "approval.lapsed",
@@ -258,7 +258,7 @@ const ROWS: &[&str] = &[
 
 /// The histories would prove little if most of their commands were refused, or had no effect.
 #[test]
-fn histories_reach_every_command_and_every_end() {
+fn histories_cover_every_command_and_outcome() {
     use proptest::strategy::ValueTree as _;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
@@ -269,7 +269,7 @@ fn histories_reach_every_command_and_every_end() {
             .unwrap()
             .current();
         let mut world = play(&steps);
-        // Any state can be restored, and keeps its invariants.
+        // Every state must be restorable, and must keep its invariants after the restore.
         crate::kit::backup::restore_and_go_on(&mut world);
         for (name, count) in world.effective {
             *seen.entry(name.to_owned()).or_default() += count;

@@ -1,4 +1,4 @@
-//! Remembered requests: a retry is answered, and what was forgotten is never applied again.
+//! Tests of request deduplication: a retry gets the first reply, and an evicted request is never applied again.
 
 use crate::kit::{self, World, commands, id_at, operator, replica};
 use palyra_state::{Actor, Envelope, Id, access, invariants, limits, meta, pairing, tables};
@@ -12,7 +12,7 @@ fn mint(world: &mut World, request_id: Id, code: &str) -> palyra_state::Applied 
 }
 
 #[test]
-fn a_retry_gets_the_answer_of_the_first_time_refusals_included() {
+fn retry_gets_first_reply_even_if_it_was_refusal() {
     let mut world = World::born();
     let (one, two) = (id_at(world.at, 1), id_at(world.at, 2));
     let first = mint(&mut world, one, "c1");
@@ -28,12 +28,12 @@ fn a_retry_gets_the_answer_of_the_first_time_refusals_included() {
 }
 
 #[test]
-fn what_was_forgotten_is_refused_and_not_applied_again() {
+fn retry_of_evicted_request_is_refused() {
     let mut world = World::born();
     let old = id_at(world.at, 1);
     mint(&mut world, old, "c1").reply.unwrap();
     world.advance(2 * HOUR);
-    // The next request forgets it; the one after that meets the floor.
+    // The next request evicts the old one, whose id is then below the floor (the oldest id still accepted).
     let fresh = id_at(world.at, 2);
     mint(&mut world, fresh, "c2").reply.unwrap();
     let late = mint(&mut world, old, "c3");
@@ -42,7 +42,7 @@ fn what_was_forgotten_is_refused_and_not_applied_again() {
 }
 
 #[test]
-fn another_command_under_a_used_id_is_refused() {
+fn reused_request_id_with_different_command_is_refused() {
     let mut world = World::born();
     let id = id_at(world.at, 1);
     mint(&mut world, id, "c1").reply.unwrap();
@@ -55,7 +55,7 @@ fn another_command_under_a_used_id_is_refused() {
 }
 
 #[test]
-fn the_same_id_of_another_actor_is_another_request() {
+fn request_ids_are_scoped_per_actor() {
     let mut world = World::born();
     world.accept(
         operator("root"),
@@ -69,7 +69,7 @@ fn the_same_id_of_another_actor_is_another_request() {
 }
 
 #[test]
-fn an_id_far_ahead_of_the_clock_is_refused() {
+fn request_id_far_in_future_is_refused() {
     let mut world = World::born();
     let ahead = id_at(world.at + limits::REQUEST_AHEAD_MAX + 1, 1);
     assert_eq!(mint(&mut world, ahead, "c1").reply.unwrap_err().code(), "E0902");
@@ -78,7 +78,7 @@ fn an_id_far_ahead_of_the_clock_is_refused() {
 }
 
 #[test]
-fn a_leader_with_a_clock_ahead_shuts_nobody_out() {
+fn leader_clock_ahead_does_not_block_later_requests() {
     let mut world = World::born();
     world.advance(5 * HOUR);
     world.accept(
@@ -102,8 +102,8 @@ fn a_leader_with_a_clock_ahead_shuts_nobody_out() {
 }
 
 #[test]
-fn a_retry_is_answered_whatever_the_clocks_say() {
-    // A client whose clock is behind, then ahead; a leader whose clock was ahead.
+fn retry_is_deduplicated_despite_clock_skew() {
+    // Three cases: the client's clock is behind, the client's clock is ahead, and the leader's clock was ahead.
     for (client, leader) in [(-3 * HOUR as i64, 0), (5 * HOUR as i64, 0), (0, 5 * HOUR)] {
         let mut world = World::born();
         world.advance(4 * HOUR);
@@ -122,7 +122,7 @@ fn a_retry_is_answered_whatever_the_clocks_say() {
             assert!(again.duplicate, "{client} {leader}");
             assert_eq!(again.reply, one.reply);
         }
-        // Five hours ahead is over an hour ago, for a leader whose clock jumped.
+        // Skip the last case: after the leader's five-hour jump, the first request is over an hour old.
         if leader == 0 {
             world.advance(59 * 60_000);
             let again = mint(&mut world, id_at(at, 1), "c1");
@@ -133,7 +133,7 @@ fn a_retry_is_answered_whatever_the_clocks_say() {
 }
 
 #[test]
-fn a_clock_that_was_ahead_and_is_set_right_shuts_its_owner_out_of_nothing() {
+fn client_is_not_blocked_after_correcting_fast_clock() {
     let mut world = World::born();
     let ahead = id_at(world.at + 20 * HOUR, 1);
     mint(&mut world, ahead, "c1").reply.unwrap();
@@ -142,7 +142,7 @@ fn a_clock_that_was_ahead_and_is_set_right_shuts_its_owner_out_of_nothing() {
         let id = id_at(world.at, number);
         mint(&mut world, id, &format!("c{number}")).reply.unwrap();
     }
-    // It is forgotten once an hour has passed since its own time.
+    // The request is evicted one hour after the timestamp in its id.
     world.advance(19 * HOUR);
     for number in 10..16 {
         let id = id_at(world.at, number);
@@ -152,7 +152,7 @@ fn a_clock_that_was_ahead_and_is_set_right_shuts_its_owner_out_of_nothing() {
 }
 
 #[test]
-fn an_actor_that_is_shut_out_leaves_no_trace_but_the_hash() {
+fn unknown_actor_changes_only_state_metadata() {
     let mut world = World::born();
     let before = world.state.clone();
     let stranger = Actor::Operator {
@@ -168,7 +168,7 @@ fn an_actor_that_is_shut_out_leaves_no_trace_but_the_hash() {
 }
 
 #[test]
-fn one_actor_cannot_push_out_what_is_remembered_of_another() {
+fn actor_cannot_evict_deduplicated_requests_of_another() {
     let mut world = World::born();
     let node = world.pair("n1");
     let kept = id_at(world.at, 1);
@@ -190,7 +190,7 @@ fn one_actor_cannot_push_out_what_is_remembered_of_another() {
 }
 
 #[test]
-fn sweeps_are_not_remembered() {
+fn sweeps_are_not_deduplicated() {
     let mut world = World::born();
     let before = meta(&world.state).requests_seen;
     for _ in 0..5 {
@@ -200,7 +200,7 @@ fn sweeps_are_not_remembered() {
 }
 
 #[test]
-fn forgetting_finds_the_oldest_also_below_what_was_forgotten() {
+fn eviction_finds_oldest_request_even_below_earlier_evictions() {
     let mut world = World::born();
     world.checked = false;
     let pretend = |world: &mut World, seen: u64| {
@@ -220,7 +220,7 @@ fn forgetting_finds_the_oldest_also_below_what_was_forgotten() {
     for (number, id) in ahead.iter().enumerate() {
         mint(&mut world, *id, &format!("a{number}")).reply.unwrap();
     }
-    // The table is full: the two before them and two from far ahead have to go.
+    // The table is full, so apply evicts the two oldest requests and two of those with future ids.
     pretend(&mut world, limits::DEDUP_MAX);
     let (now, next) = (id_at(world.at, 50), id_at(world.at, 51));
     by_alice(&mut world, now, "b0").reply.unwrap();
@@ -230,13 +230,13 @@ fn forgetting_finds_the_oldest_also_below_what_was_forgotten() {
         mint(&mut world, id, "again").duplicate || by_alice(&mut world, id, "again").duplicate
     };
     assert!(!kept(&world, ahead[1]) && kept(&world, ahead[2]) && kept(&world, now));
-    // What came since is older than they were, and goes before those that are left.
+    // The newer request has an older id than the evicted ones, and is evicted before the remaining future ids.
     by_alice(&mut world, next, "b1").reply.unwrap();
     assert!(!kept(&world, now) && !kept(&world, ahead[4]) && kept(&world, ahead[5]) && kept(&world, next));
 }
 
 #[test]
-fn idempotency_keys_are_forgotten_oldest_first_and_raise_no_floor() {
+fn idempotency_keys_are_evicted_oldest_first_without_blocking_older_ids() {
     let mut world = World::born();
     let key = |number: u64| Id::from_key(&number.to_be_bytes());
     let ask = |world: &mut World, id: Id| {
@@ -275,7 +275,7 @@ fn idempotency_keys_are_forgotten_oldest_first_and_raise_no_floor() {
 }
 
 #[test]
-fn a_token_cannot_raise_the_floor_of_its_operator() {
+fn token_cannot_make_its_operators_request_ids_too_old() {
     let mut world = World::born();
     for line in [
         "r1 cluster.update_replica_addresses id=1 host=r1 level=4",

@@ -1,4 +1,4 @@
-//! Every kind of record against every way to lose a right, and the ways that are no loss.
+//! Tests that each kind of record stops when its creator loses access in any way, and only then.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ fn actor(world: &mut World, who: &str) -> Actor {
     parse(world, &format!("{who} access.set_role")).0
 }
 
-/// The admins root, ann and bob, a node that is offline, and a model.
+/// A cluster with the admins root, ann and bob, an offline node and a model.
 fn cluster_at(level: u32) -> World {
     let mut world = World::born();
     world.raise_level(level);
@@ -50,7 +50,7 @@ fn schedule_verb(world: &mut World, by: Actor, verb: &str) -> Applied {
     world.run(by, command)
 }
 
-/// Has `who` make one record of a kind, and returns its id.
+/// Creates one record of this kind as `who`, and returns its id.
 fn make(world: &mut World, who: &str, kind: Kind) -> String {
     let by = actor(world, who);
     let script = match kind {
@@ -93,7 +93,7 @@ fn make(world: &mut World, who: &str, kind: Kind) -> String {
     world.id("it").to_string()
 }
 
-/// Whether the record of [`make`] can still start something, by what its own domain says.
+/// Whether the record from [`make`] can still start work, according to its own domain.
 fn is_live(world: &mut World, kind: Kind) -> bool {
     let (id, grant) = (world.id("it"), world.id("grant"));
     let (state, now) = (&world.state, world.at);
@@ -135,7 +135,7 @@ const REMOVE: &str = "root access.remove_operator name=ann";
 const REVOKE_SESSION: &str = "root access.revoke_token of=ann name=01J0000000000000000000SESS";
 const REVOKE_CERTIFICATE: &str = "root identity.revoke_operator_certificate cert=ann";
 
-/// The preparation, who makes the record, the steps of which the last ends the right, and what gives it back.
+/// Ways to lose access, as scripts: the setup, the record's creator, the loss, and how access is regained.
 const LOSSES: [[&str; 4]; 14] = [
     [
         "",
@@ -210,7 +210,7 @@ const LOSSES: [[&str; 4]; 14] = [
     ],
 ];
 
-/// Plays lines, and returns what the last one did.
+/// Plays the lines of a script, and returns the result of the last one.
 fn play(world: &mut World, script: &str) -> Option<Applied> {
     let step = |line: &str| match line.trim().strip_prefix('+') {
         Some(time) => {
@@ -223,7 +223,7 @@ fn play(world: &mut World, script: &str) -> Option<Applied> {
 }
 
 #[test]
-fn every_kind_of_record_stops_with_every_loss_and_stays_stopped() {
+fn every_record_kind_stops_permanently_on_every_loss_of_access() {
     let numbers = (0..100).filter_map(|number| Kind::try_from(number).ok());
     assert_eq!(numbers.collect::<BTreeSet<_>>(), Kind::ALL.into());
     let base = cluster_at(5);
@@ -285,7 +285,7 @@ fn expiry_sign_out_renewal_and_other_credentials_stop_nothing() {
 }
 
 #[test]
-fn revoking_a_replaced_certificate_keeps_the_work_of_its_successor() {
+fn revoking_replaced_certificate_keeps_work_of_its_successor() {
     let mut world = cluster_at(5);
     let old = make(&mut world, "ann", Kind::Schedule);
     run(
@@ -301,7 +301,7 @@ fn revoking_a_replaced_certificate_keeps_the_work_of_its_successor() {
 }
 
 #[test]
-fn demotion_to_operator_stops_only_what_needs_an_admin() {
+fn demotion_to_operator_stops_only_admin_work() {
     let base = cluster_at(5);
     for kind in Kind::ALL {
         let mut world = base.clone();
@@ -328,7 +328,7 @@ fn demotion_to_operator_stops_only_what_needs_an_admin() {
 fn records_from_level_4_stop_with_their_operator() {
     let base = cluster_at(4);
     for kind in Kind::ALL {
-        // Below level 5 nothing says who asked for an occurrence, so it counts as the schedule owner's.
+        // Below level 5, an occurrence does not record who requested it, so it belongs to the schedule's owner.
         let name = if kind == Kind::Occurrence { "bob" } else { "ann" };
         let mut old = base.clone();
         make(&mut old, "ann", kind);
@@ -354,7 +354,7 @@ fn fire(world: &mut World) {
 }
 
 #[test]
-fn work_started_by_a_schedule_or_task_stops_with_their_credential() {
+fn work_of_schedule_or_task_stops_when_its_credential_is_revoked() {
     let mut world = cluster_at(5);
     play(&mut world, SESSION);
     make(&mut world, "ann/token:cookie", Kind::Schedule);
@@ -370,7 +370,7 @@ fn work_started_by_a_schedule_or_task_stops_with_their_credential() {
 }
 
 #[test]
-fn a_job_that_an_admin_started_through_a_schedule_stops_with_the_admin() {
+fn job_that_admin_triggered_through_schedule_stops_when_admin_is_removed() {
     let mut world = cluster_at(5);
     make(&mut world, "ann", Kind::Occurrence);
     world.accept(Actor::System, tick::fire(&world, 2));
@@ -381,7 +381,7 @@ fn a_job_that_an_admin_started_through_a_schedule_stops_with_the_admin() {
 }
 
 #[test]
-fn a_job_on_its_node_is_cancelled_and_not_retried() {
+fn assigned_job_of_removed_operator_is_cancelled_and_not_retried() {
     let mut world = cluster_at(5);
     let (node, attach) = (world.node("n0"), commands::attach(&mut world, "n0", 1, &[]));
     world.accept(node.clone(), attach.clone());
@@ -392,7 +392,7 @@ fn a_job_on_its_node_is_cancelled_and_not_retried() {
 }
 
 #[test]
-fn only_the_owner_resumes_a_stopped_schedule_and_it_takes_the_new_credential() {
+fn only_owner_can_resume_stopped_schedule_with_new_credential() {
     let mut world = cluster_at(5);
     play(&mut world, &format!("{SESSION}\n{TOKEN}"));
     make(&mut world, "ann/token:cookie", Kind::Schedule);
@@ -414,7 +414,7 @@ fn only_the_owner_resumes_a_stopped_schedule_and_it_takes_the_new_credential() {
 }
 
 #[test]
-fn a_schedule_from_a_session_with_a_lower_role_outlives_it_and_keeps_that_role() {
+fn schedule_outlives_browser_session_and_keeps_its_lower_role() {
     let mut world = cluster_at(5);
     play(
         &mut world,
@@ -435,7 +435,7 @@ fn a_schedule_from_a_session_with_a_lower_role_outlives_it_and_keeps_that_role()
 }
 
 #[test]
-fn a_task_whose_token_expires_lets_its_queued_run_finish() {
+fn task_with_expired_token_lets_its_queued_run_finish() {
     let mut world = cluster_at(5);
     let short = CreateToken {
         role: Role::Admin.into(),
@@ -461,7 +461,7 @@ fn a_task_whose_token_expires_lets_its_queued_run_finish() {
 }
 
 #[test]
-fn a_restored_approver_does_not_revive_a_grant() {
+fn restoring_approver_does_not_revive_grant() {
     let mut world = cluster_at(5);
     let operator_role = CompanySignIn {
         role: Some(Role::Operator.into()),
@@ -478,7 +478,7 @@ fn a_restored_approver_does_not_revive_a_grant() {
 }
 
 #[test]
-fn a_half_finished_join_fails_once_its_token_is_revoked() {
+fn join_in_progress_fails_after_token_is_revoked() {
     for loss in ["root cluster.revoke_join_token token=it", REMOVE] {
         let mut world = cluster_at(5);
         make(&mut world, "ann", Kind::JoinToken);
@@ -493,7 +493,7 @@ fn a_half_finished_join_fails_once_its_token_is_revoked() {
 }
 
 #[test]
-fn a_long_list_is_cut_and_counted() {
+fn long_list_of_stopped_records_is_truncated_with_total_count() {
     let mut world = cluster_at(5);
     world.checked = false;
     make(&mut world, "ann", Kind::Task);
@@ -514,7 +514,7 @@ fn a_long_list_is_cut_and_counted() {
     assert_eq!(dispatch::totals(&world.state).open, 0);
 }
 
-/// A new table or command may hold something that outlives its creator's rights, so somebody must decide about it.
+/// A new table or command may hold a record that outlives its creator's access, so each must be classified.
 #[test]
 fn every_table_and_command_is_classified() {
     let lines = include_str!("rights.txt")

@@ -1,5 +1,5 @@
-//! Runs and leases where a script would be too long: the bounds of fields, selection, renewals in thousands,
-//! and what is forgotten.
+//! Tests of runs and leases that are too long for a script: field limits, worker selection, bulk renewals and pruning
+//! of old runs.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use palyra_state::dispatch::{Effect, Failure};
 use palyra_state::runs::{self, LeaseRef, LeaseState, Manifest, ManifestEntry, Outcome, RunState, Waits};
 use palyra_state::{Actor, Command, Digest, Id, Reply, invariants, limits, tables, workers};
 
-/// Starts a run of `lint`, which `root` may.
+/// Creates a grant for a `lint` run, and returns the command that starts the run.
 fn start(world: &mut World, name: &str) -> runs::StartRun {
     kit::leasing::grant(world, name, "lint");
     runs::StartRun {
@@ -35,7 +35,7 @@ fn state_of(world: &World, run_id: Id) -> RunState {
     runs::run(&world.state, run_id).unwrap().state()
 }
 
-/// A world with the worker `w`, that runs `run` under a lease.
+/// A world in which the worker `w` has an active lease for the run `run`.
 fn stage(slots: u32) -> (World, Actor, runs::Lease) {
     let mut world = World::born();
     kit::leasing::policy(&mut world, slots);
@@ -59,7 +59,7 @@ fn file(path: &str, size: u64) -> ManifestEntry {
     }
 }
 
-/// Makes a command with a field of this size.
+/// Builds a command whose field has the given size.
 type Make = fn(&mut World, &runs::Lease, usize) -> Command;
 
 fn finish(lease: &runs::Lease, change: impl FnOnce(&mut runs::Finish)) -> Command {
@@ -79,7 +79,7 @@ fn begin(world: &mut World, change: impl FnOnce(&mut runs::StartRun)) -> Command
     start.into()
 }
 
-/// Fields of operators' commands, then of the worker's: name, limit, code for more.
+/// The fields of operators' commands: name, limit, error code above the limit, and command builder.
 const ASKED: &[(&str, usize, &str, Make)] = &[
     ("parameters", limits::RUN_PARAMS, "E0906", |world, _, size| {
         begin(world, |start| start.params = vec![b'x'; size].into())
@@ -192,7 +192,7 @@ const SAID: &[(&str, usize, &str, Make)] = &[
 ];
 
 #[test]
-fn a_field_at_its_limit_is_accepted_and_one_above_is_refused() {
+fn field_at_limit_is_accepted_and_above_limit_is_refused() {
     for (by_worker, fields) in [(false, ASKED), (true, SAID)] {
         for (name, limit, code, make) in fields {
             for over in [0, 1] {
@@ -211,7 +211,7 @@ fn a_field_at_its_limit_is_accepted_and_one_above_is_refused() {
 }
 
 #[test]
-fn lists_of_a_batch_are_bounded() {
+fn lease_batch_sizes_are_limited() {
     let (mut world, node, lease) = stage(1);
     let wish = LeaseRef {
         lease_id: lease.id,
@@ -238,10 +238,10 @@ fn lists_of_a_batch_are_bounded() {
     world.refuse("E0907", node, report);
 }
 
-/// What ten thousand leases cost is bounded by what one entry of 1,024 renewals is: two keys each, no row, no
-/// memory of the request.
+/// A batch of 1,024 renewals stays cheap, which bounds the cost of 10,000 leases: it writes three keys per lease, no
+/// journal row and no deduplication record.
 #[test]
-fn a_thousand_renewals_are_one_small_entry() {
+fn thousand_renewals_fit_in_one_small_entry() {
     let mut world = World::born();
     world.checked = false;
     kit::leasing::policy(&mut world, limits::SLOTS_PER_WORKER);
@@ -270,7 +270,7 @@ fn a_thousand_renewals_are_one_small_entry() {
     world.advance(5_000);
     let applied = world.accept(replica(1), renew);
     assert!(applied.rows.is_empty(), "renewals are not in the journal");
-    // The lease, its place among the deadlines before and after, and what every entry writes of itself.
+    // Per lease: its record, and its old and new deadline index keys. Plus the metadata that every entry writes.
     assert_eq!(applied.writes.len(), 3 * limits::RENEW_BATCH + 1);
     let Ok(Reply::LeasesRenewed(answer)) = applied.reply else {
         panic!("{:?}", applied.reply);
@@ -286,7 +286,7 @@ fn a_thousand_renewals_are_one_small_entry() {
 }
 
 #[test]
-fn the_worker_with_most_evidence_then_least_load_then_longest_rest_is_asked_first() {
+fn workers_are_chosen_by_evidence_then_load_then_idle_time() {
     let mut world = World::born();
     kit::leasing::policy(&mut world, 2);
     kit::leasing::lax(&mut world);
@@ -319,9 +319,9 @@ fn the_worker_with_most_evidence_then_least_load_then_longest_rest_is_asked_firs
     );
 }
 
-/// More demands than a search looks at: none is out of sight for ever.
+/// The queue has more distinct label requirements than one search examines, but each is examined eventually.
 #[test]
-fn no_demand_waits_for_ever() {
+fn run_is_not_starved_by_many_unmatchable_runs() {
     let mut world = World::born();
     world.checked = false;
     kit::leasing::policy(&mut world, 1);
@@ -347,7 +347,7 @@ fn no_demand_waits_for_ever() {
 }
 
 #[test]
-fn a_run_waits_for_its_labels_and_gets_them_with_a_registration() {
+fn queued_run_is_leased_when_worker_registers_its_labels() {
     let mut world = World::born();
     kit::leasing::policy(&mut world, 1);
     let node = kit::leasing::ready(&mut world, "w", &["slots 1"]);
@@ -362,10 +362,10 @@ fn a_run_waits_for_its_labels_and_gets_them_with_a_registration() {
     assert_eq!(state_of(&world, run_id), RunState::Leased);
 }
 
-/// A worker that is quarantined while it works loses its leases, and gets none before it is trusted and
-/// clean.
+/// A worker that is quarantined while it works loses its leases, and gets no new one until it is trusted again and has
+/// cleaned up.
 #[test]
-fn who_is_not_trusted_gets_nothing() {
+fn quarantined_worker_loses_leases_and_gets_no_new_ones() {
     let (mut world, node, lease) = stage(2);
     let quarantine = workers::Quarantine {
         worker_id: lease.worker_id,
@@ -386,12 +386,12 @@ fn who_is_not_trusted_gets_nothing() {
     assert_eq!(state_of(&world, waits), RunState::Queued);
 }
 
-/// Files of ended runs go when room is needed, the oldest first; a run whose lease has not ended stays.
+/// Files of finished runs are pruned oldest first when space is needed. A run with a live lease is kept.
 #[test]
-fn ended_runs_make_room_for_files() {
+fn finished_runs_are_pruned_to_make_room_for_files() {
     let (mut world, node, lease) = stage(1);
     world.checked = false;
-    // As large as all that may be kept, but a little: most of it of one run that has ended.
+    // Store one file for a run and finish it. The totals are then raised to just below the storage limit.
     let size = limits::ARTIFACT_CHUNK as u64;
     let held = Manifest {
         entries: vec![ManifestEntry {
@@ -456,9 +456,9 @@ fn ended_runs_make_room_for_files() {
     );
 }
 
-/// Attempts end, and offers are not made for ever.
+/// Each expired offer uses up an attempt, so a run is not offered for ever.
 #[test]
-fn offers_that_nobody_takes_come_to_an_end() {
+fn run_is_refused_after_all_offers_expire() {
     let mut world = World::born();
     kit::leasing::policy(&mut world, 1);
     let node = kit::leasing::ready(&mut world, "w", &["slots 1"]);

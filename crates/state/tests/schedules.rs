@@ -1,4 +1,4 @@
-//! Slots start once, by their overlap policy, and only with the rights and the approval of their schedule.
+//! Tests that an occurrence starts once, follows the overlap policy, and needs its schedule's rights and approval.
 
 use palyra_state::access::{RemoveOperator, Role};
 use palyra_state::limits::MINUTE;
@@ -8,7 +8,7 @@ use palyra_state::{Actor, approvals, dispatch, runs};
 use crate::kit::schedules::{command, fire, set, tick};
 use crate::kit::{World, backup, commands, operator};
 
-/// Ann owns the schedule. Its node is away, so that its jobs stay open.
+/// Creates a schedule that ann owns. Its node is offline, so its jobs stay open.
 fn scheduled(change: impl FnOnce(&mut Set)) -> (World, Set) {
     let mut world = World::born();
     world.raise_level(4);
@@ -21,7 +21,7 @@ fn scheduled(change: impl FnOnce(&mut Set)) -> (World, Set) {
     (world, set)
 }
 
-/// Fires, and returns how many slots have started, were skipped, and wait.
+/// Fires the schedule at `wall_ms`, and returns the numbers of started, skipped and waiting occurrences.
 fn at(world: &mut World, wall_ms: u64) -> (u64, u64, usize) {
     world.accept(Actor::System, fire(world, wall_ms));
     let it = tick(world);
@@ -75,7 +75,7 @@ fn time_out(world: &mut World) {
 }
 
 #[test]
-fn a_slot_starts_once_and_not_early() {
+fn occurrence_starts_once_and_not_early() {
     let (mut world, _) = scheduled(|_| {});
     let (due, mut early) = (fire(&world, MINUTE), fire(&world, MINUTE));
     early.wall_ms -= 1;
@@ -91,7 +91,7 @@ fn a_slot_starts_once_and_not_early() {
 }
 
 #[test]
-fn overlapping_slots_are_skipped_queued_or_replace() {
+fn overlapping_occurrence_is_skipped_queued_or_replaces_previous() {
     for (overlap, counts, first) in [
         (Overlap::Forbid, (1, 2, 0), ""),
         (Overlap::QueueOne, (1, 1, 1), ""),
@@ -109,7 +109,7 @@ fn overlapping_slots_are_skipped_queued_or_replace() {
 }
 
 #[test]
-fn after_an_outage_the_newest_slot_starts_and_a_backfill_takes_each_other_once() {
+fn outage_starts_only_newest_occurrence_and_backfill_starts_others_once() {
     let (mut world, _) = scheduled(|_| {});
     assert_eq!(at(&mut world, 3 * MINUTE + 30_001), (0, 3, 0));
     assert_eq!(at(&mut world, 9 * MINUTE + 30_000), (1, 8, 0));
@@ -128,7 +128,7 @@ fn after_an_outage_the_newest_slot_starts_and_a_backfill_takes_each_other_once()
 }
 
 #[test]
-fn a_schedule_lends_nobody_its_rights_and_ends_with_them() {
+fn schedule_refuses_other_operators_and_pauses_when_owner_is_removed() {
     let (mut world, set) = scheduled(|_| {});
     world.refuse(
         "E1701",
@@ -158,7 +158,7 @@ fn a_schedule_lends_nobody_its_rights_and_ends_with_them() {
 }
 
 #[test]
-fn an_approval_covers_every_run_until_the_schedule_changes() {
+fn approval_covers_every_run_until_schedule_changes() {
     let (mut world, mut set) =
         scheduled(|set| (set.spec.target, set.spec.overlap) = (Some(run("1")), Overlap::Replace.into()));
     assert_eq!(at(&mut world, MINUTE), (0, 1, 0));
@@ -180,7 +180,7 @@ fn an_approval_covers_every_run_until_the_schedule_changes() {
 }
 
 #[test]
-fn slots_from_before_a_restore_start_only_when_asked_for_whatever_the_logs_time() {
+fn occurrences_before_restore_need_explicit_backfill_at_any_log_time() {
     for log_is_behind in [false, true] {
         let (mut world, _) = scheduled(|_| {});
         let now = if log_is_behind {
@@ -206,7 +206,7 @@ fn slots_from_before_a_restore_start_only_when_asked_for_whatever_the_logs_time(
 }
 
 #[test]
-fn a_restore_marks_the_slots_of_a_pause_too() {
+fn restore_also_marks_occurrences_of_paused_schedule() {
     let (mut world, _) = scheduled(|_| {});
     ask(&mut world, "pause");
     backup::restore(&mut world, true);
@@ -219,7 +219,7 @@ fn a_restore_marks_the_slots_of_a_pause_too() {
 }
 
 #[test]
-fn a_schedule_that_clocks_have_carried_ahead_is_listed_and_can_be_rewound() {
+fn schedule_ahead_after_clock_jump_is_listed_and_can_be_rewound() {
     let (mut world, _) = scheduled(|_| {});
     at(&mut world, 2 * MINUTE);
     let jump = fire(&world, 900 * MINUTE);
@@ -243,7 +243,7 @@ fn a_schedule_that_clocks_have_carried_ahead_is_listed_and_can_be_rewound() {
 }
 
 #[test]
-fn a_pause_gives_back_the_gaps_that_a_backfill_took() {
+fn pause_returns_unstarted_backfill_occurrences_to_gaps() {
     let (mut world, _) = scheduled(|_| {});
     at(&mut world, 300 * MINUTE);
     let before = tick(&world);
@@ -257,7 +257,7 @@ fn a_pause_gives_back_the_gaps_that_a_backfill_took() {
 }
 
 #[test]
-fn a_slot_replaces_no_work_that_was_started_by_hand() {
+fn occurrence_does_not_replace_manually_triggered_work() {
     let (mut world, _) = scheduled(|set| set.spec.overlap = Overlap::Replace.into());
     ask(&mut world, "trigger");
     assert_eq!([2, MINUTE, MINUTE].map(|now| at(&mut world, now))[2], (1, 0, 1));
@@ -269,7 +269,7 @@ fn a_slot_replaces_no_work_that_was_started_by_hand() {
 }
 
 #[test]
-fn a_new_rhythm_accounts_for_due_slots_and_voids_what_was_computed_from_the_old() {
+fn new_expression_skips_due_occurrences_and_invalidates_stale_commands() {
     let (mut world, mut set) = scheduled(|_| {});
     let (old, late) = (tick(&world), resume(&world, 3, false));
     "@hourly".clone_into(&mut set.spec.rhythm);
@@ -287,7 +287,7 @@ fn a_new_rhythm_accounts_for_due_slots_and_voids_what_was_computed_from_the_old(
 }
 
 #[test]
-fn other_work_inherits_no_skipped_or_paused_slot() {
+fn changed_target_inherits_no_skipped_or_paused_occurrences() {
     let (mut world, mut set) = scheduled(|_| {});
     at(&mut world, 5 * MINUTE);
     ask(&mut world, "pause");
@@ -298,7 +298,7 @@ fn other_work_inherits_no_skipped_or_paused_slot() {
 }
 
 #[test]
-fn four_eyes_cover_no_slot_from_before_the_decision() {
+fn four_eyes_approval_covers_no_occurrence_before_decision() {
     let (mut world, _) = scheduled(|set| set.spec.target = Some(run("1")));
     let policy = approvals::Policy {
         four_eyes: true,
@@ -312,13 +312,13 @@ fn four_eyes_cover_no_slot_from_before_the_decision() {
     at(&mut world, 9 * MINUTE);
     world.refuse("E1703", operator("ann"), backfill(&tick(&world), &[5]));
     world.accept(operator("ann"), backfill(&tick(&world), &[6]));
-    // A jump of the log's time makes the decision look older.
+    // A jump in log time makes the decision look older.
     world.advance(60 * MINUTE);
     world.refuse("E1703", operator("ann"), backfill(&tick(&world), &[2]));
 }
 
 #[test]
-fn a_verdict_that_stays_stale_costs_the_slot_after_three_more_tries() {
+fn occurrence_is_skipped_after_three_retries_with_stale_policy_decision() {
     let (mut world, _) = scheduled(|_| {});
     for minute in [1, 2] {
         let mut stale = fire(&world, minute * MINUTE);
@@ -331,7 +331,7 @@ fn a_verdict_that_stays_stale_costs_the_slot_after_three_more_tries() {
 }
 
 #[test]
-fn an_unreadable_rhythm_pauses_its_schedule_and_holds_up_no_other() {
+fn unparsable_expression_pauses_only_its_own_schedule() {
     let (mut world, mut set) = scheduled(|_| {});
     "broken".clone_into(&mut set.name);
     world.accept(operator("ann"), set);
@@ -350,7 +350,7 @@ fn an_unreadable_rhythm_pauses_its_schedule_and_holds_up_no_other() {
 }
 
 #[test]
-fn an_unknown_enum_value_in_a_schedule_halts_the_replica() {
+fn unknown_enum_value_in_schedule_fails_to_decode() {
     use palyra_state::schedules::{Set, Spec, Target};
     let job = |priority| {
         Some(Target::Job(palyra_state::dispatch::Submit {

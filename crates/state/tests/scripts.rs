@@ -1,10 +1,9 @@
-//! Scripts: commands in, replies and journal rows out. `UPDATE_EXPECT=1 cargo test` rewrites what is
-//! expected.
+//! Runs the scripts in `tests/scripts`, which list commands with their expected replies and journal rows.
+//! `UPDATE_EXPECT=1 cargo test` rewrites the expected output.
 //!
-//! A script is a text of blocks. `+90s` moves the clock. `actor command key=value ..` proposes; the lines
-//! below it, up to the next command, are what came of it. `given ..` makes what a script about leases begins with.
-//! `# ..` is a comment. Names stand for ids, `$name`
-//! in what is expected.
+//! `actor command key=value ..` applies a command, and the indented lines below it are its output. `+90s` advances the
+//! clock, `given ..` sets up state for lease scripts, and `# ..` is a comment. Names stand for ids, and appear as
+//! `$name` in the output.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -15,7 +14,7 @@ use crate::times::relative_times;
 use palyra_state::Envelope;
 
 #[test]
-fn scripts_come_out_as_expected() {
+fn scripts_produce_expected_output() {
     let folder = Path::new(".").join("tests/scripts");
     let mut paths: Vec<_> = std::fs::read_dir(&folder)
         .unwrap()
@@ -51,14 +50,14 @@ fn scripts_come_out_as_expected() {
     );
 }
 
-/// The script with what comes of it.
+/// Runs a script, and returns its text with the actual output under each command.
 fn play(script: &str) -> String {
     let mut world = World::new();
     let mut out = String::new();
     for line in script.lines() {
         let line = line.trim_end();
         if line.starts_with("  ") {
-            continue; // what was expected
+            continue; // expected output
         }
         writeln!(out, "{line}").unwrap();
         if line.is_empty() || line.starts_with('#') {
@@ -124,7 +123,7 @@ fn run(world: &mut World, line: &str) -> String {
     out
 }
 
-/// Ids and fingerprints of known names become `$name` and `#name`; times become relative.
+/// Replaces known ids with `$name`, fingerprints with `#name`, and timestamps with relative times.
 fn named(world: &World, line: &str) -> String {
     let mut line = line.to_owned();
     for (name, id) in &world.names {

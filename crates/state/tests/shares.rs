@@ -1,4 +1,4 @@
-//! Each operator's share of the pools, the rate of jobs and runs, tokens that make tokens, and the places of operators.
+//! Tests of per-operator shares of the pools, rate limits, nested tokens and the limit on the number of operators.
 
 use palyra_state::access::{self, CreateToken, Role};
 use palyra_state::runs::{self, Manifest, ManifestEntry};
@@ -52,7 +52,7 @@ fn grant(world: &World) -> approvals::CreateGrant {
     }
 }
 
-/// A run that `who` has a grant for.
+/// Creates an approved grant for `who`, and returns the command that starts its run.
 fn run(world: &mut World, who: &Actor) -> runs::StartRun {
     let grant = grant(world);
     let (run_id, approval_id) = (grant.run_id, grant.approval_id);
@@ -65,7 +65,7 @@ fn run(world: &mut World, who: &Actor) -> runs::StartRun {
     }
 }
 
-/// A command by which `who` takes some of a pool.
+/// Builds a command with which `who` uses part of the pool.
 fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
     let piece = bytes::Bytes::from(vec![b'1'; limits::ARTIFACT_CHUNK]);
     match pool {
@@ -116,7 +116,7 @@ fn take(world: &mut World, who: &Actor, pool: Pool) -> Command {
     }
 }
 
-/// Takes of a pool until that is refused, and returns how often it was accepted and the refusal's code.
+/// Uses the pool until a command is refused. Returns the number of accepted commands and the error code.
 fn fill(world: &mut World, who: &Actor, pool: Pool) -> (usize, String) {
     for accepted in 0..1_000 {
         let command = take(world, who, pool);
@@ -128,7 +128,7 @@ fn fill(world: &mut World, who: &Actor, pool: Pool) -> (usize, String) {
 }
 
 #[test]
-fn every_pool_refuses_an_operator_and_its_tokens_at_their_share_and_serves_others() {
+fn every_pool_limits_operator_and_its_tokens_to_one_share() {
     for pool in Pool::ALL {
         let mut world = cluster(5);
         world.accept(operator("root"), share("ann", 1));
@@ -152,7 +152,7 @@ fn every_pool_refuses_an_operator_and_its_tokens_at_their_share_and_serves_other
 }
 
 #[test]
-fn default_shares_leave_room_for_other_operators_and_a_reserve_for_admins() {
+fn default_shares_leave_room_for_other_operators_and_admins() {
     let mut world = cluster(5);
     world.accept(operator("root"), commands::add_operator("cy", Role::Operator));
     let taken = ["ann", "bob", "cy", "root"].map(|name| fill(&mut world, &operator(name), Pool::Tasks).0);
@@ -170,7 +170,7 @@ fn default_shares_leave_room_for_other_operators_and_a_reserve_for_admins() {
 }
 
 #[test]
-fn records_of_level_4_are_counted_after_an_upgrade_and_after_a_restore() {
+fn level_4_records_count_towards_shares_after_upgrade_and_restore() {
     let mut old = cluster(4);
     for pool in Pool::ALL {
         let command = take(&mut old, &operator("ann"), pool);
@@ -193,7 +193,7 @@ fn records_of_level_4_are_counted_after_an_upgrade_and_after_a_restore() {
 }
 
 #[test]
-fn jobs_and_runs_share_one_rate_and_a_refused_request_can_be_retried() {
+fn jobs_and_runs_share_rate_limit_and_refused_request_can_be_retried() {
     let mut world = cluster(5);
     world.accept(operator("root"), jobs("*", 2));
     let (ann, first) = (operator("ann"), job(&mut world));
@@ -224,7 +224,7 @@ fn jobs_and_runs_share_one_rate_and_a_refused_request_can_be_retried() {
 }
 
 #[test]
-fn the_rate_of_a_token_covers_the_tokens_and_schedules_that_it_makes() {
+fn token_rate_limit_covers_its_child_tokens_and_schedules() {
     let mut world = cluster(5);
     world.accept(operator("ann"), commands::create_token("ci", limits::DAY));
     let ci = token_of("ann", "ci");
@@ -247,7 +247,7 @@ fn the_rate_of_a_token_covers_the_tokens_and_schedules_that_it_makes() {
 }
 
 #[test]
-fn a_limit_that_could_not_take_effect_is_refused() {
+fn ineffective_or_invalid_limit_is_refused() {
     let mut world = cluster(5);
     world.accept(operator("ann"), commands::create_token("ci", limits::DAY));
     world.accept(
@@ -285,7 +285,7 @@ fn a_limit_that_could_not_take_effect_is_refused() {
     cluster(4).refuse("E0115", operator("root"), jobs("*", 1));
 }
 
-/// Makes tokens or sessions until that is refused, and returns how many were made and the refusal's code.
+/// Creates tokens or sessions until one is refused. Returns the number created and the error code.
 fn make_tokens(world: &mut World, who: &Actor, browser: bool) -> (usize, String) {
     let mut made = 0;
     loop {
@@ -307,7 +307,7 @@ fn make_tokens(world: &mut World, who: &Actor, browser: bool) -> (usize, String)
 }
 
 #[test]
-fn a_viewer_token_cannot_use_up_the_tokens_or_sessions_of_its_owner() {
+fn viewer_token_cannot_exhaust_tokens_or_sessions_of_its_owner() {
     for (browser, full) in [(false, "E0211"), (true, "E0217")] {
         let mut world = cluster(4);
         let viewer = CreateToken {
@@ -343,7 +343,7 @@ fn sign_in(number: usize) -> access::CompanySignIn {
     commands::company_sign_in(&name, &name, &name)
 }
 
-/// Writes operators directly, because admitting each reads all others.
+/// Writes operator records directly, because adding each by command would read all the others.
 fn crowd(world: &mut World, numbers: std::ops::Range<usize>, are_people: bool) {
     for number in numbers {
         let record = access::Operator {
@@ -359,7 +359,7 @@ fn crowd(world: &mut World, numbers: std::ops::Range<usize>, are_people: bool) {
 }
 
 #[test]
-fn a_full_cluster_of_level_4_admits_operators_and_recovers_admins_at_level_5() {
+fn full_level_4_cluster_can_add_operators_and_recover_admins_at_level_5() {
     let mut world = cluster(4);
     crowd(&mut world, 3..limits::OPERATORS, true);
     world.refuse("E0205", replica(1), commands::recover_admin("rescue"));
@@ -388,7 +388,7 @@ fn a_full_cluster_of_level_4_admits_operators_and_recovers_admins_at_level_5() {
 }
 
 #[test]
-fn a_forgotten_person_stays_locked_out_and_keeps_the_name_until_restored() {
+fn forgotten_account_stays_locked_out_and_keeps_its_name_until_restored() {
     let mut world = cluster(5);
     world.checked = true;
     world.accept(replica(1), sign_in(1));
@@ -414,7 +414,7 @@ fn a_forgotten_person_stays_locked_out_and_keeps_the_name_until_restored() {
 }
 
 #[test]
-fn removal_drops_the_limits_of_an_operator() {
+fn removing_operator_deletes_its_limits() {
     let mut world = cluster(5);
     for name in ["ann", "bob"] {
         let limit = Limit {

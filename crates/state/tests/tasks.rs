@@ -1,4 +1,4 @@
-//! A step is taken once, with its owner's rights, and ends with its task.
+//! Tests that a task's step runs once, with the owner's rights, and is stopped when the task finishes.
 
 use palyra_state::access::{RemoveOperator, Role};
 use palyra_state::approvals::{self, GrantState};
@@ -13,7 +13,7 @@ fn claim(world: &mut World) {
     world.accept(Actor::System, command(world, "claim"));
 }
 
-/// Ann's task.
+/// A world with a running task that ann owns.
 fn running() -> World {
     let mut world = World::born();
     world.raise_level(4);
@@ -32,7 +32,7 @@ fn last_text(world: &World) -> String {
 }
 
 #[test]
-fn a_step_is_taken_once_and_by_the_present_driver() {
+fn step_is_appended_once_and_only_by_current_driver() {
     let mut world = running();
     let former = newest(&world).epoch;
     claim(&mut world);
@@ -57,7 +57,7 @@ fn a_step_is_taken_once_and_by_the_present_driver() {
 }
 
 #[test]
-fn a_run_without_a_decision_is_refused_to_the_model() {
+fn unapproved_run_is_refused_and_recorded_on_tape() {
     let mut world = running();
     for kind in [Kind::Approval, Kind::Run] {
         world.accept(Actor::System, append(&world, kind));
@@ -67,7 +67,7 @@ fn a_run_without_a_decision_is_refused_to_the_model() {
 }
 
 #[test]
-fn every_end_takes_the_open_step_along() {
+fn finishing_task_in_any_way_stops_its_open_step() {
     for end in [State::Cancelled, State::TimedOut, State::Failed] {
         let mut world = running();
         world.accept(Actor::System, append(&world, Kind::Approval));
@@ -101,7 +101,7 @@ fn every_end_takes_the_open_step_along() {
 }
 
 #[test]
-fn model_calls_count_for_the_owner_and_only_replicas_make_them() {
+fn task_model_calls_are_charged_to_owner_and_made_only_by_replicas() {
     let mut world = running();
     let call = Reserve {
         task_id: Some(newest(&world).id),
@@ -116,7 +116,7 @@ fn model_calls_count_for_the_owner_and_only_replicas_make_them() {
 }
 
 #[test]
-fn a_full_tape_ends_its_task() {
+fn task_stops_when_its_tape_is_full() {
     let mut world = running();
     for _ in 0..20 {
         world.accept(
@@ -132,7 +132,7 @@ fn a_full_tape_ends_its_task() {
 }
 
 #[test]
-fn a_decision_sees_a_cut_and_covers_nothing_beside_its_task() {
+fn task_approval_marks_truncated_summary_and_covers_only_its_task() {
     let mut world = running();
     world.accept(
         Actor::System,

@@ -1,4 +1,4 @@
-//! The secrets that a run gets, and what resealing and the limits leave in the state.
+//! Tests of which secrets a run gets, of resealing, and of the vault's limits.
 
 use palyra_state::{Code, Reject, Reply, limits, runs, vault};
 
@@ -23,7 +23,7 @@ fn with_secret() -> World {
 }
 
 #[test]
-fn a_run_gets_new_versions_and_nothing_that_its_approval_did_not_show() {
+fn run_gets_new_secret_versions_only_within_approved_scope() {
     let mut world = with_secret();
     runs_script::given(&mut world, "grant a lint");
     run(
@@ -59,7 +59,7 @@ fn a_run_gets_new_versions_and_nothing_that_its_approval_did_not_show() {
 }
 
 #[test]
-fn resealing_reaches_every_blob_and_revives_none() {
+fn resealing_covers_every_blob_and_restores_no_destroyed_one() {
     let mut world = with_secret();
     run(&mut world, "root vault.set_secret name=git version=1").unwrap();
     run(&mut world, "root cluster.mint_join_token token=t name=r2").unwrap();
@@ -75,7 +75,7 @@ fn resealing_reaches_every_blob_and_revives_none() {
 }
 
 #[test]
-fn versions_and_a_tools_secrets_are_limited_and_the_seed_stays() {
+fn secret_versions_and_secrets_per_tool_are_limited_and_seed_is_kept() {
     let mut world = with_secret();
     let seed = vault::keks(&world.state).seed_sealed;
     for version in 1..=limits::SECRET_VERSIONS {

@@ -1,5 +1,5 @@
-//! Workers beyond the attack table: what the documents say is what the code does, and the lifecycle is a
-//! function of facts.
+//! Worker tests beyond the attack table: the documentation matches the code, and a worker's lifecycle state is derived
+//! from its record.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::type_complexity)]
 
 use std::path::Path;
@@ -16,7 +16,7 @@ fn document(path: &str) -> String {
 }
 
 #[test]
-fn the_document_has_the_table_of_transitions() {
+fn docs_match_lifecycle_transition_table() {
     let text = document("reference/runs.md");
     let table = text.split("| from | to |\n|---|---|\n").nth(1).unwrap();
     let rows: Vec<&str> = table.lines().take_while(|line| line.starts_with('|')).collect();
@@ -28,7 +28,7 @@ fn the_document_has_the_table_of_transitions() {
 }
 
 #[test]
-fn every_lifecycle_can_be_left_and_reached_and_none_follows_itself() {
+fn every_lifecycle_state_can_be_entered_and_left_and_has_no_self_transition() {
     for state in Lifecycle::ALL {
         assert!(!allowed(state, state));
         assert!(
@@ -43,7 +43,7 @@ fn every_lifecycle_can_be_left_and_reached_and_none_follows_itself() {
     }
 }
 
-/// A worker that is available at 10 under version 1.
+/// A worker that is available at time 10 under policy version 1.
 fn ready() -> Worker {
     Worker {
         reconciled_epoch: 7,
@@ -57,9 +57,9 @@ fn ready() -> Worker {
     }
 }
 
-/// Each fact outweighs all that come after it.
+/// The conditions are listed by priority: each overrides all later ones.
 #[test]
-fn the_first_fact_that_holds_is_the_word() {
+fn highest_priority_condition_determines_lifecycle() {
     let hold = || {
         Some(Hold {
             cause: "operator".to_owned(),
@@ -90,7 +90,7 @@ fn the_first_fact_that_holds_is_the_word() {
 }
 
 #[test]
-fn time_and_a_new_policy_take_a_statement_from_a_worker() {
+fn expiry_or_new_policy_invalidates_attestation() {
     let worker = ready();
     assert_eq!(of(&worker, 99, 1), (Lifecycle::Available, "ready"));
     assert_eq!(of(&worker, 100, 1), (Lifecycle::Registered, "statement_expired"));
@@ -107,9 +107,9 @@ fn time_and_a_new_policy_take_a_statement_from_a_worker() {
     );
 }
 
-/// The bytes of the document are those of the record, and of what signs.
+/// The documented test vector must equal the golden record and the bytes that a worker signs.
 #[test]
-fn the_document_has_the_test_vector() {
+fn docs_match_attestation_test_vector() {
     let text = document("design/protocol/attestation.md");
     let hex = text.split("```\n").nth(1).unwrap().replace('\n', "");
     let bytes: Vec<u8> = (0..hex.len() / 2)
@@ -123,7 +123,7 @@ fn the_document_has_the_test_vector() {
 }
 
 #[test]
-fn a_policy_is_kept_in_order_and_what_changed_is_told_entry_by_entry() {
+fn policy_is_stored_sorted_and_diff_lists_each_change() {
     let mut world = World::born();
     let mut policy = attack::policy();
     policy.images = vec![attack::digest("b"), attack::digest("a")];
@@ -163,14 +163,14 @@ fn a_policy_is_kept_in_order_and_what_changed_is_told_entry_by_entry() {
         ]
     );
     assert_eq!(diff(Some(&kept), &kept), []);
-    // The same again is no new version.
+    // Setting the same policy again creates no new version.
     let again = kit::workers::set_policy(&world, kept);
     let applied = kit::workers::ask(&mut world, again);
     assert!(applied.rows.is_empty());
 }
 
 #[test]
-fn a_policy_that_cannot_be_meant_is_refused() {
+fn invalid_worker_policy_is_refused() {
     let breaks: [(&str, fn(&mut Policy)); 12] = [
         ("images names something twice", |policy| {
             policy.images.push(policy.images[0])
@@ -221,7 +221,7 @@ fn lifecycle(world: &mut World, name: &str) -> Lifecycle {
     workers::worker(&world.state, id).unwrap().lifecycle()
 }
 
-/// A worker with a lease of a run that it has begun.
+/// A world in which a worker has accepted the lease of a run.
 fn leased() -> (World, Actor, runs::Lease) {
     let mut world = World::born();
     let node = kit::workers::ready(&mut world, "n1");
@@ -265,7 +265,7 @@ fn cleaned(lease: &runs::Lease, ok: bool) -> runs::Cleaned {
 }
 
 #[test]
-fn a_violation_quarantines_under_a_live_fence_and_changes_nothing_under_another() {
+fn violation_quarantines_worker_only_with_current_fencing_token() {
     let (mut world, node, lease) = leased();
     let mut stale = violate(&mut world, &lease);
     stale.fence -= 1;
@@ -289,7 +289,7 @@ fn a_violation_quarantines_under_a_live_fence_and_changes_nothing_under_another(
 }
 
 #[test]
-fn a_worker_that_is_lost_with_a_lease_is_orphaned_until_it_is_reconciled() {
+fn worker_lost_with_lease_is_orphaned_until_reconciled() {
     let (mut world, node, lease) = leased();
     let epoch = kit::workers::epoch(&mut world, "n1");
     let detach = commands::detach(&mut world, "n1", epoch);
@@ -321,7 +321,7 @@ fn a_worker_that_is_lost_with_a_lease_is_orphaned_until_it_is_reconciled() {
 }
 
 #[test]
-fn a_failed_cleanup_holds_a_worker_until_somebody_asks_and_it_is_clean() {
+fn worker_stays_failed_until_requested_cleanup_succeeds() {
     let (mut world, node, lease) = leased();
     let revoke = runs::RevokeLease {
         lease_id: lease.id,
@@ -330,7 +330,7 @@ fn a_failed_cleanup_holds_a_worker_until_somebody_asks_and_it_is_clean() {
     kit::workers::ask(&mut world, revoke);
     world.accept(node.clone(), cleaned(&lease, false));
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Failed);
-    // A new statement proves what runs, not that nothing is left.
+    // A new attestation proves which software runs, not that the cleanup succeeded.
     assert_eq!(kit::workers::attests(&mut world, "n1", &[]).refusal, None);
     assert_eq!(lifecycle(&mut world, "n1"), Lifecycle::Failed);
     let cleanup = workers::Cleanup {
@@ -351,7 +351,7 @@ fn a_failed_cleanup_holds_a_worker_until_somebody_asks_and_it_is_clean() {
 }
 
 #[test]
-fn an_operator_may_vouch_that_a_worker_is_clean() {
+fn operator_can_force_worker_to_count_as_clean() {
     let (mut world, node, lease) = leased();
     let revoke = runs::RevokeLease {
         lease_id: lease.id,
@@ -374,7 +374,7 @@ fn an_operator_may_vouch_that_a_worker_is_clean() {
     );
     let worker = workers::worker(&world.state, worker_id).unwrap();
     assert!(worker.failure.is_none() && worker.unclean.is_empty());
-    // Its lease is over before its deadline, and the deadline brings nothing back.
+    // The lease is now finished, although its deadline has not passed.
     let over = runs::lease(&world.state, lease.id).unwrap();
     assert_eq!(over.state(), runs::LeaseState::Ended);
     assert_eq!(over.cleanup.unwrap().by, "operator/root");
@@ -382,7 +382,7 @@ fn an_operator_may_vouch_that_a_worker_is_clean() {
 }
 
 #[test]
-fn a_drain_ends_what_runs_at_its_deadline_and_force_at_once() {
+fn drain_stops_leases_at_deadline_or_immediately_with_force() {
     for force in [false, true] {
         let (mut world, _, lease) = leased();
         let drain = workers::Drain {
@@ -406,7 +406,7 @@ fn a_drain_ends_what_runs_at_its_deadline_and_force_at_once() {
 }
 
 #[test]
-fn who_is_paired_under_the_id_of_a_worker_proves_itself_anew() {
+fn pairing_again_with_worker_id_requires_new_attestation() {
     let mut world = World::born();
     kit::leasing::policy(&mut world, 1);
     kit::leasing::ready(&mut world, "w1", &[]);

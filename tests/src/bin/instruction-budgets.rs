@@ -1,8 +1,8 @@
-//! Runs the benchmarks that count instructions and compares each count with its budget in `tests/budgets.txt`.
+//! Runs the instruction-count benchmarks, and compares each count with its budget in `tests/budgets.txt`.
 //!
-//! `instruction-budgets` compares, and fails with the names of those that went over; `--set NAME..` puts the budgets
-//! of these names, or of all, a tenth above what is counted now. Invariants: what is counted has a budget and what has
-//! a budget is counted; nothing here looks at a clock.
+//! `instruction-budgets` fails and names the benchmarks that exceed their budget. `--set [NAME..]` sets the budgets of
+//! the named benchmarks, or of all, to 10 % above the current count. Every benchmark must have a budget, and every
+//! budget a benchmark. No result depends on a clock.
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeMap;
@@ -12,29 +12,29 @@ use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 
-/// The benchmarks, as `cargo bench` knows them.
+/// The names of the `cargo bench` targets.
 const BENCHMARKS: [&str; 2] = ["commands", "readers"];
-/// Where the budgets are, in the checkout.
+/// The path of the budgets file, relative to the checkout.
 const FILE: &str = "tests/budgets.txt";
-/// A count below this part of its budget, in percent, is worth a lower budget.
+/// If a count is below this percentage of its budget, the report suggests lowering the budget.
 const LOW: u64 = 75;
 
-/// What one benchmark came to.
+/// The result of one benchmark.
 #[derive(Clone, Debug, PartialEq)]
 struct Count {
     instructions: u64,
-    /// The folder with the profile.
+    /// The directory that holds the callgrind profile.
     profile: PathBuf,
 }
 
 type Counts = BTreeMap<String, Count>;
 type Budgets = BTreeMap<String, u64>;
 
-/// One line of the benchmarks' output: a benchmark's name and count.
+/// Parses one JSON line of benchmark output into the benchmark's name and count.
 fn count(line: &str) -> anyhow::Result<(String, Count)> {
     let told: serde_json::Value = serde_json::from_str(line)?;
     let word = |key: &str| told[key].as_str().with_context(|| format!("no {key} in {line}"));
-    // What it was in an earlier run may stand beside it, as "old".
+    // The output may also have the count of an earlier run, as "old".
     let new = &told["profiles"][0]["data"]["total"]["metrics"]["Ir"]["values"]["new"];
     let count = Count {
         instructions: new.as_u64().with_context(|| format!("no count in {line}"))?,
@@ -43,7 +43,7 @@ fn count(line: &str) -> anyhow::Result<(String, Count)> {
     Ok((format!("{}.{}", word("function_name")?, word("id")?), count))
 }
 
-/// The budgets of a file: a name and a number a line.
+/// Parses the budgets file, which has a name and a number on each line.
 fn budgets(text: &str) -> anyhow::Result<Budgets> {
     let lines = text
         .lines()
@@ -64,14 +64,14 @@ fn budgets(text: &str) -> anyhow::Result<Budgets> {
     Ok(found)
 }
 
-/// A tenth more, and of that three digits.
+/// Returns the count plus 10 %, rounded up to three significant digits.
 fn budget_of(instructions: u64) -> u64 {
     let wanted = instructions + instructions.div_ceil(10);
     let step = 10_u64.pow(wanted.max(1).ilog10().saturating_sub(2));
     wanted.div_ceil(step) * step
 }
 
-/// 1234567 as `1_234_567`.
+/// Formats 1234567 as `1_234_567`.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
@@ -84,7 +84,7 @@ fn grouped(number: u64) -> String {
     out
 }
 
-/// What is wrong, one text for each benchmark.
+/// Returns a message for each exceeded, missing or unused budget.
 fn problems(counts: &Counts, budgets: &Budgets) -> Vec<String> {
     let mut found = Vec::new();
     for (name, count) in counts {
@@ -111,7 +111,7 @@ fn problems(counts: &Counts, budgets: &Budgets) -> Vec<String> {
     found
 }
 
-/// A line for each benchmark: its count, its budget, and how much of it is used.
+/// Formats a line for each benchmark: its count, its budget, and the percentage used.
 fn table(counts: &Counts, budgets: &Budgets) -> String {
     let mut out = String::new();
     for (name, count) in counts {
@@ -129,7 +129,7 @@ fn table(counts: &Counts, budgets: &Budgets) -> String {
     out
 }
 
-/// The file with the budgets of these names, or of all, put anew; those that are counted no more are dropped.
+/// Returns the file's text with new budgets for `names` (all if empty), and without budgets that have no benchmark.
 fn set(text: &str, counts: &Counts, names: &[String]) -> anyhow::Result<String> {
     let mut now = budgets(text)?;
     if let Some(unknown) = names.iter().find(|name| !counts.contains_key(*name)) {
@@ -153,8 +153,8 @@ fn set(text: &str, counts: &Counts, names: &[String]) -> anyhow::Result<String> 
 /// Runs the benchmarks, each in a process of its own under valgrind.
 fn measure(root: &Path) -> anyhow::Result<Counts> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // The selection and the profile of every other build: see docs/decisions/builds.md.
-    cargo.args(["bench", "--workspace", "--locked", "--profile", "dev"]);
+    // Select the whole workspace, so that the simulator shares this build: docs/design/decisions/builds.md.
+    cargo.args(["bench", "--workspace", "--locked", "--profile", "optimised"]);
     for benchmark in BENCHMARKS {
         cargo.args(["--bench", benchmark]);
     }
@@ -173,7 +173,7 @@ fn measure(root: &Path) -> anyhow::Result<Counts> {
 }
 
 fn run(words: &[String]) -> anyhow::Result<bool> {
-    // `tests/run` stands at the top of its checkout; what this was built from may be another one.
+    // `tests/run` starts this in the root of its checkout, which may differ from the checkout that built it.
     let root = Path::new(".");
     let file = root.join(FILE);
     let text = std::fs::read_to_string(&file).with_context(|| FILE.to_owned())?;
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_over_its_budget_is_told_with_all_that_one_needs() {
+    fn exceeded_budget_message_has_count_budget_and_next_steps() {
         let budgets = budgets("# comment\napply.one  1_100\n").unwrap();
         assert_eq!(
             problems(&counted("apply.one", 1_100), &budgets),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_counted_has_a_budget_and_what_has_a_budget_is_counted() {
+    fn missing_unused_and_duplicate_budgets_are_reported() {
         let told = problems(&counted("apply.one", 1), &budgets("apply.other 5").unwrap());
         assert!(
             told[0].contains("apply.one has no budget") && told[1].contains("apply.other"),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn budgets_are_put_a_tenth_above_and_the_others_stay() {
+    fn set_adds_ten_percent_and_keeps_other_budgets() {
         assert_eq!(
             [1, 999, 100_000, 225_697].map(budget_of),
             [2, 1_100, 110_000, 249_000]
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_of_the_benchmarks_is_read() {
+    fn benchmark_output_line_is_parsed() {
         let line = |values: &str| {
             format!(
                 "{{\"function_name\":\"apply\",\"id\":\"one\",\"output_dir\":\"/profiles/apply\",\"profiles\":\

@@ -1,12 +1,12 @@
-//! Fills the data folder of a stopped replica with nodes that are paired and registered.
+//! Fills the data directory of a stopped replica with paired and registered nodes.
 //!
-//! `palyra-populate FOLDER NODES` runs the replica of that folder, which must be the only one of its cluster, and
-//! proposes for each node what a pairing and a registration propose, until NODES nodes are registered; a run that was
-//! broken off is taken up again. It prints what the state holds then, as one JSON object.
+//! `palyra-populate FOLDER NODES` runs the replica in that directory, which must be the only one in its cluster. It
+//! proposes the pairing and registration commands of one node after another until NODES nodes are registered, so an
+//! interrupted run can be resumed. It then prints a summary of the state as one JSON object.
 //!
-//! Real is every entry, on its way through Raft into RocksDB, and every record. Not real are the keys: nobody can
-//! connect as one of these nodes. Certificates are made after that of a node that was paired over the wire, and device
-//! ids lie between those of such nodes, so that whoever writes as one of them writes all over the tables.
+//! The log entries and records are real and go through Raft into RocksDB. The keys are fake, so these nodes cannot
+//! connect. Certificates are copied from a node that really paired. Device ids are spread between those of the real
+//! nodes, so that writes by real nodes are spread over the whole tables.
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeMap;
@@ -30,15 +30,15 @@ use tokio::task::JoinSet;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Nodes under way at one time.
+/// The number of nodes that are created concurrently.
 const UNDER_WAY: u64 = 128;
-/// Tickets that are open at one time: a cluster has twenty.
+/// The number of tickets that are open at once. A cluster allows twenty.
 const TICKETS: usize = 16;
-/// For one command, also while the disk is busy.
+/// The timeout of one command, long enough for a busy disk.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How many device ids are told.
+/// The most device ids that the summary lists.
 const SAMPLE: u64 = 50_000;
-/// Bytes of labels of a node.
+/// The total size of a node's labels, in bytes.
 const LABELS: usize = 256;
 
 fn main() -> Result<()> {
@@ -58,11 +58,11 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Answers how many entries that took, and how long.
+/// Adds nodes until there are `count`. Returns the number of log entries written and the time taken.
 async fn populate(engine: Arc<dyn Engine>, count: u64) -> Result<(u64, Duration)> {
     let own = palyra_replica::identity(&*engine)?.context("no replica has run on this folder")?;
     let mut config = ReplicaConfig::new(own.replica_id, own.cluster_id);
-    // What is left of the log is so little that a replica which joins is sent the state.
+    // Keep so little of the log that a joining replica gets a snapshot.
     config.compaction = Compaction {
         keep: 16,
         purge_batch: 16,
@@ -84,7 +84,7 @@ async fn populate(engine: Arc<dyn Engine>, count: u64) -> Result<(u64, Duration)
     let maker = Arc::new(Maker::new(replica.clone())?);
     let mut working = JoinSet::new();
     for worker in 0..UNDER_WAY.min(left) {
-        // Nobody waits for a slow one: each has the same number, or one more.
+        // Split the nodes evenly between the tasks.
         let share = left / UNDER_WAY + u64::from(worker < left % UNDER_WAY);
         let maker = Arc::clone(&maker);
         working.spawn(async move {
@@ -100,7 +100,7 @@ async fn populate(engine: Arc<dyn Engine>, count: u64) -> Result<(u64, Duration)
     let (entries, time) = (replica.status().applied - first, began.elapsed());
     while replica.status().snapshot < replica.status().applied {
         ensure!(began.elapsed() < time + PATIENCE, "no snapshot was made in time");
-        // One that is being made already is none of now.
+        // A snapshot that is already in progress may be outdated, so trigger again.
         replica.trigger_snapshot().await;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -108,17 +108,17 @@ async fn populate(engine: Arc<dyn Engine>, count: u64) -> Result<(u64, Duration)
     Ok((entries, time))
 }
 
-/// Makes nodes.
+/// Creates fake nodes.
 struct Maker {
     replica: Replica,
     operator: Actor,
-    /// After which others are made.
+    /// The real certificate that serves as a template.
     certificate: Certificate,
     csr: Bytes,
-    /// Device ids lie from here on, within so many.
+    /// The start and the length of the range of device ids.
     ids: (u128, u128),
     tickets: Semaphore,
-    /// Numbers of ids.
+    /// The counter for the next id.
     next: AtomicU64,
 }
 
@@ -141,7 +141,7 @@ impl Maker {
             csr: pairing::requests(&view, None, 1)
                 .pop()
                 .map_or_else(|| Bytes::from(vec![0; 256]), |request| request.csr_der),
-            // Ids begin with a time: those of a single node leave no room, and it has the minute after it.
+            // Ids begin with a timestamp. With a single real node the range is empty, so use the minute after it.
             ids: match number(last) - number(first.id) {
                 span if span >> 80 > 0 => (number(first.id), span),
                 _ => (number(first.id), 60_000 << 80),
@@ -152,7 +152,7 @@ impl Maker {
         })
     }
 
-    /// An id of now.
+    /// Returns a new id with the current time.
     fn id(&self) -> Id {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
@@ -168,7 +168,7 @@ impl Maker {
         }
     }
 
-    /// One more node.
+    /// Pairs and registers one more node.
     async fn node(&self) -> Result<()> {
         let (code_id, pairing_id) = (self.id(), self.id());
         let noise = Noise::new(pairing_id);
@@ -219,7 +219,7 @@ impl Maker {
         Id::from_bytes((first + u128::from_be_bytes(number) % span).to_be_bytes())
     }
 
-    /// The certificate that is the model, with another holder, number, key and signature.
+    /// Copies the template certificate with a different subject, serial number, key and signature.
     fn certificate_of(&self, device_id: Id, noise: &Noise) -> NewCertificate {
         let model = &self.certificate;
         let (mut der, serial) = (model.der.to_vec(), noise.bytes(model.serial.len()));
@@ -229,7 +229,7 @@ impl Maker {
             device_id.to_string().as_bytes(),
         );
         replace(&mut der, &model.serial, &serial);
-        // A point of the curve follows the head of its bit string; the end of the signature is the end of all.
+        // The public key follows the header of its bit string, and the signature is at the end of the certificate.
         let point = der.windows(4).position(|head| head == [0x03, 0x42, 0x00, 0x04]);
         let end = der.len().saturating_sub(64);
         for at in point.map(|head| head + 4).into_iter().chain([end]) {
@@ -259,7 +259,7 @@ fn replace(text: &mut [u8], old: &[u8], new: &[u8]) {
     }
 }
 
-/// An operator that may pair nodes now.
+/// Returns an operator with a currently valid certificate, to pair the nodes.
 fn operator(view: &View) -> Result<Actor> {
     let now = palyra_state::clock(view);
     for operator in access::operators(view) {
@@ -275,7 +275,7 @@ fn operator(view: &View) -> Result<Actor> {
     bail!("no operator has a certificate that is good now");
 }
 
-/// As an agent registers: a capability and some labels.
+/// Builds a typical agent's registration, with one capability and some labels.
 fn registration(device_id: Id, noise: &Noise) -> nodes::Register {
     let value = |number: usize| {
         let text = hex::encode(noise.bytes(LABELS / 8));
@@ -297,7 +297,7 @@ fn registration(device_id: Id, noise: &Noise) -> nodes::Register {
     }
 }
 
-/// Bytes without a pattern, all from one id: what is compressed on disk must not be easier than it is in life.
+/// Pseudo-random bytes seeded by an id, so that the data compresses no better on disk than real data.
 struct Noise {
     seed: [u8; 16],
     turn: AtomicU64,
@@ -315,7 +315,7 @@ impl Noise {
         Digest::of(&[&self.seed[..], &number.to_be_bytes()].concat())
     }
 
-    /// Others at each call.
+    /// Returns `count` bytes, which differ on every call.
     fn bytes(&self, count: usize) -> Vec<u8> {
         let mut out = Vec::with_capacity(count + 32);
         while out.len() < count {
@@ -326,7 +326,7 @@ impl Noise {
     }
 }
 
-/// What a state holds: bytes are those of keys and values as a snapshot sends them.
+/// Summarises the state. Sizes are the bytes of keys and values, as a snapshot sends them.
 fn told(view: &View, entries: u64, time: Duration) -> serde_json::Value {
     let mut sums: BTreeMap<u8, (u64, u64)> = BTreeMap::new();
     view.scan(&[0], &[u8::MAX], &mut |key, value| {
@@ -367,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn noise_does_not_repeat_and_text_is_replaced_wherever_it_stands() {
+    fn noise_does_not_repeat_and_replace_changes_every_match() {
         let noise = Noise::new(Id::from_bytes([7; 16]));
         assert_ne!(noise.bytes(40), noise.bytes(40));
         assert_eq!(noise.digest(8), noise.digest(8));

@@ -1,4 +1,4 @@
-//! Approvals and grants: asked by one operator, decided by another, ended by time.
+//! Tests of approvals and grants: one operator requests them, another decides, and undecided ones expire.
 
 use palyra_control::{Caller, Error};
 use palyra_platform as platform;
@@ -63,7 +63,7 @@ async fn set(cluster: &Cluster, policy: ApprovalPolicy) {
 }
 
 #[tokio::test]
-async fn who_waits_hears_of_the_decision_of_another() {
+async fn waiting_caller_sees_decision_by_another_operator() {
     let cluster = Cluster::found().await;
     set(&cluster, policy(true, 60_000)).await;
     let (anna, bob) = (operator(&cluster, "anna").await, operator(&cluster, "bob").await);
@@ -88,7 +88,7 @@ async fn who_waits_hears_of_the_decision_of_another() {
         .decide_approval(&anna, policy_decision(&id, "allow"))
         .await;
     assert_eq!(code(&own.unwrap_err()), Some(Code::FourEyes));
-    // By the beginning of its id, as people name it, and twice under one request id.
+    // Decide by id prefix, as people do, and send the decision twice with the same request id.
     let decide = DecideRequest {
         request_id: crate::support::fresh_id().to_string(),
         scope: "timeboxed".to_owned(),
@@ -136,7 +136,7 @@ async fn who_waits_hears_of_the_decision_of_another() {
 }
 
 #[tokio::test]
-async fn what_nobody_decides_ends_by_itself() {
+async fn undecided_approval_expires_with_its_grant() {
     let cluster = Cluster::found().await;
     set(&cluster, policy(false, 1_000)).await;
     let control = &cluster.control;
@@ -174,7 +174,7 @@ async fn what_nobody_decides_ends_by_itself() {
 }
 
 #[tokio::test]
-async fn what_a_removed_operator_had_allowed_counts_no_more() {
+async fn removing_operator_revokes_grants_they_approved() {
     let cluster = Cluster::found().await;
     let (anna, bob) = (operator(&cluster, "anna").await, operator(&cluster, "bob").await);
     let control = &cluster.control;
@@ -222,7 +222,7 @@ async fn what_a_removed_operator_had_allowed_counts_no_more() {
 }
 
 #[tokio::test]
-async fn a_pairing_is_decided_as_an_approval() {
+async fn pairing_can_be_decided_as_approval() {
     let cluster = Cluster::found().await;
     set(&cluster, policy(true, 60_000)).await;
     let control = &cluster.control;
@@ -276,7 +276,7 @@ async fn a_pairing_is_decided_as_an_approval() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn approver_sees_the_run_or_that_the_grant_is_unbound() {
+async fn approval_prompt_shows_run_or_marks_grant_as_unbound() {
     let cluster = Cluster::found().await;
     let (control, caller) = (&cluster.control, cluster.operator());
     let unbound = CreateGrantRequest {

@@ -1,4 +1,4 @@
-//! Roots and authorities that are replaced while nodes come and go.
+//! Tests of rotating root and intermediate CAs while nodes connect and disconnect.
 
 use palyra_control::{Error, Outbound, Renewal, Session};
 use palyra_pki::chain::{Usage, verify_chain};
@@ -26,7 +26,7 @@ fn code(error: &Error) -> Option<Code> {
     }
 }
 
-/// Waits until every member has taken the step, and every authority is under every trusted root that it needs.
+/// Waits until all replicas have reached the rotation step and the required roots have signed all intermediate CAs.
 async fn settled(replica: &Replica) {
     until(replica, |view| {
         let state = ca::ca(view);
@@ -71,7 +71,7 @@ async fn revert(one: &Cluster) {
     settled(&one.replica).await;
 }
 
-/// The admin's command line does what it does with each command.
+/// Fetches and acknowledges the trust bundle as the admin, which the CLI does on every command.
 async fn admin_follows(one: &Cluster) {
     let answer = one
         .control
@@ -91,12 +91,12 @@ async fn admin_follows(one: &Cluster) {
     .await;
 }
 
-/// What a node trusts that was told this.
+/// Builds the trust bundle of a node that has received these root certificates.
 fn bundle(one: &Cluster, roots: Vec<Vec<u8>>) -> TrustBundle {
     TrustBundle::new(&one.control.cluster_id().to_string(), one.domain.clone(), roots).unwrap()
 }
 
-/// The chain that a node gets when it renews now.
+/// Renews the node's certificate and returns the new chain.
 async fn renewed(one: &Cluster, node: &Machine) -> Vec<Vec<u8>> {
     let caller = one.control.admit_node(node.peer()).unwrap();
     let device = node.device_id.to_string();
@@ -135,7 +135,7 @@ fn is_good(chain: &[Vec<u8>], trust: &TrustBundle) -> bool {
     .is_ok()
 }
 
-/// Hears of a bundle, and says that it is stored.
+/// Waits for a trust update on the session, acknowledges it, and returns the new bundle.
 async fn told(one: &Cluster, node: &Machine, session: &Session) -> TrustBundle {
     let device = node.device_id.to_string();
     loop {
@@ -154,7 +154,7 @@ async fn told(one: &Cluster, node: &Machine, session: &Session) -> TrustBundle {
     }
 }
 
-/// Attaches and says which bundle it holds.
+/// Attaches the node and reports the generation of its trust bundle.
 async fn attached(node: &Machine, at: &Member, generation: u64) -> Session {
     until(&at.replica, |view| {
         palyra_state::nodes::node(view, node.device_id).is_some()
@@ -168,7 +168,7 @@ async fn attached(node: &Machine, at: &Member, generation: u64) -> Session {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_root_is_replaced_under_a_node_that_stays() {
+async fn root_ca_rotates_while_node_stays_connected() {
     let (one, two, _three) = Cluster::of_three(quick()).await;
     let node = one.node("edge-1").await;
     let old = one.control.trust_bundle().unwrap();
@@ -185,7 +185,7 @@ async fn a_root_is_replaced_under_a_node_that_stays() {
     assert_eq!(both.roots()[0], old.roots()[0], "the old one signs still");
     advance(&one).await.unwrap();
 
-    // Both phases of knowledge accept what is issued now.
+    // A certificate issued now is valid under both the old and the new trust bundle.
     let chain = renewed(&one, &node).await;
     assert_eq!(chain.len(), 3, "the authority under either root");
     assert!(is_good(&chain, &old) && is_good(&chain, &both));
@@ -212,7 +212,7 @@ async fn a_root_is_replaced_under_a_node_that_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_are_away_hold_up_the_last_step_only() {
+async fn offline_nodes_block_only_last_rotation_step() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let (early, late, never) = (
         one.node("early").await,
@@ -224,7 +224,7 @@ async fn nodes_that_are_away_hold_up_the_last_step_only() {
     admin_follows(&one).await;
     let session = attached(&early, &two, 1).await;
     told(&one, &early, &session).await;
-    // Whoever is offline does not hold up this step.
+    // Offline nodes do not block this step.
     advance(&one).await.unwrap();
     let status = one
         .control
@@ -238,7 +238,7 @@ async fn nodes_that_are_away_hold_up_the_last_step_only() {
     let error = advance(&one).await.unwrap_err();
     assert_eq!(code(&error), Some(Code::NotAcknowledged), "{error}");
 
-    // One comes back during `issue`, with the old root alone: it can verify what replicas show, and is told.
+    // A node returns during `issue` with only the old root. It can verify new certificates, and gets the new bundle.
     let chain = renewed(&one, &late).await;
     assert!(is_good(&chain, &old));
     let session = attached(&late, &three, 1).await;
@@ -283,7 +283,7 @@ async fn nodes_that_are_away_hold_up_the_last_step_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_phase_can_be_gone_back_from() {
+async fn root_rotation_can_be_reverted_in_every_phase() {
     let (one, two, _three) = Cluster::of_three(quick()).await;
     let node = one.node("edge-1").await;
     let session = attached(&node, &two, 1).await;
@@ -320,7 +320,7 @@ async fn every_phase_can_be_gone_back_from() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_and_replicas_come_in_every_phase() {
+async fn nodes_and_replicas_can_join_in_every_rotation_phase() {
     let (one, _two, _three) = Cluster::of_three(quick()).await;
     let mut members = Vec::new();
     for phase in [Phase::Distribute, Phase::Issue, Phase::Idle] {
@@ -348,7 +348,7 @@ async fn machines_and_replicas_come_in_every_phase() {
     assert_eq!(ca::ca(&view).devices, 3);
 }
 
-/// Revokes a node, and waits until the first authority's list has it.
+/// Revokes a node, and waits until the CRL of the first intermediate CA includes it.
 async fn revoked_and_listed(one: &Cluster, node: &Machine) {
     let (operator, device) = (one.operator(), node.device_id.to_string());
     let revoked = one.control.revoke_device(
@@ -363,7 +363,7 @@ async fn revoked_and_listed(one: &Cluster, node: &Machine) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_authority_is_replaced_and_lists_what_it_revoked() {
+async fn rotated_intermediate_ca_still_lists_its_revocations() {
     let one = Cluster::found().await;
     let (stays, goes) = (one.node("stays").await, one.node("goes").await);
     let before = renewed(&one, &stays).await;
@@ -382,7 +382,7 @@ async fn an_authority_is_replaced_and_lists_what_it_revoked() {
         status(1) == Some(AuthorityStatus::Retiring) && status(2) == Some(AuthorityStatus::Active)
     })
     .await;
-    // It is in force a moment after it is in the state. Asked with operators, for a node has room for few certificates.
+    // The new CA starts signing shortly after it is committed. Probe with operators: a node may hold few certificates.
     soon(async {
         for number in 0.. {
             let name = format!("op-{number}");
@@ -416,7 +416,7 @@ async fn an_authority_is_replaced_and_lists_what_it_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_have_no_more_authorities_still_lists_what_is_revoked() {
+async fn replica_at_intermediate_ca_limit_still_publishes_revocations() {
     let one = Cluster::found().await;
     let goes = one.node("goes").await;
     let operator = one.operator();

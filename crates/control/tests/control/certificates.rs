@@ -1,4 +1,4 @@
-//! The life of certificates, at one replica: first use, copies, recovery, rotation, operators' own.
+//! Tests of the certificate lifecycle on one replica: first use, clone detection, recovery, rotation and renewal.
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
@@ -33,7 +33,7 @@ fn code(error: &Error) -> String {
     error.code().to_string()
 }
 
-/// The machine with a renewed certificate.
+/// Renews the machine's certificate, and returns a copy of the machine that uses the new one.
 async fn renew(cluster: &Cluster, machine: &Machine, key: KeyPair, counter: u64) -> Result<Machine, Error> {
     let caller = cluster.control.admit_node(machine.peer())?;
     let brought = cluster.control.renew(&caller, renewal(&key, counter)).await?;
@@ -46,7 +46,7 @@ async fn renew(cluster: &Cluster, machine: &Machine, key: KeyPair, counter: u64)
 }
 
 #[tokio::test]
-async fn the_first_use_ends_the_old_certificate_and_its_session() {
+async fn first_use_of_renewed_certificate_invalidates_old_one_and_its_session() {
     let cluster = Cluster::found().await;
     let old = cluster.node("m").await;
     let session = old.attach(&cluster, &[]).await.unwrap();
@@ -76,7 +76,7 @@ async fn the_first_use_ends_the_old_certificate_and_its_session() {
 }
 
 #[tokio::test]
-async fn a_refused_connection_stays_entered_and_a_revocation_closes_it() {
+async fn revocation_closes_refused_connection_that_is_still_open() {
     let cluster = Cluster::found().await;
     let old = cluster.node("m").await;
     let new = renew(&cluster, &old, key(), 1).await.unwrap();
@@ -95,7 +95,7 @@ async fn a_refused_connection_stays_entered_and_a_revocation_closes_it() {
     let revoked = revoked.unwrap();
     until_enforced(&cluster, revoked.index).await;
     assert_eq!(stays.closed().now_or_never(), Some(End::Revoked));
-    // Whoever comes now is refused, and keeps no revocation waiting by coming again.
+    // New connections are refused, so reconnecting cannot delay the revocation.
     let late = cluster.control.accept(old.peer(), "192.0.2.7:2").unwrap_err();
     let mut progress = cluster
         .control
@@ -115,7 +115,7 @@ async fn a_refused_connection_stays_entered_and_a_revocation_closes_it() {
 }
 
 #[tokio::test]
-async fn the_oldest_of_too_many_connections_of_a_node_gives_way_and_refused_ones_push_nobody_out() {
+async fn connection_limit_evicts_oldest_and_ignores_refused_connections() {
     let cluster = Cluster::found().await;
     let old = cluster.node("m").await;
     let new = renew(&cluster, &old, key(), 1).await.unwrap();
@@ -136,7 +136,7 @@ async fn the_oldest_of_too_many_connections_of_a_node_gives_way_and_refused_ones
     drop((refused, session));
 }
 
-/// Waits until a replica has carried out what the journal says up to `index`.
+/// Waits until the replica has enforced the journal rows up to `index`.
 async fn until_enforced(cluster: &Cluster, index: u64) {
     soon(async {
         while cluster.control.enforced_index() < index {
@@ -147,7 +147,7 @@ async fn until_enforced(cluster: &Cluster, index: u64) {
 }
 
 #[tokio::test]
-async fn two_machines_with_one_folder_are_found_and_the_first_goes_on() {
+async fn cloned_data_directory_is_detected_and_first_machine_keeps_working() {
     let cluster = Cluster::found().await;
     let first = cluster.node("m").await;
     let lost = key();
@@ -171,11 +171,11 @@ async fn two_machines_with_one_folder_are_found_and_the_first_goes_on() {
         .unwrap();
     let suspicion = seen.suspicion.unwrap();
     assert_eq!((suspicion.shown_counter, suspicion.counter), (1, 1));
-    // The one that was first keeps its session and goes on renewing.
+    // The machine that renewed first keeps its session and can renew again.
     let session = again.attach(&cluster, &[]).await.unwrap();
     let third = renew(&cluster, &again, key(), 2).await.unwrap();
     assert!(session.attached().epoch > 0);
-    // Nobody recovers until an operator has looked.
+    // Recovery is refused until an operator clears the clone suspicion.
     assert_eq!(
         code(&recover(&cluster, &third, key(), 3, |_| {}).await.unwrap_err()),
         "E0314"
@@ -198,7 +198,7 @@ fn key_of(key: &KeyPair) -> KeyPair {
     KeyPair::from_pkcs8(key.to_pkcs8()).unwrap()
 }
 
-/// Recovers with a machine's key, after something was changed; answers the counter.
+/// Sends a recovery request, signed with the machine's key and then edited by `change`. Returns the counter.
 async fn recover(
     cluster: &Cluster,
     machine: &Machine,
@@ -235,7 +235,7 @@ async fn recover(
 }
 
 #[tokio::test]
-async fn only_the_key_of_the_newest_certificate_recovers() {
+async fn recovery_requires_key_of_newest_certificate() {
     let cluster = Cluster::found().await;
     let old = cluster.node("m").await;
     let other = cluster.node("o").await;
@@ -285,7 +285,7 @@ async fn only_the_key_of_the_newest_certificate_recovers() {
 }
 
 #[tokio::test]
-async fn a_window_of_nothing_closes_recovery() {
+async fn zero_recovery_window_disables_recovery() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -307,7 +307,7 @@ async fn a_window_of_nothing_closes_recovery() {
 }
 
 #[tokio::test]
-async fn a_rotation_is_told_in_the_session_and_at_the_next_attach() {
+async fn rotation_request_is_sent_in_session_and_on_next_attach() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -358,7 +358,7 @@ async fn a_rotation_is_told_in_the_session_and_at_the_next_attach() {
 }
 
 #[tokio::test]
-async fn an_operator_renews_itself_and_the_old_certificate_ends_when_the_new_is_used() {
+async fn operator_renewal_invalidates_old_certificate_on_first_use_of_new() {
     let cluster = Cluster::found().await;
     let admin = cluster.operator();
     let (first, second) = (key(), key());

@@ -1,4 +1,4 @@
-//! Dispatches at depth: slots, priorities, attempts, what programs write, and what comes too late.
+//! Tests of advanced job features: slots, priorities, attempts, program output and late results.
 
 use bytes::Bytes;
 use palyra_control::{Completion, Inbound, Outbound, Output};
@@ -9,7 +9,7 @@ use palyra_state::nodes::{Capability, Effect};
 use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, fresh_id, next, soon, succeeded};
 
-/// One slot, and three attempts.
+/// An `echo` capability with one slot and three attempts.
 fn patient_echo() -> Capability {
     Capability {
         name: "echo".to_owned(),
@@ -22,7 +22,7 @@ fn patient_echo() -> Capability {
 }
 
 #[tokio::test]
-async fn slots_are_filled_in_order_and_a_cancel_of_what_waits_is_immediate() {
+async fn slots_fill_in_priority_order_and_queued_job_cancels_immediately() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     node.register_with(&cluster, vec![patient_echo()]).await;
@@ -71,7 +71,7 @@ async fn slots_are_filled_in_order_and_a_cancel_of_what_waits_is_immediate() {
 }
 
 #[tokio::test]
-async fn a_failure_that_may_pass_is_tried_again_in_the_same_session() {
+async fn temporary_failure_is_retried_in_same_session() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     node.register_with(&cluster, vec![patient_echo()]).await;
@@ -102,7 +102,7 @@ async fn a_failure_that_may_pass_is_tried_again_in_the_same_session() {
         };
         let answer = cluster.control.report(node.peer(), &device, failed.clone()).await;
         assert!(answer.unwrap().accepted);
-        // The same report again, after its attempt is over.
+        // Repeat the report after its attempt has finished.
         let again = Completion {
             request_id: fresh_id().to_string(),
             ..failed
@@ -126,7 +126,7 @@ async fn a_failure_that_may_pass_is_tried_again_in_the_same_session() {
 }
 
 #[tokio::test]
-async fn what_a_program_writes_reaches_who_asks_and_survives_the_session() {
+async fn job_output_reaches_log_reader_and_survives_reconnect() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let first = node.attach(&cluster, &[]).await.unwrap();
@@ -170,7 +170,7 @@ async fn what_a_program_writes_reaches_who_asks_and_survives_the_session() {
     drop(first);
     let second = node.attach(&cluster, &[id]).await.unwrap();
     let epoch = second.attached().epoch;
-    // What the node says again, and a line that was dropped; nothing of a session that is over.
+    // The node repeats a line and skips one. Output from the old session must be ignored.
     let again = written(epoch, 2, &["two", "three"]);
     second.receive(node.peer(), &device, again).await.unwrap();
     second
@@ -192,7 +192,7 @@ async fn what_a_program_writes_reaches_who_asks_and_survives_the_session() {
 }
 
 #[tokio::test]
-async fn a_result_after_the_end_is_noted_once() {
+async fn late_result_is_recorded_once() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();

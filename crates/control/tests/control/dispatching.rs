@@ -1,4 +1,4 @@
-//! Dispatches: delivery, waiting, results that are wanted and results that are not.
+//! Tests of jobs: delivery, waiting, and which results are accepted or rejected.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,14 +21,14 @@ fn code(error: &Error) -> Option<Code> {
 }
 
 #[tokio::test]
-async fn a_dispatch_is_delivered_answered_and_awaited() {
+async fn job_is_delivered_and_its_result_reaches_waiter() {
     let cluster = Cluster::found().await;
     let node = cluster.node("edge-1").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
     let outgoing = session.outgoing();
     let operator = cluster.operator();
 
-    // By name, and waited for by somebody who came before the result.
+    // Select the node by name, and start waiting before the result arrives.
     let invoke = InvokeRequest {
         device_id: "edge-1".to_owned(),
         ..node.invoke("echo", "{\"a\":1}")
@@ -72,7 +72,7 @@ async fn a_dispatch_is_delivered_answered_and_awaited() {
     assert_eq!(ended.state, State::Succeeded.as_str());
     assert_eq!(&ended.result[..], b"{\"ok\":true}");
 
-    // The same report again is the same report; another one is too late.
+    // Repeating the report is idempotent. A different report is too late.
     let again = cluster
         .control
         .report(node.peer(), &device, completion)
@@ -88,7 +88,7 @@ async fn a_dispatch_is_delivered_answered_and_awaited() {
 }
 
 #[tokio::test]
-async fn what_was_queued_before_the_session_is_delivered_once() {
+async fn jobs_queued_before_attach_are_delivered_once() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -116,7 +116,7 @@ async fn what_was_queued_before_the_session_is_delivered_once() {
     seen.sort();
     ids.sort();
     assert_eq!(seen, ids);
-    // Whatever else the attach caused has been carried out by the time the next dispatch arrives.
+    // When the next job arrives, all other effects of the attach have been processed.
     let last = cluster
         .control
         .invoke(&operator, node.invoke("pay", "{}"))
@@ -135,13 +135,13 @@ async fn what_was_queued_before_the_session_is_delivered_once() {
 }
 
 #[tokio::test]
-async fn a_replica_that_stops_hands_on_what_was_not_begun() {
+async fn replica_shutdown_requeues_undelivered_jobs() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
     let operator = cluster.operator();
     let (control, invoke) = (cluster.control.clone(), node.invoke("pay", "{}"));
-    // Some are there before the replica is told to stop, and they come for as long as it takes.
+    // Submit one job before the shutdown starts, and more while it runs.
     control.invoke(&operator, invoke.clone()).await.unwrap();
     let asking = palyra_platform::spawn(async move {
         for _ in 0..50 {
@@ -172,7 +172,7 @@ async fn a_replica_that_stops_hands_on_what_was_not_begun() {
 }
 
 #[tokio::test]
-async fn foreign_and_stale_results_are_refused() {
+async fn results_from_other_node_or_old_session_are_refused() {
     let cluster = Cluster::found().await;
     let (node, other) = (cluster.node("one").await, cluster.node("two").await);
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -218,7 +218,7 @@ async fn foreign_and_stale_results_are_refused() {
 }
 
 #[tokio::test]
-async fn bad_requests_leave_no_trace() {
+async fn invalid_job_requests_write_no_log_entry() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -259,7 +259,7 @@ async fn bad_requests_leave_no_trace() {
 }
 
 #[tokio::test]
-async fn a_cancelled_dispatch_is_called_off_at_the_node() {
+async fn cancelling_job_sends_cancel_to_node() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -330,7 +330,7 @@ async fn a_cancelled_dispatch_is_called_off_at_the_node() {
 }
 
 #[tokio::test]
-async fn what_ended_while_its_node_was_away_is_called_off_when_it_comes_back() {
+async fn job_cancelled_while_node_is_offline_is_cancelled_on_reconnect() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -379,7 +379,7 @@ async fn what_ended_while_its_node_was_away_is_called_off_when_it_comes_back() {
     };
     assert_eq!((dispatch_id, reason.as_str()), (*cancelled, "too late"));
     drop(second);
-    // It comes back and has it no more: that is what was wanted.
+    // The node reconnects without the job, which confirms the cancellation.
     let _third = node.attach(&cluster, &[*open]).await.unwrap();
     let ended = soon(cluster.control.wait_dispatch(
         &VIEWER,
@@ -393,7 +393,7 @@ async fn what_ended_while_its_node_was_away_is_called_off_when_it_comes_back() {
 }
 
 #[tokio::test]
-async fn the_deadline_ends_what_nobody_answers() {
+async fn job_without_result_times_out_at_deadline() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -422,7 +422,7 @@ async fn the_deadline_ends_what_nobody_answers() {
 }
 
 #[tokio::test]
-async fn a_request_id_submits_once() {
+async fn repeated_request_id_submits_one_job() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -438,7 +438,7 @@ async fn a_request_id_submits_once() {
 }
 
 #[tokio::test]
-async fn a_wait_that_ends_first_answers_what_there_is() {
+async fn wait_timeout_returns_current_job_state() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let queued = cluster
@@ -474,7 +474,7 @@ async fn a_wait_that_ends_first_answers_what_there_is() {
 }
 
 #[tokio::test]
-async fn what_a_node_holds_survives_its_session_and_other_once_work_is_lost() {
+async fn reconnect_keeps_held_jobs_and_loses_other_at_most_once_jobs() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
@@ -525,11 +525,11 @@ async fn what_a_node_holds_survives_its_session_and_other_once_work_is_lost() {
 }
 
 #[tokio::test]
-async fn a_dispatch_that_is_forgotten_is_not_done_again_by_the_same_request() {
+async fn retried_request_does_not_rerun_pruned_job() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();
-    // Ended ones are forgotten by their number, or by their size: that takes fewer.
+    // Finished jobs are pruned by count or by total size. Large payloads reach the size limit with fewer jobs.
     let payload = Bytes::from(" ".repeat(limits::PAYLOAD - 1) + "1");
     let invoke = |request_id: &str| InvokeRequest {
         request_id: request_id.to_owned(),

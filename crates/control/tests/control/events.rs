@@ -1,4 +1,4 @@
-//! The feed: who sees what, from where, at which replica, and how it ends.
+//! Tests of the event feed: visibility of rows, start cursors, reading at any replica, and why a feed closes.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn next(events: &mut Events) -> Event {
     soon(events.next()).await.unwrap().unwrap()
 }
 
-/// Everything up to now, as far as the reader sees it.
+/// Reads until the feed has caught up, and returns the rows that this reader may see.
 async fn caught_up(events: &mut Events) -> Vec<Row> {
     let mut seen = Vec::new();
     loop {
@@ -40,7 +40,7 @@ async fn of_node(cluster: &Cluster, node: &Machine, request: EventsRequest) -> R
 }
 
 #[tokio::test]
-async fn a_node_reads_its_own_and_is_woken_by_nothing_else() {
+async fn node_feed_delivers_only_rows_about_that_node() {
     let cluster = Cluster::found().await;
     let (one, two) = (cluster.node("one").await, cluster.node("two").await);
     let mut events = of_node(&cluster, &one, from_first()).await.unwrap();
@@ -52,7 +52,7 @@ async fn a_node_reads_its_own_and_is_woken_by_nothing_else() {
         assert!(mine || row.action.starts_with("cluster."), "{row:?}");
         assert!(!row.actor.starts_with("operator/"), "{row:?}");
     }
-    // Another's rows lie between: they are passed over, and its own come at once.
+    // The feed skips the other node's rows, and delivers this node's rows immediately.
     let _other = two.attach(&cluster, &[]).await.unwrap();
     let session = one.attach(&cluster, &[]).await.unwrap();
     let Event::Rows { rows, cursor } = next(&mut events).await else {
@@ -76,7 +76,7 @@ async fn a_node_reads_its_own_and_is_woken_by_nothing_else() {
 }
 
 #[tokio::test]
-async fn an_operator_reads_what_the_journal_holds_whichever_replica_is_asked() {
+async fn operator_feed_is_identical_on_every_replica() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let node = one.node("m").await;
     let device = node.device_id.to_string();
@@ -113,7 +113,7 @@ async fn an_operator_reads_what_the_journal_holds_whichever_replica_is_asked() {
 }
 
 #[tokio::test]
-async fn a_quiet_reader_learns_how_far_the_feed_is() {
+async fn heartbeat_advances_cursor_of_idle_feed() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let quiet = EventsRequest {
@@ -144,7 +144,7 @@ async fn a_quiet_reader_learns_how_far_the_feed_is() {
 }
 
 #[tokio::test]
-async fn cursors_from_elsewhere_and_from_the_future_are_told_apart() {
+async fn foreign_and_future_cursors_get_different_errors() {
     let cluster = Cluster::found().await;
     let open = async |request: EventsRequest| {
         let opened = cluster.control.operator_events(&cluster.admin, request).await;
@@ -182,7 +182,7 @@ async fn cursors_from_elsewhere_and_from_the_future_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_cut_off_sends_its_readers_away() {
+async fn isolated_replica_closes_its_feeds() {
     let timings = Timings {
         max_staleness: Duration::from_secs(1),
         call_timeout: Duration::from_millis(500),
@@ -221,7 +221,7 @@ async fn a_replica_that_is_cut_off_sends_its_readers_away() {
         );
         assert!(soon(events.next()).await.is_none(), "and nothing after it");
     }
-    // What the others have told meanwhile is not here, and here nobody knows whether it is true.
+    // A cursor from another replica is ahead of this one, which cannot check whether the cursor is valid.
     let seen_elsewhere = EventsRequest {
         after: Some(Cursor {
             index: one.last_log() + 1,
@@ -238,7 +238,7 @@ async fn a_replica_that_is_cut_off_sends_its_readers_away() {
 }
 
 #[tokio::test]
-async fn a_revoked_reader_is_put_out() {
+async fn revoking_node_closes_its_feed() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let mut events = of_node(&cluster, &node, EventsRequest::default()).await.unwrap();
@@ -257,7 +257,7 @@ async fn a_revoked_reader_is_put_out() {
 }
 
 #[tokio::test]
-async fn a_reader_that_stalls_is_closed_and_readers_are_bounded() {
+async fn stalled_reader_is_closed_and_reader_count_is_limited() {
     let limits = Limits {
         readers_per_identity: 2,
         ..Limits::default()
@@ -280,14 +280,14 @@ async fn a_reader_that_stalls_is_closed_and_readers_are_bounded() {
     drop(quick);
     assert!(open().await.is_ok());
     assert!(matches!(next(&mut slow).await, Event::CaughtUp { .. }));
-    // It was handed something, does not come back for more, and does not notice either that it is closed.
+    // The reader got an event and then stopped polling, so its whole connection is closed.
     assert_eq!(soon(carries.closed()).await, End::SlowReader);
     let error = soon(slow.next()).await.unwrap().unwrap_err();
     assert_eq!((error.code().as_str(), error.is_retryable()), ("E1073", true));
 }
 
 #[tokio::test]
-async fn a_viewer_sees_every_row_but_no_addresses_and_reads_until_it_is_removed() {
+async fn viewer_feed_hides_addresses_and_closes_when_viewer_is_removed() {
     let cluster = Cluster::found().await;
     cluster.node("m").await;
     let viewer = crate::operators::add(&cluster, "vera", "viewer").await;

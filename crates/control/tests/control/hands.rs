@@ -1,4 +1,4 @@
-//! Workers of tests, and what they are given: a policy, grants, runs.
+//! Simulated workers ([`Hand`]), and helpers that create a worker policy, grants and runs for them.
 
 use bytes::Bytes;
 use palyra_control::{
@@ -22,9 +22,9 @@ use prost::Message as _;
 use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, Machine, fresh_id, soon};
 
-/// The tool that workers of tests offer.
+/// The tool that the simulated workers offer.
 pub(crate) const TOOL: &str = "sum";
-/// Who vouches for it.
+/// The authority that vouches for [`TOOL`].
 const AUTHORITY: &str = "ops";
 
 fn digest(of: &str) -> Digest {
@@ -35,7 +35,7 @@ fn bytes(digest: Digest) -> Bytes {
     digest.to_bytes().to_vec().into()
 }
 
-/// What workers of tests meet.
+/// A worker policy that the simulated workers satisfy.
 pub(crate) fn policy() -> FleetPolicy {
     FleetPolicy {
         images: vec![digest("image").to_string()],
@@ -58,14 +58,14 @@ pub(crate) fn policy() -> FleetPolicy {
     }
 }
 
-/// Proposes as somebody, at this replica.
+/// Proposes a command as `actor` at this replica, and returns the reply.
 pub(crate) async fn propose(replica: &Replica, actor: Actor, command: impl Into<Command>) -> Reply {
     let committed = soon(replica.propose(Envelope::new(fresh_id(), actor, command)));
     committed.await.unwrap().reply.unwrap()
 }
 
 impl Cluster {
-    /// The first operator as an actor.
+    /// Returns the first operator as an [`Actor`].
     pub(crate) fn root(&self) -> Actor {
         Actor::Operator {
             name: "root".to_owned(),
@@ -93,7 +93,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// A grant that may be used, of a run that does not exist yet.
+    /// Creates an approved grant for a run that has not started yet. Returns the run id.
     pub(crate) async fn grant(&self) -> Id {
         let (run_id, approval_id) = (fresh_id(), fresh_id());
         let create = CreateGrant {
@@ -123,7 +123,7 @@ impl Cluster {
         run_id
     }
 
-    /// A run of the tool, with a grant of its own.
+    /// Starts a run of [`TOOL`] with a new grant.
     pub(crate) async fn run(&self, start: StartRequest) -> RunInfo {
         let start = StartRequest {
             run_id: self.grant().await.to_string(),
@@ -142,18 +142,18 @@ impl Cluster {
     }
 }
 
-/// A machine that works.
+/// A simulated worker.
 pub(crate) struct Hand {
     pub(crate) machine: Machine,
     pub(crate) session: Session,
     pub(crate) outgoing: Outgoing,
     sequence: u64,
-    /// What it was told while it waited for something else.
+    /// Messages that arrived while the worker was waiting for a different one.
     aside: std::sync::Mutex<std::collections::VecDeque<ToWorker>>,
 }
 
 impl Hand {
-    /// In a new session that has said nothing yet.
+    /// Attaches the machine in a new session, without sending anything.
     pub(crate) async fn attach(machine: Machine, control: &Control) -> Hand {
         let session = machine.attach_at(control, &[]).await.unwrap();
         let outgoing = session.outgoing();
@@ -166,7 +166,7 @@ impl Hand {
         }
     }
 
-    /// Paired, attached, reported and attested.
+    /// Creates a worker that has paired, attached, reported its leases and attested.
     pub(crate) async fn ready(cluster: &Cluster, name: &str, slots: u32) -> Hand {
         let machine = cluster.node(name).await;
         let mut hand = Hand::attach(machine, &cluster.control).await;
@@ -175,7 +175,7 @@ impl Hand {
         hand
     }
 
-    /// The same machine in another session, at any replica; it has said nothing yet.
+    /// Reattaches the same machine in a new session at any replica, without sending anything.
     pub(crate) async fn again(self, control: &Control) -> Hand {
         drop(self.session);
         Hand::attach(self.machine, control).await
@@ -199,7 +199,7 @@ impl Hand {
         .await
     }
 
-    /// The next thing that it is told as a worker.
+    /// Returns the next message for the worker, starting with buffered ones.
     pub(crate) async fn told(&self) -> ToWorker {
         let first = self.aside.lock().unwrap().pop_front();
         match first {
@@ -215,7 +215,7 @@ impl Hand {
         }
     }
 
-    /// The next answer. What else comes before it is put aside.
+    /// Returns the next [`Answer`], and buffers any other messages that arrive first.
     pub(crate) async fn answer(&self) -> Answer {
         loop {
             match self.hears().await {
@@ -225,14 +225,14 @@ impl Hand {
         }
     }
 
-    /// Says something of a lease, which is taken in.
+    /// Sends a statement about a lease, and asserts that it is accepted.
     pub(crate) async fn accepted(&self, statement: Statement) {
         self.says(statement).await.unwrap();
         let answer = self.answer().await;
         assert!(answer.accepted, "{answer:?}");
     }
 
-    /// Says something that is refused for good; answers the code.
+    /// Sends a statement, asserts that it is refused without retry, and returns the error code.
     pub(crate) async fn refused(&self, statement: Statement) -> String {
         self.says(statement).await.unwrap();
         let answer = self.answer().await;
@@ -255,7 +255,7 @@ impl Hand {
         }
     }
 
-    /// What it says of itself over a challenge.
+    /// Builds the worker's attestation statement for a challenge.
     pub(crate) fn statement(&self, challenge: &Challenge, slots: u32) -> workers::Statement {
         workers::Statement {
             cluster_id: challenge.cluster_id.to_bytes().to_vec().into(),
@@ -287,12 +287,12 @@ impl Hand {
         }
     }
 
-    /// Attests over the challenge that comes next.
+    /// Waits for the next challenge and attests to it.
     pub(crate) async fn attest(&mut self, slots: u32) {
         let challenge = self.challenged().await;
         let statement = self.signed(&self.statement(&challenge, slots));
         self.says(statement).await.unwrap();
-        // What it is given may come before the answer: the state has it then.
+        // An offer may arrive before the response, because the attestation is already committed by then.
         loop {
             match self.hears().await {
                 ToWorker::Attested(answer) => return assert!(answer.admitted, "{answer:?}"),
@@ -308,7 +308,7 @@ impl Hand {
         }
     }
 
-    /// Takes the lease that is offered next.
+    /// Accepts the next lease that is offered.
     pub(crate) async fn takes(&self) -> LeaseName {
         let name = named(&self.offered().await);
         self.accepted(Statement::Accept(name.clone())).await;

@@ -1,5 +1,5 @@
-//! What strangers send to the enrol listener's calls, bent at every field: each gets a stable code, nothing of it
-//! enters the log, and the honest message behind it is still good.
+//! Tests that send malformed requests to the enrolment calls, corrupting each field in turn. Each request gets a stable
+//! error code and writes no log entry, and the valid request still succeeds afterwards.
 
 use bytes::Bytes;
 use palyra_control::{BeginPin, Control, Error, Join, Limits, Refusal};
@@ -12,7 +12,7 @@ use palyra_state::{Code, cluster};
 use crate::requests::{VIEWER, request};
 use crate::support::{Cluster, Joining, Machine, fresh_id, quick, source};
 
-/// The same bends in each run, so that a failure names its case.
+/// A seeded generator of corruptions, so that a failing case can be reproduced.
 struct Dice(u64);
 
 impl Dice {
@@ -28,7 +28,7 @@ impl Dice {
         (self.next() % bound as u64) as usize
     }
 
-    /// The bytes with another length: cut, or with more behind them.
+    /// Returns the bytes truncated, or with random bytes appended.
     fn resized(&mut self, bytes: &[u8]) -> Bytes {
         let mut bent = bytes.to_vec();
         if self.below(2) == 0 && !bent.is_empty() {
@@ -40,7 +40,7 @@ impl Dice {
         bent.into()
     }
 
-    /// The bytes with one changed.
+    /// Returns the bytes with one bit flipped.
     fn flipped(&mut self, bytes: &[u8]) -> Bytes {
         let mut bent = bytes.to_vec();
         let at = self.below(bent.len());
@@ -48,7 +48,7 @@ impl Dice {
         bent.into()
     }
 
-    /// A text that is no ULID.
+    /// Returns a string that is not a valid ULID.
     fn no_id(&mut self) -> String {
         let id = fresh_id().to_string();
         match self.below(6) {
@@ -93,7 +93,7 @@ async fn pin(cluster: &Cluster) -> String {
 }
 
 #[tokio::test]
-async fn bent_ticket_proofs() {
+async fn malformed_ticket_proofs_are_refused_without_log_entry() {
     let cluster = Cluster::found().await;
     let ticket = ticket(&cluster).await;
     let mut machine = Machine::new("m");
@@ -128,7 +128,7 @@ async fn bent_ticket_proofs() {
 }
 
 #[tokio::test]
-async fn bent_beginnings() {
+async fn malformed_begin_pin_requests_are_refused_without_log_entry() {
     let cluster = Cluster::found().await;
     let pin = pin(&cluster).await;
     let mut dice = Dice(2);
@@ -149,7 +149,7 @@ async fn bent_beginnings() {
             1 => bent.ke1 = dice.resized(&ke1),
             2 => bent.csr_sha256 = dice.resized(&right.csr_sha256),
             3 => bent.node_nonce = dice.resized(&right.node_nonce),
-            // No points: the blinded element at the front, the key share at the end.
+            // Invalid curve points: the blinded element at the front, and the key share at the end.
             4 => bent.ke1 = [&[0xff; 32], &ke1[32..]].concat().into(),
             _ => bent.ke1 = [&ke1[..64], &[0xff; 32]].concat().into(),
         }
@@ -172,7 +172,7 @@ async fn bent_beginnings() {
 }
 
 #[tokio::test]
-async fn bent_ends() {
+async fn malformed_finish_pin_requests_leave_exchange_open() {
     let cluster = Cluster::found().await;
     let pin = pin(&cluster).await;
     let mut machine = Machine::new("m");
@@ -218,7 +218,7 @@ async fn bent_ends() {
 }
 
 #[tokio::test]
-async fn wrong_proofs_of_an_open_exchange_end_it_and_no_more() {
+async fn wrong_proof_closes_only_its_own_pin_exchange() {
     let cluster = Cluster::found().await;
     let pin = pin(&cluster).await;
     let mut dice = Dice(4);
@@ -244,7 +244,7 @@ async fn wrong_proofs_of_an_open_exchange_end_it_and_no_more() {
             "{field}: one proof for one exchange"
         );
     }
-    // Whose hash was given may be no CSR of ours: the exchange is over, and no request was made.
+    // The hashed bytes may turn out not to be a valid CSR. The exchange then closes without a pairing request.
     let mut machine = Machine::new("m");
     machine.csr = Bytes::from_static(b"no signing request");
     let half = machine.begin(&cluster, 1, &pin).await.unwrap();
@@ -263,7 +263,7 @@ async fn wrong_proofs_of_an_open_exchange_end_it_and_no_more() {
 }
 
 #[tokio::test]
-async fn too_many_half_done_exchanges_cost_no_attempt() {
+async fn refusal_at_open_exchange_limit_does_not_count_as_attempt() {
     let limits = Limits {
         exchanges_per_source: 1,
         ..Limits::default()
@@ -283,7 +283,7 @@ async fn too_many_half_done_exchanges_cost_no_attempt() {
 }
 
 #[tokio::test]
-async fn a_code_that_is_not_open_answers_right_and_wrong_proofs_alike() {
+async fn used_or_revoked_code_gives_same_error_for_right_and_wrong_proofs() {
     let cluster = Cluster::found().await;
     let used = ticket(&cluster).await;
     Machine::new("first")
@@ -322,7 +322,7 @@ async fn try_join(control: &Control, join: Join) -> Error {
 }
 
 #[tokio::test]
-async fn bent_joins() {
+async fn malformed_join_requests_are_refused_without_log_entry() {
     let cluster = Cluster::found().await;
     let minted = cluster
         .control
@@ -364,11 +364,11 @@ async fn bent_joins() {
 }
 
 #[tokio::test]
-async fn a_key_that_is_another_devices_is_refused() {
+async fn pairing_with_key_of_another_device_is_refused() {
     let cluster = Cluster::found().await;
     let owner = cluster.node("owner").await;
     let mut thief = Machine::new("thief");
-    // A signing request proves its key; who holds the key may be another device only by theft.
+    // A CSR proves possession of its key, so a second device with the same key must have stolen it.
     thief.csr = owner.csr.clone();
     let error = thief.pair_by_ticket(&cluster, 1).await.unwrap_err();
     assert!(

@@ -1,4 +1,4 @@
-//! Reading a journal that has holes, its filters, and the record of denied calls.
+//! Tests of reading a journal that has gaps, of journal filters, and of the rows that record denied calls.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::operators::add;
 use crate::requests::origin;
 use crate::support::{Cluster, soon, until};
 
-/// The gaps and rows of a tail that ends.
+/// Reads a non-following tail to its end, and returns its gaps and rows.
 async fn tail(cluster: &Cluster, request: wire::TailRequest) -> (Vec<wire::Cursor>, Vec<wire::Row>) {
     let mut parts = cluster
         .control
@@ -40,7 +40,7 @@ fn actions(rows: &[wire::Row]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn readers_are_told_of_a_gap_and_get_the_audit_rows_before_it() {
+async fn tail_reports_gap_and_returns_audit_rows_before_it() {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     let (control, admin) = (&cluster.control, cluster.operator());
@@ -110,7 +110,7 @@ async fn readers_are_told_of_a_gap_and_get_the_audit_rows_before_it() {
 }
 
 #[tokio::test]
-async fn the_history_of_a_node_includes_its_jobs_and_its_name() {
+async fn node_history_includes_its_jobs_and_name() {
     let cluster = Cluster::found().await;
     let (control, admin) = (&cluster.control, cluster.operator());
     let (shop, other) = (cluster.node("shop").await, cluster.node("other").await);
@@ -135,7 +135,7 @@ async fn the_history_of_a_node_includes_its_jobs_and_its_name() {
     assert_eq!(tail(&cluster, last).await.1, rows[1..]);
 }
 
-/// The handlers of the calls with one answer, by path.
+/// The handlers of the unary calls, by path.
 #[derive(Default)]
 struct Handlers(BTreeMap<&'static str, Box<dyn Any + Send>>);
 

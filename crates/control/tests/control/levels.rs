@@ -1,5 +1,5 @@
-//! What waits until every replica understands it: an admin who is let in from a replica's machine, and names of
-//! authorities.
+//! Tests of features that need a feature level on every replica: admin recovery from a replica's machine, and distinct
+//! names for intermediate CAs.
 
 use palyra_control::Error;
 use palyra_pki::{KeyPair, PeerIdentity};
@@ -12,7 +12,7 @@ use palyra_state::{Actor, Code, Envelope, ca, limits};
 use crate::requests::request;
 use crate::support::{Cluster, addresses, fresh_id, until};
 
-/// Has replica 1 say what this build understands; the leader raises the cluster's level.
+/// Makes replica 1 announce this build's feature level, and waits until the leader raises the cluster's level.
 pub(crate) async fn upgrade(one: &Cluster) {
     let announce = UpdateReplicaAddresses {
         replica_id: 1,
@@ -29,7 +29,7 @@ pub(crate) async fn upgrade(one: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_admin_is_let_in_once_every_replica_understands_it() {
+async fn admin_recovery_requires_feature_level_on_all_replicas() {
     let one = Cluster::found().await;
     let csr = KeyPair::generate(&mut platform::fill_random)
         .unwrap()
@@ -57,12 +57,12 @@ async fn an_admin_is_let_in_once_every_replica_understands_it() {
     assert_eq!(recovered.endpoints, [addresses().node]);
     let ann = PeerIdentity::from_der(&recovered.chain[0]).unwrap();
     assert!(one.control.admit_operator(&ann, Role::Admin).is_ok());
-    // An answer that was lost is asked for again.
+    // A retry after a lost response returns the same certificate.
     assert_eq!(recover().await.unwrap().chain, recovered.chain);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn authorities_have_names_of_their_own_once_every_replica_keeps_them() {
+async fn intermediate_cas_get_distinct_names_after_feature_level_upgrade() {
     let one = Cluster::found().await;
     let next = async |number: u32| {
         let operator = one.operator();

@@ -1,4 +1,4 @@
-//! Where nodes stand: suspect, offline, gone and back; who may say so, and what it costs.
+//! Tests of node liveness: the suspect, offline and gone states, what triggers each, and the log entries it costs.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn becomes(replica: &Replica, node: &Machine, status: NodeStatus) {
     .await;
 }
 
-/// The rows about nodes that are not good news.
+/// Returns the journal rows that report a node as detached, offline or gone.
 fn losses(replica: &Replica) -> Vec<Row> {
     let mut rows = journal::last_rows(&replica.view(), usize::MAX);
     rows.retain(|row| ["node.detached", "node.offline", "node.gone"].contains(&row.action.as_str()));
@@ -37,7 +37,7 @@ fn losses(replica: &Replica) -> Vec<Row> {
 }
 
 #[tokio::test]
-async fn a_lost_node_is_suspect_then_offline_then_gone_and_comes_back() {
+async fn disconnected_node_becomes_suspect_offline_gone_and_can_reconnect() {
     let cluster = Cluster::found_with(hasty(), Limits::default()).await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -89,7 +89,7 @@ async fn a_lost_node_is_suspect_then_offline_then_gone_and_comes_back() {
 }
 
 #[tokio::test]
-async fn a_node_that_says_that_it_goes_is_offline_at_once() {
+async fn node_that_leaves_is_offline_immediately() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -105,7 +105,7 @@ async fn a_node_that_says_that_it_goes_is_offline_at_once() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_sent_away_is_late_only_after_its_time() {
+async fn drained_node_stays_online_during_grace_period() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let _session = node.attach(&cluster, &[]).await.unwrap();
@@ -115,7 +115,7 @@ async fn a_node_that_is_sent_away_is_late_only_after_its_time() {
     assert!(record.due_at > record.status_since);
 }
 
-/// Two nodes at each of three replicas.
+/// Attaches two nodes to each of three replicas.
 async fn spread(cluster: &Cluster, others: [&crate::support::Member; 2]) -> Vec<(Machine, Session)> {
     let mut held = Vec::new();
     for (at, control) in [&cluster.control, &others[0].control, &others[1].control]
@@ -135,16 +135,16 @@ async fn spread(cluster: &Cluster, others: [&crate::support::Member; 2]) -> Vec<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_node_is_given_up_because_the_leader_changed() {
+async fn leader_change_marks_no_node_offline() {
     let (one, two, three) = Cluster::of_three(hasty()).await;
     let held = spread(&one, [&two, &three]).await;
     let before = losses(&one.replica).len();
     for round in 0..12u64 {
         let to = round % 3 + 1;
         let control = [&one.control, &two.control, &three.control][usize::try_from(to - 1).unwrap()];
-        // It may lead already.
+        // The target may already be the leader.
         drop(soon(control.transfer_leader(&VIEWER, request!(TransferLeaderRequest, to = to))).await);
-        // A leader acts in passes: give each a few of them.
+        // The leader checks liveness periodically. Give each leader time for a few passes.
         let mut applied = one.replica.applied();
         drop(platform::timeout(Duration::from_millis(700), applied.wait_for(|_| false)).await);
     }
@@ -157,7 +157,7 @@ async fn no_node_is_given_up_because_the_leader_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_replica_costs_one_entry_and_its_nodes_are_suspect_first() {
+async fn lost_replica_makes_its_nodes_suspect_in_one_log_entry() {
     let timings = Timings {
         max_staleness: Duration::from_secs(1),
         replica_lost_after: Duration::from_secs(2),
@@ -202,7 +202,7 @@ async fn a_lost_replica_costs_one_entry_and_its_nodes_are_suspect_first() {
     becomes(&one.replica, last, NodeStatus::Suspect).await;
     becomes(&one.replica, &held[4].0, NodeStatus::Suspect).await;
     let mut rows = losses(&one.replica);
-    // On a machine that stands still for a second the other one may have been stale meanwhile.
+    // If the test machine stalls for a second, replica 2 may also have been stale. Ignore its rows.
     rows.retain(|row| row.detail("replica") == "3");
     let indexes: std::collections::BTreeSet<u64> = rows.iter().map(|row| row.index).collect();
     assert_eq!((rows.len(), indexes.len()), (2, 1), "{rows:#?}");
@@ -216,13 +216,13 @@ async fn a_lost_replica_costs_one_entry_and_its_nodes_are_suspect_first() {
     .node
     .unwrap();
     assert!(seen.last_seen_source == "record", "{seen:?}");
-    // It comes back elsewhere, and is online at once.
+    // The node reconnects to another replica, and is online immediately.
     let _again = last.attach_at(&two.control, &[]).await.unwrap();
     becomes(&one.replica, last, NodeStatus::Online).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_longer_staleness_counts_once_it_is_on_record_and_differences_are_said() {
+async fn longer_max_staleness_applies_once_committed_and_mismatch_warns() {
     let timings = Timings {
         max_staleness: Duration::from_secs(30),
         ..quick()
@@ -274,7 +274,7 @@ async fn a_longer_staleness_counts_once_it_is_on_record_and_differences_are_said
 }
 
 #[tokio::test]
-async fn attaches_wait_for_their_turn_and_hold_up_nobody() {
+async fn attaches_queue_in_order_without_blocking_heartbeats() {
     let limits = Limits {
         attaches: 1,
         attach_queue: 3,

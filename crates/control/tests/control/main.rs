@@ -1,7 +1,6 @@
-//! The control plane over a real replica: one voter, an engine in memory, no sockets.
+//! Tests of the control plane on real replicas, with in-memory storage and no sockets.
 //!
-//! Nothing here sleeps to let something happen: every wait is for an event, and a bound on it turns a hang
-//! into a failure.
+//! Tests wait for events instead of sleeping. Every wait has a timeout, which turns a hang into a failure.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod approvals;

@@ -1,4 +1,4 @@
-//! Three replicas: how they come, and that it does not matter which of them is asked.
+//! Tests with three replicas: joining, removal, leader transfer, and serving any request at any replica.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn code(error: &Error) -> Option<Code> {
     }
 }
 
-/// Short enough for a test, long enough for a machine that is busy with others.
+/// Timeouts that are short enough for a test and long enough for a loaded machine.
 fn hasty() -> Timings {
     Timings {
         max_staleness: Duration::from_secs(3),
@@ -43,7 +43,7 @@ async fn any_replica_serves_any_node_and_any_operator() {
         "{status:?}"
     );
 
-    // Paired at one, attached at two, invoked and awaited at three.
+    // Pair at replica 1, attach at replica 2, and invoke and wait at replica 3.
     let node = one.node("edge-1").await;
     until(&two.replica, |view| nodes::node(view, node.device_id).is_some()).await;
     let session = node.attach_at(&two.control, &[]).await.unwrap();
@@ -75,7 +75,7 @@ async fn any_replica_serves_any_node_and_any_operator() {
     let ended = soon(waiting).await.unwrap().unwrap().dispatch.unwrap();
     assert_eq!(ended.state, State::Succeeded.as_str());
 
-    // Revoked at one, while two holds the session and three an idle connection.
+    // Revoke at replica 1, while replica 2 holds the session and replica 3 an idle connection.
     let idle = three.control.accept(node.peer(), "192.0.2.1").unwrap();
     platform::spawn(async move {
         idle.closed().await;
@@ -107,7 +107,7 @@ async fn any_replica_serves_any_node_and_any_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_is_cut_off_serves_nobody_and_loses_its_sessions() {
+async fn isolated_replica_refuses_requests_and_closes_sessions() {
     let (one, _two, three) = Cluster::of_three(hasty()).await;
     let node = one.node("m").await;
     until(&three.replica, |view| nodes::node(view, node.device_id).is_some()).await;
@@ -150,7 +150,7 @@ async fn a_replica_that_is_cut_off_serves_nobody_and_loses_its_sessions() {
         .status_reason;
     assert_eq!(reason, "replica_lost");
 
-    // What nobody can serve any more is enforced, also where nobody answers.
+    // The revocation counts as enforced at the unreachable replica, because a stale replica serves no one.
     let revoked = soon(one.control.revoke_device(
         &one.operator(),
         request!(RevokeDeviceRequest, device_id = "m", wait_ms = 15_000),
@@ -168,7 +168,7 @@ async fn a_replica_that_is_cut_off_serves_nobody_and_loses_its_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_handed_over_from_anywhere() {
+async fn leader_transfer_can_be_requested_at_any_replica() {
     let (one, two, _three) = Cluster::of_three(quick()).await;
     let leader = soon(
         one.control
@@ -195,7 +195,7 @@ async fn leadership_is_handed_over_from_anywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_is_removed_for_good() {
+async fn replica_removal_is_permanent() {
     let (one, two, three) = Cluster::of_three(hasty()).await;
     let node = one.node("m").await;
     let error = one
@@ -222,7 +222,7 @@ async fn a_replica_is_removed_for_good() {
         .await
         .unwrap();
     assert_eq!((status.voters, status.replicas.len()), (2, 2));
-    // It may still serve nodes until it is stale: a revocation waits for that.
+    // The removed replica may serve nodes until it is stale, so a revocation waits for it.
     let revoked = soon(one.control.revoke_device(
         &one.operator(),
         request!(RevokeDeviceRequest, device_id = "m", wait_ms = 15_000),
@@ -230,17 +230,17 @@ async fn a_replica_is_removed_for_good() {
     .await
     .unwrap();
     assert_eq!((revoked.enforced, revoked.pending), (vec![1, 2, 3], vec![]));
-    // Because it has carried it out, too, or because it serves nobody any more.
+    // The replica refuses the node because it has applied the revocation, or because it is stale.
     assert!(three.control.admit_node(node.peer()).is_err());
     drop((two, three));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removal_on_which_the_group_could_not_decide_is_not_begun() {
+async fn replica_removal_that_would_lose_quorum_is_refused() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let operator = one.operator();
     one.bus.isolate(3);
-    // Of the two that would be left, one answers.
+    // Only one of the two remaining voters is reachable.
     let refused = soon(one.control.remove_replica(
         &operator,
         request!(RemoveReplicaRequest, replica_id = 2, force = true),
@@ -263,7 +263,7 @@ async fn a_removal_on_which_the_group_could_not_decide_is_not_begun() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_removed_hands_over_first() {
+async fn removed_leader_transfers_leadership_first() {
     let (one, two, three) = Cluster::of_three(hasty()).await;
     soon(two.control.remove_replica(
         &one.operator(),
@@ -278,7 +278,7 @@ async fn a_leader_that_is_removed_hands_over_first() {
 }
 
 #[tokio::test]
-async fn a_join_token_is_good_for_one_replica_of_its_name() {
+async fn join_token_admits_one_replica_with_matching_name() {
     let cluster = Cluster::found().await;
     let control = &cluster.control;
     let minted = control
@@ -312,7 +312,7 @@ async fn a_join_token_is_good_for_one_replica_of_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_at_two_replicas_at_once_is_one_replica() {
+async fn concurrent_joins_with_one_token_create_one_replica() {
     let (one, two, _three) = Cluster::of_three(quick()).await;
     for name in ["r4", "r5", "r6"] {
         let minted = one
@@ -336,7 +336,7 @@ async fn a_join_at_two_replicas_at_once_is_one_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wait_outlives_the_leader() {
+async fn wait_for_job_survives_leader_failure() {
     let (one, two, three) = Cluster::of_three(quick()).await;
     let node = one.node("m").await;
     until(&two.replica, |view| nodes::node(view, node.device_id).is_some()).await;
@@ -371,7 +371,7 @@ async fn a_wait_outlives_the_leader() {
     };
     one.bus.isolate(1);
     let device = node.device_id.to_string();
-    // The agent's part: the same report, under the same request id, until it is accepted.
+    // Act as the agent: resend the report with the same request id until it is accepted.
     let completion = succeeded(id, assignment.epoch);
     soon(async {
         loop {
@@ -388,7 +388,7 @@ async fn a_wait_outlives_the_leader() {
 }
 
 #[tokio::test]
-async fn a_wait_that_knows_its_write_needs_no_leader_and_gets_no_payload_back() {
+async fn wait_with_min_index_needs_no_leader_and_can_omit_payload() {
     let timings = Timings {
         call_timeout: Duration::from_secs(2),
         ..quick()

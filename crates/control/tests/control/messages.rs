@@ -1,4 +1,4 @@
-//! What nodes say and hear in tests.
+//! Helpers for the messages that nodes send and receive in tests.
 
 use bytes::Bytes;
 use palyra_control::{Completion, End, Outbound, Outgoing};
@@ -20,13 +20,13 @@ pub(crate) fn succeeded(id: Id, epoch: u64) -> Completion {
     }
 }
 
-/// The last message of a session that ends so.
+/// The goodbye message that closes a session for the reason `end`.
 pub(crate) fn goodbye(end: End) -> Outbound {
     let pace = end.pace();
     Outbound::Goodbye { end, pace }
 }
 
-/// The next message that is no heartbeat.
+/// Waits for the session's next outgoing message.
 pub(crate) async fn next(outgoing: &Outgoing) -> Option<Outbound> {
     soon(outgoing.next()).await
 }

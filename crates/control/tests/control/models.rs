@@ -1,4 +1,4 @@
-//! The model relay: providers' settings, budgets, keep-alives, and the joining of repeated calls.
+//! Tests of the model relay: provider settings, budgets, keep-alives, and coalescing of repeated calls.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,7 +13,7 @@ fn list(entry: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_shape_the_request_and_can_be_read_back() {
+async fn provider_settings_change_request_and_can_be_read_back() {
     let gateway = Gateway::new(&[], |_| {
         whole(400, &json!({"error": "bad value-of-first value-of-second"}))
     })
@@ -79,7 +79,7 @@ async fn settings_shape_the_request_and_can_be_read_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn settings_that_cannot_work_or_hold_a_key_are_refused() {
+async fn provider_settings_that_are_invalid_or_contain_keys_are_refused() {
     let gateway = Gateway::new(&[], |_| streamed([])).await;
     let with = |change: fn(&mut ProviderSettings)| {
         let mut settings = ProviderSettings::default();
@@ -117,9 +117,9 @@ async fn settings_that_cannot_work_or_hold_a_key_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_provider_that_cannot_stream_is_limited_to_the_budget_and_charged_in_full() {
+async fn non_streaming_provider_is_capped_by_budget_and_charged_in_full() {
     let gateway = Gateway::new(&[], |asked| {
-        // It obeys the limit unless the request has a seed.
+        // The provider obeys the token limit unless the request has a seed.
         let limit = asked.body["max_completion_tokens"]
             .as_u64()
             .filter(|_| asked.body["seed"].is_null());
@@ -168,7 +168,7 @@ async fn a_provider_that_cannot_stream_is_limited_to_the_budget_and_charged_in_f
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_generated_image_is_delivered_and_charged_as_reported() {
+async fn generated_image_is_delivered_and_charged_as_reported() {
     let gateway = Gateway::new(&["a"], |_| {
         let url = format!("data:image/png;base64,{}", "AbC1".repeat(350_000));
         streamed([
@@ -189,7 +189,7 @@ async fn a_generated_image_is_delivered_and_charged_as_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_stream_gets_comments_and_can_still_fail_over() {
+async fn idle_stream_gets_keep_alives_and_can_still_fail_over() {
     let (thinking, upstream) = held();
     let first = Mutex::new(Some(upstream));
     let script = move |_: &_| {
@@ -200,7 +200,7 @@ async fn a_silent_stream_gets_comments_and_can_still_fail_over() {
             .unwrap_or_else(|| streamed([word("spare"), stop(5)]))
     };
     let gateway = Gateway::new(&["a", "b"], script).await;
-    // This returns with the first piece, while the first provider has sent nothing.
+    // This returns at the first keep-alive, while the first provider has sent nothing.
     let pieces = gateway.start(chat(json!({"stream": true}))).await;
     drop(thinking);
     let answer = Response::read(pieces).await;
@@ -209,7 +209,7 @@ async fn a_silent_stream_gets_comments_and_can_still_fail_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_retry_or_an_idempotency_key_joins_an_equal_call() {
+async fn identical_calls_coalesce_only_on_retry_or_idempotency_key() {
     let open = Arc::new(Mutex::new(Vec::new()));
     let senders = open.clone();
     let gateway = Gateway::new(&["a"], move |_| {

@@ -1,4 +1,4 @@
-//! The model relay when providers fail: failover, what the client is told, and retries without a refused field.
+//! Tests of provider failures in the model relay: failover, client errors, and retries without a rejected field.
 
 use palyra_control::Upstream;
 use palyra_proto::model::v1::CallModelRequest;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::models_support::{Asked, Gateway, chat, stop, streamed, whole, word};
 
-/// Answers as the request's field with the provider's name says: `[status, error, pause]`, or else with a word.
+/// Fails with the `[status, error, retry_after]` in the request field named after the provider, or else succeeds.
 fn as_told(asked: &Asked) -> Upstream {
     let told = &asked.body[asked.provider()];
     let error = json!({"error": told[1]});
@@ -21,7 +21,7 @@ fn as_told(asked: &Asked) -> Upstream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_provider_is_asked_unless_the_request_is_at_fault() {
+async fn call_fails_over_to_next_provider_unless_request_is_at_fault() {
     let gateway = Gateway::new(&["a", "b"], as_told).await;
     for (failure, status) in [
         (
@@ -56,7 +56,7 @@ async fn the_next_provider_is_asked_unless_the_request_is_at_fault() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retry_is_advised_only_if_a_provider_may_recover() {
+async fn retry_is_advised_only_if_provider_may_recover() {
     let gateway = Gateway::new(&["a", "b"], as_told).await;
     let (quota, retired) = (
         json!([429, {"code": "insufficient_quota"}]),
@@ -89,7 +89,7 @@ async fn a_retry_is_advised_only_if_a_provider_may_recover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_second_answer_follows_half_of_a_stream() {
+async fn partly_delivered_stream_does_not_fail_over() {
     let script = |asked: &Asked| match asked.provider() {
         "a" => streamed([word("half")]),
         _ => streamed([word("whole"), stop(5)]),
@@ -119,7 +119,7 @@ async fn no_second_answer_follows_half_of_a_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_provider_is_asked_again_without_the_fields_that_it_refuses() {
+async fn call_is_retried_without_fields_that_provider_rejects() {
     let gateway = Gateway::new(&["a"], |asked| {
         let choice = json!({"message": {"content": "plain"}, "finish_reason": "stop"});
         let mut fields = ["stream_options", "max_completion_tokens", "stream", "seed"].into_iter();

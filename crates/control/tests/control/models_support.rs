@@ -1,4 +1,4 @@
-//! A cluster whose providers are a script behind control's provider client.
+//! A test cluster whose model providers are replaced by a script ([`Gateway`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::requests::origin;
 use crate::support::{Cluster, fresh_id, soon};
 
-/// A request that a provider got.
+/// A request that a provider received.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked {
     pub(crate) url: String,
@@ -57,7 +57,7 @@ impl Response {
         }
     }
 
-    /// The text of a chat, whole or streamed.
+    /// Returns the text of a chat completion, streamed or not.
     pub(crate) fn text(&self) -> String {
         let choices = self.objects.iter().map(|object| &object["choices"][0]);
         let contents =
@@ -76,7 +76,7 @@ pub(crate) fn provider(name: &str) -> SetProviderRequest {
     }
 }
 
-/// A chat with these further fields.
+/// Builds a chat request with these additional fields.
 pub(crate) fn chat(mut fields: Value) -> CallModelRequest {
     fields["model"] = "m".into();
     fields["messages"] = json!([{"role": "user", "content": "hi"}]);
@@ -96,7 +96,7 @@ pub(crate) fn whole(status: u16, body: &Value) -> Upstream {
     }
 }
 
-/// A stream with the chunks that are sent to the returned channel.
+/// Returns a sender, and a provider response that streams the chunks sent to it.
 pub(crate) fn held() -> (mpsc::UnboundedSender<Value>, Upstream) {
     let (sender, chunks) = mpsc::unbounded::<Value>();
     let upstream = Upstream {
@@ -127,7 +127,7 @@ pub(crate) fn stop(tokens: u32) -> Value {
 }
 
 impl Gateway {
-    /// A cluster with these providers, which are tried by name and answer by `script`.
+    /// Creates a cluster with these providers. They are tried in name order, and `script` gives their responses.
     pub(crate) async fn new(
         names: &[&str],
         script: impl Fn(&Asked) -> Upstream + Send + Sync + 'static,
@@ -167,7 +167,7 @@ impl Gateway {
             .map(drop)
     }
 
-    /// Sets the one budget, with nothing spent.
+    /// Sets the cluster's only budget, and resets its usage.
     pub(crate) async fn budget(&self, tokens: u64) {
         let budget = Budget {
             name: "b".to_owned(),
@@ -196,12 +196,12 @@ impl Gateway {
         usage.spent
     }
 
-    /// The requests since the last look.
+    /// Returns the requests that providers received since the last call of this method.
     pub(crate) fn asked(&self) -> Vec<Asked> {
         std::mem::take(&mut self.asked.lock().unwrap())
     }
 
-    /// Starts a call, and waits for its first piece.
+    /// Starts a call, and waits for the first chunk of its response.
     pub(crate) async fn start(&self, call: CallModelRequest) -> Answers<CallModelResponse> {
         soon(self.cluster.control.call_model(origin(&self.cluster.admin), call))
             .await

@@ -1,4 +1,4 @@
-//! Machines that share a name, and how long what is asked of one may take.
+//! Tests of nodes that share a name, and of job timeouts per capability.
 
 use palyra_control::Error;
 use palyra_proto::node::v1::{GetNodeRequest, RenameDeviceRequest, RevokeDeviceRequest};
@@ -10,7 +10,7 @@ use crate::requests::{VIEWER, id_of, request};
 use crate::support::{Cluster, Machine};
 
 #[tokio::test]
-async fn a_name_means_the_machine_that_is_in_use() {
+async fn shared_name_resolves_to_active_node() {
     let cluster = Cluster::found().await;
     let (control, operator) = (&cluster.control, cluster.operator());
     let revoked = cluster.node("web-1").await;
@@ -34,7 +34,7 @@ async fn a_name_means_the_machine_that_is_in_use() {
     let dispatch = named("web-1").await.unwrap().dispatch.unwrap();
     assert_eq!(id_of(&dispatch.device_id), node.device_id);
 
-    // Of two in use none is chosen; what is said tells them apart, and so does a new name.
+    // With two active nodes the name is ambiguous. The error lists both, and renaming one resolves it.
     let other = cluster.node("web-1").await;
     let Err(Error::Refused(ambiguous)) = named("web-1").await else {
         panic!("it was given to one of them")
@@ -65,7 +65,7 @@ async fn a_name_means_the_machine_that_is_in_use() {
 }
 
 #[tokio::test]
-async fn a_capability_has_the_time_that_its_owner_gives_it() {
+async fn job_deadline_defaults_to_capability_timeout() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let patient = |name: &str, timeout_ms: u64| Capability {

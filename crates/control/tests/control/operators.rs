@@ -1,4 +1,4 @@
-//! Operators, the journal, and renewal.
+//! Tests of adding and removing operators, reading the journal, and renewing certificates.
 
 use futures::StreamExt as _;
 use palyra_control::{End, Error, Renewal};
@@ -41,7 +41,7 @@ pub(crate) async fn add(cluster: &Cluster, name: &str, role: &str) -> PeerIdenti
 }
 
 #[tokio::test]
-async fn a_removed_operator_loses_connection_and_access() {
+async fn removed_operator_loses_connection_and_access() {
     let cluster = Cluster::found().await;
     let viewer = add(&cluster, "vera", "viewer").await;
     assert!(cluster.control.admit_operator(&viewer, Role::Viewer).is_ok());
@@ -89,12 +89,12 @@ async fn a_removed_operator_loses_connection_and_access() {
 }
 
 #[tokio::test]
-async fn a_repeated_removal_is_enforced_like_the_first() {
+async fn repeated_operator_removal_returns_without_waiting_for_new_rows() {
     let cluster = Cluster::found().await;
     add(&cluster, "vera", "viewer").await;
     let request = crate::support::fresh_id().to_string();
     for _ in 0..2 {
-        // The second entry has no rows of its own. Waiting for one in vain would take ten seconds.
+        // The second log entry writes no journal rows. Waiting for one would time out after ten seconds.
         let operator = cluster.operator();
         let removed = cluster.control.remove_operator(
             &operator,
@@ -113,7 +113,7 @@ async fn a_repeated_removal_is_enforced_like_the_first() {
 }
 
 #[tokio::test]
-async fn bad_operators_are_not_added() {
+async fn invalid_operator_is_refused_without_log_entry() {
     let cluster = Cluster::found().await;
     let operator = cluster.operator();
     let control = &cluster.control;
@@ -146,7 +146,7 @@ async fn bad_operators_are_not_added() {
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_works_beside_the_old_one_until_it_is_used() {
+async fn old_certificate_stays_valid_until_renewed_one_is_used() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let caller = cluster.control.admit_node(node.peer()).unwrap();
@@ -168,7 +168,7 @@ async fn a_renewed_certificate_works_beside_the_old_one_until_it_is_used() {
 }
 
 #[tokio::test]
-async fn the_journal_is_followed_and_verified() {
+async fn journal_can_be_followed_and_verified() {
     let cluster = Cluster::found().await;
     let options = TailRequest {
         follow: true,
@@ -219,7 +219,7 @@ async fn the_journal_is_followed_and_verified() {
 }
 
 #[tokio::test]
-async fn the_newest_rows_come_in_parts_that_fit_a_message() {
+async fn tail_splits_rows_into_parts_that_fit_in_messages() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let operator = cluster.operator();

@@ -1,4 +1,4 @@
-//! Pairing by PIN and by ticket, with every way to get it wrong.
+//! Tests of pairing by PIN and by ticket, including the failure cases.
 
 use palyra_control::{BeginPin, Error, Refusal};
 use palyra_pki::Ticket;
@@ -29,7 +29,7 @@ async fn mint_pin(cluster: &Cluster) -> String {
     minted.pin
 }
 
-/// Eight digits that are not these.
+/// Returns a PIN that differs from `pin` in the last digit.
 fn wrong(pin: &str) -> String {
     let last = pin.chars().last().unwrap();
     let other = if last == '0' { '1' } else { '0' };
@@ -37,7 +37,7 @@ fn wrong(pin: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_pin_pairs_a_machine_end_to_end() {
+async fn pin_pairs_machine_end_to_end() {
     let cluster = Cluster::found().await;
     let pin = mint_pin(&cluster).await;
     let mut machine = Machine::new("edge-1");
@@ -53,7 +53,7 @@ async fn a_pin_pairs_a_machine_end_to_end() {
         "the cluster proves itself, and both screens show the same digits"
     );
 
-    // The fetch waits for the operator, who may be anywhere.
+    // The fetch blocks until an operator approves the request.
     let id = accepted.pairing_id.to_string();
     let (control, token) = (cluster.control.clone(), machine.fetch_token.clone());
     let waiting = {
@@ -87,7 +87,7 @@ async fn a_pin_pairs_a_machine_end_to_end() {
 }
 
 #[tokio::test]
-async fn the_same_last_message_gets_the_same_answer_and_a_replay_elsewhere_nothing() {
+async fn finish_pin_is_idempotent_but_refused_on_another_connection() {
     let cluster = Cluster::found().await;
     let pin = mint_pin(&cluster).await;
     let mut machine = Machine::new("m");
@@ -129,7 +129,7 @@ async fn the_same_last_message_gets_the_same_answer_and_a_replay_elsewhere_nothi
 }
 
 #[tokio::test]
-async fn five_wrong_proofs_burn_a_pin_and_a_right_one_gives_its_attempt_back() {
+async fn five_wrong_proofs_burn_pin_and_correct_proof_consumes_it() {
     let cluster = Cluster::found().await;
     let pin = mint_pin(&cluster).await;
     let mut machine = Machine::new("m");
@@ -159,7 +159,7 @@ async fn five_wrong_proofs_burn_a_pin_and_a_right_one_gives_its_attempt_back() {
 }
 
 #[tokio::test]
-async fn a_proof_for_another_key_is_refused_and_counted() {
+async fn proof_for_another_key_is_refused_and_counted() {
     let cluster = Cluster::found().await;
     let pin = mint_pin(&cluster).await;
     let mut machine = Machine::new("m");
@@ -173,7 +173,7 @@ async fn a_proof_for_another_key_is_refused_and_counted() {
 }
 
 #[tokio::test]
-async fn malformed_messages_are_refused_before_they_count() {
+async fn malformed_pin_messages_do_not_count_as_attempts() {
     let cluster = Cluster::found().await;
     mint_pin(&cluster).await;
     let before = cluster.last_log();
@@ -225,7 +225,7 @@ async fn malformed_messages_are_refused_before_they_count() {
 }
 
 #[tokio::test]
-async fn of_two_machines_with_one_ticket_the_first_wins() {
+async fn only_one_of_two_machines_can_use_same_ticket() {
     let cluster = Cluster::found().await;
     let minted = cluster
         .control
@@ -246,7 +246,7 @@ async fn of_two_machines_with_one_ticket_the_first_wins() {
 }
 
 #[tokio::test]
-async fn a_wrong_ticket_is_counted_and_its_nonce_is_spent() {
+async fn wrong_ticket_counts_as_attempt_and_consumes_nonce() {
     let cluster = Cluster::found().await;
     let minted = cluster
         .control
@@ -287,7 +287,7 @@ async fn a_wrong_ticket_is_counted_and_its_nonce_is_spent() {
 }
 
 #[tokio::test]
-async fn twenty_unproved_attempts_close_pairing_for_everybody() {
+async fn twenty_failed_attempts_close_pairing_cluster_wide() {
     let cluster = Cluster::found().await;
     let mut machine = Machine::new("m");
     for _ in 0..4 {
@@ -322,7 +322,7 @@ async fn twenty_unproved_attempts_close_pairing_for_everybody() {
 }
 
 #[tokio::test]
-async fn a_decision_by_name_is_repeated_under_its_request_id() {
+async fn pairing_decision_by_name_is_idempotent_per_request_id() {
     let cluster = Cluster::found().await;
     let operator = cluster.operator();
     let (mut cam, mut lamp) = (Machine::new("cam"), Machine::new("lamp"));
@@ -381,7 +381,7 @@ async fn a_decision_by_name_is_repeated_under_its_request_id() {
             .unwrap();
         assert_eq!(rejected.status, "rejected");
     }
-    // A newer request of the same name is what waits, and is what the name means.
+    // The name now resolves to the newer request, which is pending.
     let mut second = Machine::new("lamp");
     let waiting = second.pair_by_ticket(&cluster, 1).await.unwrap();
     let found = cluster
@@ -395,7 +395,7 @@ async fn a_decision_by_name_is_repeated_under_its_request_id() {
 }
 
 #[tokio::test]
-async fn a_rejected_machine_is_told_why_and_a_stranger_nothing() {
+async fn rejection_reason_is_returned_only_with_correct_fetch_token() {
     let cluster = Cluster::found().await;
     let mut machine = Machine::new("m");
     let accepted = machine.pair_by_ticket(&cluster, 1).await.unwrap();
@@ -446,7 +446,7 @@ async fn a_rejected_machine_is_told_why_and_a_stranger_nothing() {
 }
 
 #[tokio::test]
-async fn a_request_id_mints_one_code_and_approves_once() {
+async fn repeated_request_id_creates_one_code_and_approves_once() {
     let cluster = Cluster::found().await;
     let operator = cluster.operator();
     let mint = MintPinRequest {
@@ -503,7 +503,7 @@ async fn a_request_id_mints_one_code_and_approves_once() {
 }
 
 #[tokio::test]
-async fn a_request_in_the_name_of_a_known_device_is_marked() {
+async fn pairing_request_with_existing_device_id_is_flagged() {
     let cluster = Cluster::found().await;
     let known = cluster.node("cam").await;
     let mut posing = Machine::new("cam");

@@ -1,4 +1,4 @@
-//! The access policy with real Cedar: dispatches, retries, tokens, and the workers that runs go to.
+//! Tests of the access policy with real Cedar: jobs, retries, tokens, and the placement of runs on workers.
 
 use palyra_control::{Caller, Error, TokenSecret};
 use palyra_proto::access::v1::CreateTokenRequest;
@@ -45,7 +45,7 @@ fn is_denied<T>(outcome: &Result<T, Error>) -> bool {
     matches!(outcome, Err(Error::Rejected(reject)) if reject.kind() == Code::AccessDenied)
 }
 
-/// Invokes `echo`, and returns whether the answer is that of an earlier try.
+/// Invokes `echo`, and returns whether the request was deduplicated.
 async fn invoke(cluster: &Cluster, caller: &Caller, node: Id, request_id: Id) -> Result<bool, Error> {
     let request = InvokeRequest {
         request_id: request_id.to_string(),
@@ -64,13 +64,13 @@ async fn invoke(cluster: &Cluster, caller: &Caller, node: Id, request_id: Id) ->
 }
 
 #[tokio::test]
-async fn a_change_before_the_entry_wins_and_a_retry_keeps_its_answer() {
+async fn concurrent_policy_change_applies_and_retry_keeps_first_response() {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     let (admin, node, first) = (cluster.operator(), cluster.node("n").await.device_id, fresh_id());
     assert_eq!(invoke(&cluster, &admin, node, first).await, Ok(false));
 
-    // The change is proposed first, and is not applied yet when the invocation looks for a policy.
+    // The policy change is proposed first, but is not yet applied when the invocation reads the policy.
     let entries = cluster.last_log();
     let deny_all = policy::Set {
         text: only("false"),
@@ -85,7 +85,7 @@ async fn a_change_before_the_entry_wins_and_a_retry_keeps_its_answer() {
     );
     assert_eq!(invoke(&cluster, &admin, node, first).await, Ok(true));
 
-    // A text that this build can't parse denies everything, and the admin still gets rid of it.
+    // A policy that this build cannot parse denies everything, but the admin can still remove it.
     let unreadable = policy::Set {
         text: "permit all".to_owned(),
         ..Default::default()
@@ -97,7 +97,7 @@ async fn a_change_before_the_entry_wins_and_a_retry_keeps_its_answer() {
 }
 
 #[tokio::test]
-async fn dry_run_explanation_and_enforcement_agree_about_a_token() {
+async fn dry_run_explain_and_enforcement_agree_for_token() {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     let (control, admin, node) = (
@@ -150,7 +150,7 @@ async fn dry_run_explanation_and_enforcement_agree_about_a_token() {
 }
 
 #[tokio::test]
-async fn runs_go_only_to_workers_that_the_newest_policy_permits() {
+async fn runs_are_placed_only_on_workers_that_current_policy_permits() {
     let cluster = Cluster::found().await;
     upgrade(&cluster).await;
     cluster.hold_workers_to(hands::policy()).await;

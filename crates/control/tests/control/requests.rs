@@ -1,4 +1,4 @@
-//! Requests of operators, written briefly.
+//! The `request!` macro and constants that keep operator requests short in tests.
 
 use bytes::Bytes;
 use palyra_control::{Caller, Origin};
@@ -7,20 +7,20 @@ use palyra_proto::common::v1::{Consistency, ReadOptions};
 use palyra_state::access::Role;
 use palyra_state::{Fingerprint, Id};
 
-/// The caller of reads, whose answers are the same for everybody who was admitted.
+/// The caller for reads whose response is the same for every admitted caller.
 pub(crate) static VIEWER: Caller = Caller::Operator {
     name: String::new(),
     role: Role::Viewer,
     fingerprint: Fingerprint::ZERO,
 };
 
-/// A read that asks no leader.
+/// Options for a local read, which does not contact the leader.
 pub(crate) const LOCAL: ReadOptions = ReadOptions {
     consistency: Consistency::Local as i32,
     min_index: 0,
 };
 
-/// A message with these fields, and defaults for the others.
+/// Builds a message with these fields, and defaults for the others.
 macro_rules! request {
     ($message:ty $(, $field:ident = $value:expr)* $(,)?) => {{
         #[allow(unused_mut, reason = "a request may name no field")]
@@ -31,7 +31,7 @@ macro_rules! request {
 }
 pub(crate) use request;
 
-/// A value for a field of type `T`. `Into` would leave the type of a number open.
+/// Converts a value for a field of type `T`. With `Into`, the type of a number literal could not be inferred.
 pub(crate) trait Field<T> {
     fn field(self) -> T;
 }

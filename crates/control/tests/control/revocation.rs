@@ -1,4 +1,4 @@
-//! How far a revocation is, asked anywhere; and what is left of a device that was removed, or purged.
+//! Tests of watching a revocation's progress at any replica, and of removing and purging devices.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use palyra_proto::node::v1::{
 use crate::requests::{VIEWER, id_of, origin, request};
 use crate::support::{Cluster, quick, soon, until};
 
-/// Everything that is told until the end.
+/// Collects every progress message until the stream closes.
 async fn to_the_end(mut revocation: Answers<WatchRevocationResponse>) -> Vec<WatchRevocationResponse> {
     let mut told = Vec::new();
     while let Some(progress) = soon(revocation.next()).await {
@@ -28,7 +28,7 @@ fn stand(progress: &WatchRevocationResponse, id: u64) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn how_far_a_revocation_is_can_be_asked_anywhere_and_again() {
+async fn revocation_progress_can_be_watched_repeatedly_at_any_replica() {
     let timings = Timings {
         max_staleness: Duration::from_secs(1),
         call_timeout: Duration::from_secs(1),
@@ -55,7 +55,7 @@ async fn how_far_a_revocation_is_can_be_asked_anywhere_and_again() {
     .unwrap();
     assert!(revoked.pending.contains(&3), "{revoked:?}");
     until(&two.replica, |view| view.index() >= revoked.index).await;
-    // At another replica than the one that revoked.
+    // Watch at a different replica from the one that revoked the device.
     let told = to_the_end(
         two.control
             .watch_revocation(
@@ -86,7 +86,7 @@ async fn how_far_a_revocation_is_can_be_asked_anywhere_and_again() {
 }
 
 #[tokio::test]
-async fn a_wait_that_ends_says_who_is_pending_and_why() {
+async fn revocation_watch_timeout_reports_pending_replicas_and_reason() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let stuck = cluster.control.accept(node.peer(), "192.0.2.1").unwrap();
@@ -128,7 +128,7 @@ async fn a_wait_that_ends_says_who_is_pending_and_why() {
 }
 
 #[tokio::test]
-async fn a_removed_device_is_forgotten_and_stays_refused_until_it_is_purged() {
+async fn removed_device_is_unlisted_and_refused_until_purged() {
     let cluster = Cluster::found().await;
     let (control, operator) = (&cluster.control, cluster.operator());
     let mut node = cluster.node("m").await;

@@ -1,4 +1,4 @@
-//! Ending rights through the control plane: join tokens, the list of stopped work, and schedules of other operators.
+//! Tests of withdrawing access: join tokens, the list of stopped work, and schedules of other operators.
 
 use palyra_control::{Caller, TokenSecret};
 use palyra_proto::access::v1::{CreateSignInRequest, CreateTokenRequest, RemoveOperatorRequest};
@@ -34,7 +34,7 @@ async fn echo(cluster: &Cluster) -> InvokeRequest {
 }
 
 #[tokio::test]
-async fn removal_lists_what_it_stopped_and_the_join_token_yields_no_kek() {
+async fn operator_removal_lists_stopped_work_and_revokes_join_token() {
     let (cluster, ann) = with_ann(Role::Admin).await;
     let (control, root) = (&cluster.control, cluster.operator());
     let mint = request!(MintJoinTokenRequest, name = "r4");
@@ -62,7 +62,7 @@ async fn removal_lists_what_it_stopped_and_the_join_token_yields_no_kek() {
 }
 
 #[tokio::test]
-async fn a_repeated_join_yields_no_kek_after_its_token_is_revoked() {
+async fn repeated_join_gets_no_kek_after_token_is_revoked() {
     let (cluster, ann) = with_ann(Role::Admin).await;
     let control = &cluster.control;
     let mint = request!(MintJoinTokenRequest, name = "r4");
@@ -76,7 +76,7 @@ async fn a_repeated_join_yields_no_kek_after_its_token_is_revoked() {
 }
 
 #[tokio::test]
-async fn signing_out_cancels_no_queued_job() {
+async fn signing_out_keeps_queued_jobs() {
     let (cluster, ann) = with_ann(Role::Operator).await;
     let control = &cluster.control;
     let link = control
@@ -94,7 +94,7 @@ async fn signing_out_cancels_no_queued_job() {
 }
 
 #[tokio::test]
-async fn the_policy_judges_an_admin_who_starts_another_operators_schedule() {
+async fn policy_applies_to_admin_who_starts_another_operators_schedule() {
     let (cluster, ann) = with_ann(Role::Operator).await;
     let (control, root) = (&cluster.control, cluster.operator());
     let create = CreateScheduleRequest {
@@ -121,7 +121,7 @@ async fn the_policy_judges_an_admin_who_starts_another_operators_schedule() {
 }
 
 #[tokio::test]
-async fn the_role_error_names_the_token_that_limits_the_caller() {
+async fn role_error_names_token_that_limits_caller() {
     let (cluster, ann) = with_ann(Role::Operator).await;
     let control = &cluster.control;
     let token_of = async |caller: &Caller| {
@@ -147,7 +147,7 @@ async fn the_role_error_names_the_token_that_limits_the_caller() {
         );
         assert!(error.next().contains("unset PALYRA_TOKEN"), "{error}");
     }
-    // Without its token ann would not be an admin either.
+    // The error does not blame the token, because ann is not an admin without it either.
     let error = control
         .admit_operator(&token_of(&ann).await, Role::Admin)
         .unwrap_err();

@@ -1,4 +1,4 @@
-//! Schedules that cannot start or keep failing, gone nodes and waiting approvals, as operators see them.
+//! Tests of what operators see for blocked or failing schedules, gone nodes and pending approvals.
 
 use std::time::Duration;
 
@@ -78,14 +78,14 @@ async fn expect(cluster: &Cluster, name: &str, state: &str, problem: &str) {
     }
 }
 
-/// Uses up the next occurrence of an `@every 10s` schedule without waiting for it. Returns the work under way.
+/// Fires the next occurrence of an `@every 10s` schedule immediately. Returns the id of its current job or run.
 async fn fire(cluster: &Cluster, name: &str) -> Option<Id> {
     let it = schedules::schedule(&cluster.replica.view(), name).unwrap();
     let firing = Firing {
         name: it.name,
         revision: it.revision,
         settled_at: it.settled_at,
-        slot: it.next_at,
+        occurrence: it.next_at,
         next_at: it.next_at + 10_000,
         ..Firing::default()
     };
@@ -211,7 +211,7 @@ async fn unknown_capability_is_refused_with_the_node_name_and_its_capabilities()
     );
     assert_eq!(refused.next(), "run `palyra node describe web-1`");
 
-    // A name that selects another device would send the user to the wrong one.
+    // The name now belongs to another device, so the error must show the id.
     revoke(&cluster, "web-1").await;
     cluster.node("web-1").await;
     let refused = cluster.control.invoke(&admin, node.invoke("echo", "{}")).await;
@@ -259,7 +259,7 @@ async fn schedule_that_keeps_being_skipped_is_failing() {
 }
 
 #[tokio::test]
-async fn only_a_pause_by_the_cluster_is_a_warning() {
+async fn only_automatic_pause_causes_warning() {
     let (cluster, node) = cluster_with_node(quick()).await;
     let _session = node.attach(&cluster, &[]).await.unwrap();
     let mut request = job("nightly", "@every 10s", &node);
@@ -311,7 +311,7 @@ async fn token_that_expires_before_the_next_occurrence_blocks_the_schedule() {
 }
 
 #[tokio::test]
-async fn schedule_of_a_tool_needs_an_approval_and_a_worker() {
+async fn tool_schedule_needs_approval_and_worker() {
     let (cluster, _) = cluster_with_node(quick()).await;
     let run = request!(StartRequest, tool = TOOL);
     let request = request!(
@@ -341,7 +341,7 @@ async fn schedule_of_a_tool_needs_an_approval_and_a_worker() {
 }
 
 #[tokio::test]
-async fn every_setting_of_a_schedule_can_be_read_back() {
+async fn every_schedule_setting_can_be_read_back() {
     let (cluster, node) = cluster_with_node(quick()).await;
     let mut request = job("d", "*/90 * * * *", &node);
     request.job = Some(InvokeRequest {

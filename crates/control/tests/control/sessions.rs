@@ -1,4 +1,4 @@
-//! Sessions: who is let in, who is put out, and what it costs.
+//! Tests of node sessions: admission, the reasons for closing a session, limits, and log entries written.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn code(error: &Error) -> Option<Code> {
     }
 }
 
-/// Waits until the state says that a node has no session.
+/// Waits until the replicated state shows no session for the node.
 async fn detached(cluster: &Cluster, node: &Machine) {
     let mut applied = cluster.replica.applied();
     soon(async {
@@ -38,7 +38,7 @@ async fn detached(cluster: &Cluster, node: &Machine) {
 }
 
 #[tokio::test]
-async fn a_heartbeat_makes_no_entry() {
+async fn heartbeat_writes_no_log_entry() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -65,7 +65,7 @@ async fn a_heartbeat_makes_no_entry() {
 }
 
 #[tokio::test]
-async fn the_newest_session_wins() {
+async fn new_session_supersedes_old_one() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let first = node.attach(&cluster, &[]).await.unwrap();
@@ -93,7 +93,7 @@ async fn the_newest_session_wins() {
 }
 
 #[tokio::test]
-async fn a_session_that_ends_is_detached() {
+async fn dropped_session_is_detached() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -104,7 +104,7 @@ async fn a_session_that_ends_is_detached() {
 }
 
 #[tokio::test]
-async fn silence_ends_a_session() {
+async fn heartbeat_timeout_closes_session() {
     let timings = Timings {
         heartbeat_interval: Duration::from_millis(20),
         heartbeat_timeout: Duration::from_millis(60),
@@ -118,7 +118,7 @@ async fn silence_ends_a_session() {
 }
 
 #[tokio::test]
-async fn a_reader_that_stalls_is_closed_and_blocks_nobody() {
+async fn stalled_session_is_closed_without_blocking_callers() {
     let limits = Limits {
         outbound: 4,
         ..Limits::default()
@@ -139,7 +139,7 @@ async fn a_reader_that_stalls_is_closed_and_blocks_nobody() {
 }
 
 #[tokio::test]
-async fn a_revoked_device_is_put_out_and_stays_out() {
+async fn revoked_device_is_disconnected_and_cannot_reconnect() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let idle = cluster.control.accept(node.peer(), "192.0.2.1").unwrap();
@@ -147,7 +147,7 @@ async fn a_revoked_device_is_put_out_and_stays_out() {
     let outgoing = session.outgoing();
     let device = node.device_id.to_string();
 
-    // The server's part: close what must be closed, then let go of it.
+    // Act as the server: wait until each connection must close, then drop it.
     let closer = palyra_platform::spawn(async move {
         let end = idle.closed().await;
         drop(idle);
@@ -204,7 +204,7 @@ async fn a_revoked_device_is_put_out_and_stays_out() {
 }
 
 #[tokio::test]
-async fn a_connection_that_does_not_close_is_named_as_pending() {
+async fn revocation_stays_pending_while_connection_is_open() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let stuck = cluster.control.accept(node.peer(), "192.0.2.1").unwrap();
@@ -230,7 +230,7 @@ async fn a_connection_that_does_not_close_is_named_as_pending() {
 }
 
 #[tokio::test]
-async fn certificates_of_others_are_refused() {
+async fn certificates_of_other_clusters_or_roles_are_refused() {
     let cluster = Cluster::found().await;
     let elsewhere = Cluster::found().await;
     let node = cluster.node("m").await;
@@ -248,7 +248,7 @@ async fn certificates_of_others_are_refused() {
     let refused = cluster.control.admit_operator(node.peer(), role).unwrap_err();
     assert_eq!(refused.code(), "E1001", "a node is no operator");
 
-    // Signed by the very root, and never recorded.
+    // A certificate that the real root CA signed, but that the cluster never recorded.
     let key = KeyPair::generate(&mut palyra_platform::fill_random).unwrap();
     let csr = key.make_csr().unwrap();
     let id = SpiffeId::new(cluster.domain.clone(), Role::Node, &node.device_id.to_string()).unwrap();
@@ -273,7 +273,7 @@ async fn certificates_of_others_are_refused() {
 }
 
 #[tokio::test]
-async fn a_node_can_live_from_poll_to_poll() {
+async fn node_can_receive_jobs_by_long_polling() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let device = node.device_id.to_string();
@@ -321,9 +321,9 @@ async fn a_node_can_live_from_poll_to_poll() {
 }
 
 #[tokio::test]
-async fn a_node_between_two_polls_keeps_nothing_open() {
+async fn idle_polling_session_does_not_keep_replica_alive() {
     let timings = Timings {
-        // The watch, which lets ended sessions go, does not come round.
+        // A long interval keeps the periodic session check, which drops closed sessions, from running.
         heartbeat_interval: Duration::from_secs(10),
         ..quick()
     };
@@ -350,7 +350,7 @@ async fn a_node_between_two_polls_keeps_nothing_open() {
 }
 
 #[tokio::test]
-async fn a_node_that_waits_for_us_is_not_silent() {
+async fn long_poll_does_not_trigger_heartbeat_timeout() {
     let timings = Timings {
         heartbeat_interval: Duration::from_millis(10),
         heartbeat_timeout: Duration::from_millis(20),
@@ -372,7 +372,7 @@ async fn a_node_that_waits_for_us_is_not_silent() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_not_read_to_its_goodbye_loses_its_connection() {
+async fn unread_goodbye_closes_connection() {
     let timings = Timings {
         stall_timeout: Duration::from_millis(50),
         ..quick()
@@ -400,7 +400,7 @@ async fn a_stream_that_is_not_read_to_its_goodbye_loses_its_connection() {
 }
 
 #[tokio::test]
-async fn one_device_cannot_fill_the_registry() {
+async fn sessions_per_device_are_limited() {
     let limits = Limits {
         sessions_per_device: 2,
         ..Limits::default()
@@ -421,25 +421,25 @@ async fn one_device_cannot_fill_the_registry() {
 }
 
 #[tokio::test]
-async fn an_idle_cluster_writes_nothing() {
+async fn idle_cluster_writes_no_log_entries() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let _session = node.attach(&cluster, &[]).await.unwrap();
-    // The pairing's completion is noted in the background.
+    // Wait for the background write that records the pairing as complete.
     let mut applied = cluster.replica.applied();
     let quiet = Duration::from_millis(1_500);
     while palyra_platform::timeout(quiet, applied.changed()).await.is_ok() {}
     let before = cluster.last_log();
-    // Three passes of the reconcilers and many of the watch over sessions.
+    // This covers three passes of the reconcilers and many session checks.
     assert!(palyra_platform::timeout(quiet, applied.changed()).await.is_err());
     assert_eq!(cluster.last_log(), before);
 }
 
 #[tokio::test]
-async fn a_session_that_nobody_holds_is_detached() {
+async fn orphaned_session_is_detached() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
-    // An attach that was committed after its caller had gone, or by an earlier run of this process.
+    // Simulate an attach that was committed after its caller disconnected, or by an earlier run of this process.
     let caller = cluster.control.admit_node(node.peer()).unwrap();
     let attach = nodes::Attach {
         device_id: node.device_id,
@@ -455,7 +455,7 @@ async fn a_session_that_nobody_holds_is_detached() {
 }
 
 #[tokio::test]
-async fn what_is_full_says_so() {
+async fn connection_and_session_limits_return_busy() {
     let limits = Limits {
         connections: 1,
         sessions: 1,
@@ -475,7 +475,7 @@ async fn what_is_full_says_so() {
 }
 
 #[tokio::test]
-async fn a_node_changes_its_registration_in_its_session() {
+async fn node_can_update_registration_within_session() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();
@@ -495,7 +495,7 @@ async fn a_node_changes_its_registration_in_its_session() {
         Some(Outbound::Registered(answer)) => *answer,
         other => panic!("{other:?}"),
     };
-    // Two under way at once, and each is answered.
+    // Two concurrent registrations each get a response.
     let both = [in_rack("a"), in_rack("b")];
     send(&both[0]).await.unwrap();
     send(&both[1]).await.unwrap();
@@ -503,11 +503,11 @@ async fn a_node_changes_its_registration_in_its_session() {
     answers.sort_by_key(|one| one.request_id != both[0].request_id);
     let outcomes = answers.map(|RegisterAnswer { outcome, .. }| outcome.unwrap());
     assert_eq!(outcomes[0].0.abs_diff(outcomes[1].0), 1, "one generation each");
-    // The same once more is the answer of the first time.
+    // A repeated request gets the first response again.
     send(&both[0]).await.unwrap();
     let (generation, write) = answer().await.outcome.unwrap();
     assert_eq!((generation, write.duplicate), (outcomes[0].0, true));
-    // A refusal is an answer, and the session goes on.
+    // A refusal is returned as a response, and the session stays open.
     let refused = Registration {
         platform: String::new(),
         ..in_rack("c")
@@ -519,7 +519,7 @@ async fn a_node_changes_its_registration_in_its_session() {
         ("E0502", false),
         "{failed:?}"
     );
-    // Whose answer would be nobody's is refused at once.
+    // A registration without a request id fails immediately, because no response could be matched to it.
     let nameless = Registration {
         request_id: String::new(),
         ..in_rack("d")
@@ -528,7 +528,7 @@ async fn a_node_changes_its_registration_in_its_session() {
 }
 
 #[tokio::test]
-async fn a_replica_that_stops_says_goodbye_and_tells_the_state() {
+async fn replica_shutdown_sends_goodbye_and_marks_nodes_draining() {
     let cluster = Cluster::found().await;
     let node = cluster.node("m").await;
     let session = node.attach(&cluster, &[]).await.unwrap();

@@ -1,4 +1,4 @@
-//! Limits that are checked before a proposal, and each caller's share of a replica's memory.
+//! Tests of limits that are checked before a proposal, and of each caller's share of a replica's memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ async fn oversized_and_invalid_requests_never_enter_the_log() {
 }
 
 #[tokio::test]
-async fn creating_tokens_is_paced_and_revoking_is_not() {
+async fn token_creation_is_rate_limited_but_revocation_is_not() {
     let cluster = cluster_with(Limits::default()).await;
     let (control, admin) = (&cluster.control, cluster.operator());
     let viewer = caller(&cluster, &viewer_token(&cluster, &admin, "view").await.unwrap());
@@ -120,7 +120,7 @@ async fn creating_tokens_is_paced_and_revoking_is_not() {
 }
 
 #[tokio::test]
-async fn the_rate_of_jobs_is_read_back_and_refuses_with_a_time_to_retry() {
+async fn job_rate_limit_can_be_read_back_and_refuses_with_retry_delay() {
     let cluster = cluster_with(Limits::default()).await;
     let (control, admin, node) = (&cluster.control, cluster.operator(), cluster.node("n1").await);
     let rate = Rate {
@@ -181,7 +181,7 @@ async fn the_rate_of_jobs_is_read_back_and_refuses_with_a_time_to_retry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_replica_does_not_refuse_from_its_stale_view() {
+async fn lagging_replica_does_not_refuse_based_on_stale_view() {
     let (one, _two, three) = Cluster::of_three(quick()).await;
     for replica in palyra_state::cluster::replicas(&one.replica.view()) {
         let announce = palyra_state::cluster::UpdateReplicaAddresses {
@@ -215,7 +215,7 @@ async fn a_lagging_replica_does_not_refuse_from_its_stale_view() {
 }
 
 #[tokio::test]
-async fn the_status_warns_before_the_places_of_people_run_out() {
+async fn status_warns_before_company_account_limit_is_reached() {
     let cluster = cluster_with(Limits::default()).await;
     let warns = async || {
         let status = cluster
@@ -250,10 +250,10 @@ async fn the_status_warns_before_the_places_of_people_run_out() {
     assert!(warns().await);
 }
 
-/// Starts a call with an encoded request. The result keeps a stream open.
+/// Starts a call with an encoded request. A stream stays open until the returned value is dropped.
 type Start = Arc<dyn Fn(Control, Origin, Vec<u8>) -> BoxFuture<'static, Result<Box<dyn Send>, Error>>>;
 
-/// The calls as a transport gets them, by path.
+/// The call handlers that a transport would register, by path.
 #[derive(Default)]
 struct Routes(BTreeMap<&'static str, Start>);
 
@@ -297,7 +297,7 @@ impl Router for Routes {
 }
 
 #[tokio::test]
-async fn viewer_tokens_hold_one_share_of_streams_and_leave_their_owner_its_own() {
+async fn viewer_tokens_share_one_stream_quota_separate_from_owner() {
     let cluster = cluster_with(Limits::default()).await;
     let (control, admin) = (&cluster.control, cluster.operator());
     let first = viewer_token(&cluster, &admin, "first").await.unwrap();
@@ -342,7 +342,7 @@ async fn viewer_tokens_hold_one_share_of_streams_and_leave_their_owner_its_own()
 }
 
 #[tokio::test]
-async fn one_viewer_cannot_take_all_waiting_calls() {
+async fn one_viewer_cannot_exhaust_waiting_call_limit() {
     let cluster = cluster_with(Limits {
         waiters: 4,
         ..Limits::default()

@@ -1,4 +1,4 @@
-//! One replica with its keys and its first operator, and machines that pair with it.
+//! Test fixtures: an in-process cluster with its keys and first operator ([`Cluster`]), and nodes ([`Machine`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ use crate::requests::request;
 
 pub(crate) use crate::messages::{goodbye, next, succeeded};
 
-/// A bound on every wait, far beyond what any of them takes.
+/// The timeout of every wait, far longer than any wait should need.
 pub(crate) const SOON: Duration = Duration::from_secs(20);
 
 pub(crate) async fn soon<F: Future>(what: F) -> F::Output {
@@ -70,7 +70,7 @@ fn hex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// A cluster of one.
+/// A test cluster, seen through its first replica.
 pub(crate) struct Cluster {
     pub(crate) control: Control,
     pub(crate) replica: Replica,
@@ -82,13 +82,13 @@ pub(crate) struct Cluster {
     timings: Timings,
 }
 
-/// A replica that joined.
+/// A replica that joined the test cluster.
 pub(crate) struct Member {
     pub(crate) control: Control,
     pub(crate) replica: Replica,
 }
 
-/// Waits until the state of a replica is as wanted.
+/// Waits until the replica's state satisfies `wanted`.
 pub(crate) async fn until(replica: &Replica, wanted: impl Fn(&View) -> bool) {
     let mut applied = replica.applied();
     soon(async {
@@ -99,7 +99,7 @@ pub(crate) async fn until(replica: &Replica, wanted: impl Fn(&View) -> bool) {
     .await;
 }
 
-/// A replica that wants to join, with its side of the protocol.
+/// The client side of the join protocol, for a new replica.
 pub(crate) struct Joining {
     token: JoinToken,
     authority_key: KeyPair,
@@ -156,7 +156,7 @@ pub(crate) fn quick() -> Timings {
     }
 }
 
-/// What is made before a cluster lives.
+/// The keys, certificates and genesis command that bootstrap a cluster.
 struct Birth {
     cluster_id: Id,
     domain: TrustDomain,
@@ -169,7 +169,7 @@ struct Birth {
 
 impl Birth {
     fn new() -> Birth {
-        // Not by time: clusters that are founded at the same moment must not share a trust domain.
+        // The id is fully random: clusters that are created at the same moment must not share a trust domain.
         let mut random = [0; 16];
         rng(&mut random);
         let cluster_id = Id::from_bytes(random);
@@ -277,7 +277,7 @@ impl Cluster {
         }
     }
 
-    /// Another replica, by a token of this cluster, up and running; it becomes a voter in its own time.
+    /// Joins and starts another replica with a new join token. The replica becomes a voter later.
     pub(crate) async fn join(&self, name: &str) -> Member {
         let minted = self
             .control
@@ -310,7 +310,7 @@ impl Cluster {
         Member { control, replica }
     }
 
-    /// Two more replicas, all three voters. Both learn late what the first knows, as over a network.
+    /// Creates a cluster of three voters. Replicas 2 and 3 have simulated network latency.
     pub(crate) async fn of_three(timings: Timings) -> (Cluster, Member, Member) {
         let cluster = Cluster::found_with(timings, Limits::default()).await;
         cluster.bus.make_late(2, Duration::from_millis(5));
@@ -335,7 +335,7 @@ impl Cluster {
         self.replica.status().last_log
     }
 
-    /// A paired and registered machine.
+    /// Pairs and registers a new machine.
     pub(crate) async fn node(&self, name: &str) -> Machine {
         let mut machine = Machine::new(name);
         let accepted = machine.pair_by_ticket(self, 1).await.unwrap();
@@ -364,7 +364,7 @@ pub(crate) fn source(connection: u64) -> EnrolSource {
     }
 }
 
-/// A machine that pairs, with the node's side of the protocol.
+/// A simulated node, which implements the client side of pairing.
 pub(crate) struct Machine {
     pub(crate) device_id: Id,
     pub(crate) name: String,
@@ -466,8 +466,8 @@ impl Machine {
         }
     }
 
-    /// Begins a PIN exchange and prepares the last message. A wrong PIN shows in the second message already;
-    /// then a last message is made up, as an attacker would.
+    /// Begins a PIN exchange and prepares the last message. The second message already reveals a wrong PIN; the last
+    /// message is then fabricated, as an attacker would do.
     pub(crate) async fn begin(
         &mut self,
         cluster: &Cluster,
@@ -512,7 +512,7 @@ impl Machine {
         })
     }
 
-    /// Approves what was proved, and fetches the certificate.
+    /// Approves the pairing request, and fetches the certificate.
     pub(crate) async fn let_in(&mut self, cluster: &Cluster, accepted: &ProofAccepted) {
         let id = accepted.pairing_id.to_string();
         let operator = cluster.operator();
@@ -578,7 +578,7 @@ impl Machine {
 }
 
 impl HalfDone {
-    /// Whether the cluster proved itself to the machine.
+    /// Whether the cluster's proof and check digits are valid for this exchange.
     pub(crate) fn believes(&self, accepted: &ProofAccepted) -> bool {
         accepted.sas == self.transcript.sas(&self.key)
             && self

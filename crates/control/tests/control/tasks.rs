@@ -1,4 +1,4 @@
-//! The task driver against a scripted provider: endings, errors, the history that it sends, and takeover.
+//! Tests of the task driver with a scripted provider: outcomes, errors, the chat history it sends, and failover.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::requests::{id_of, request};
 use crate::support::{Cluster, Machine, addresses, fresh_id, next, quick, succeeded, until};
 
-/// A response of the provider: its status and its events, with null for `[DONE]`. Status 0 never arrives.
+/// A provider response: its status and events, with null for `[DONE]`. A response with status 0 never arrives.
 type Reply = (u16, Vec<Value>);
 
 fn says(delta: Value, finish_reason: &str) -> Reply {
@@ -37,7 +37,7 @@ fn fails(status: u16, error: Value) -> Reply {
     (status, vec![json!({ "error": error })])
 }
 
-/// The replies still to give, of which the last one repeats, and the chats received.
+/// The remaining replies, of which the last one repeats, and the chat requests received so far.
 #[derive(Default)]
 struct Script {
     replies: Vec<Reply>,
@@ -203,7 +203,7 @@ fn serve(control: &Control, script: Arc<Mutex<Script>>) {
 }
 
 #[tokio::test]
-async fn task_succeeds_only_on_a_complete_answer() {
+async fn task_succeeds_only_on_complete_answer() {
     let fixture = Fixture::new().await;
     let half = || json!({"content": "The disk is"});
     let parts = json!({"content": [
@@ -266,7 +266,7 @@ async fn incomplete_answer_is_retried_twice_and_left_out_of_the_history() {
 }
 
 #[tokio::test]
-async fn tool_call_without_a_finish_reason_starts_nothing() {
+async fn tool_call_without_finish_reason_starts_nothing() {
     let fixture = Fixture::new().await;
     let (status, mut events) = calls("anything", "");
     events.pop();
@@ -276,7 +276,7 @@ async fn tool_call_without_a_finish_reason_starts_nothing() {
 }
 
 #[tokio::test]
-async fn lasting_provider_error_fails_the_task_at_once_with_its_cause() {
+async fn permanent_provider_error_fails_task_immediately_with_cause() {
     let fixture = Fixture::new().await;
     for (reply, cause) in [
         (
@@ -300,7 +300,7 @@ async fn lasting_provider_error_fails_the_task_at_once_with_its_cause() {
 }
 
 #[tokio::test]
-async fn passing_provider_error_takes_a_turn_and_is_named_at_the_end() {
+async fn transient_provider_error_uses_turn_and_appears_in_final_error() {
     let fixture = Fixture::new().await;
     let replies = vec![fails(503, json!({"message": "overloaded"})), done()];
     let end = fixture.run(replies.clone(), 1).await;
@@ -312,7 +312,7 @@ async fn passing_provider_error_takes_a_turn_and_is_named_at_the_end() {
 }
 
 #[tokio::test]
-async fn refused_call_starts_no_job_and_leaves_a_valid_history() {
+async fn refused_tool_call_starts_no_job_and_keeps_history_valid() {
     let fixture = Fixture::new().await;
     let deep = format!("{}1{}", r#"{"a":"#.repeat(100), "}".repeat(100));
     for (name, arguments, sent_back, refusal) in [
@@ -346,7 +346,7 @@ async fn refused_call_starts_no_job_and_leaves_a_valid_history() {
 }
 
 #[tokio::test]
-async fn function_name_never_begins_with_a_digit() {
+async fn function_name_never_begins_with_digit() {
     let fixture = Fixture::new().await;
     for called in ["_7th-shop_pay", "7th-shop_pay"] {
         let (end, input) = tokio::join!(
@@ -361,7 +361,7 @@ async fn function_name_never_begins_with_a_digit() {
 }
 
 #[tokio::test]
-async fn deeply_nested_schema_is_refused_at_the_start() {
+async fn task_with_deeply_nested_schema_is_refused() {
     let fixture = Fixture::new().await;
     let schema = format!("{}1{}", r#"{"a":"#.repeat(126), "}".repeat(126));
     let refused = fixture
@@ -371,7 +371,7 @@ async fn deeply_nested_schema_is_refused_at_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_driver_repeats_a_lost_model_call_but_not_a_job() {
+async fn new_driver_repeats_lost_model_call_but_not_job() {
     let timings = Timings {
         replica_lost_after: Duration::from_secs(3),
         ..quick()

@@ -1,4 +1,4 @@
-//! Tokens among several replicas: one that lags, last uses, and revocations.
+//! Tests of API tokens on several replicas: replication lag, last-use times and revocation.
 
 use palyra_control::TokenSecret;
 use palyra_proto::access::v1::{CreateTokenRequest, ListTokensRequest, RevokeTokenRequest};
@@ -9,7 +9,7 @@ use palyra_state::{Actor, Envelope, limits};
 use crate::support::{Cluster, fresh_id, quick, soon};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_replica_never_calls_a_new_token_unknown() {
+async fn lagging_replica_never_reports_new_token_as_unknown() {
     let (one, _two, three) = Cluster::of_three(quick()).await;
     for replica in cluster::replicas(&one.replica.view()) {
         let announce = UpdateReplicaAddresses {

@@ -1,4 +1,4 @@
-//! No call shows a viewer an address that the journal hides.
+//! Tests that no call shows a viewer the network addresses that the journal hides from viewers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +51,7 @@ impl Router for Unary {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_unary_call_shows_a_viewer_client_or_peer_addresses() {
+async fn unary_calls_hide_client_and_peer_addresses_from_viewers() {
     let cluster = Cluster::found().await;
     crate::levels::upgrade(&cluster).await;
     Machine::new("cam").pair_by_ticket(&cluster, 1).await.unwrap();

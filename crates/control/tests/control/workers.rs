@@ -1,4 +1,4 @@
-//! Workers: from the first report to a lease that is cleaned up, and what goes wrong on the way.
+//! Tests of the worker protocol, from the first lease report to cleanup, including the failure cases.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn run_ends(control: &Control, id: Id) -> RunState {
 }
 
 #[tokio::test]
-async fn from_report_to_cleanup() {
+async fn run_goes_from_offer_through_renewal_to_cleanup() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let mut hand = Hand::ready(&cluster, "w", 2).await;
@@ -54,7 +54,7 @@ async fn from_report_to_cleanup() {
     assert_eq!((before.renewals, after.renewals), (0, 1));
     assert!(after.deadline_at >= before.deadline_at);
 
-    // What it writes is read elsewhere than in the log.
+    // The run's output can be read without being written to the Raft log.
     let entries = cluster.last_log();
     let output = FromWorker::Output {
         lease: lease.clone(),
@@ -95,7 +95,7 @@ async fn from_report_to_cleanup() {
 }
 
 #[tokio::test]
-async fn nothing_is_given_or_taken_before_the_report_and_the_statement() {
+async fn worker_gets_no_lease_before_report_and_attestation() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let run = cluster.run(StartRequest::default()).await;
@@ -113,7 +113,7 @@ async fn nothing_is_given_or_taken_before_the_report_and_the_statement() {
 
     hand.report(Vec::new()).await;
     let challenge = hand.challenged().await;
-    // Whoever asks and was asked a moment ago has a challenge: another would make it void.
+    // A repeated request gets no new challenge, which would invalidate the one that was just sent.
     hand.says(Statement::AskChallenge).await.unwrap();
     let mut wrong = hand.statement(&challenge, 1);
     wrong.build = Bytes::from(vec![9; 32]);
@@ -129,7 +129,7 @@ async fn nothing_is_given_or_taken_before_the_report_and_the_statement() {
 }
 
 #[tokio::test]
-async fn a_stale_fence_is_refused_on_every_message() {
+async fn stale_fencing_token_is_refused_on_every_message() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let mut hand = Hand::ready(&cluster, "w", 1).await;
@@ -194,7 +194,7 @@ async fn a_stale_fence_is_refused_on_every_message() {
 
 #[tokio::test]
 #[allow(clippy::too_many_lines, reason = "one story")]
-async fn files_go_in_and_out_in_pieces() {
+async fn input_and_output_files_are_transferred_in_chunks() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
@@ -251,7 +251,7 @@ async fn files_go_in_and_out_in_pieces() {
         got.extend_from_slice(&piece.chunk);
     }
     assert!(got == input);
-    // Another worker has no business with it.
+    // Another worker cannot read the file.
     let other = Hand::ready(&cluster, "x", 1).await;
     let get = FromWorker::Get {
         request_id: String::new(),
@@ -290,7 +290,7 @@ async fn files_go_in_and_out_in_pieces() {
 }
 
 #[tokio::test]
-async fn a_silent_worker_loses_its_lease_and_gets_nothing_until_it_is_clean() {
+async fn worker_that_stops_renewing_loses_lease_and_must_clean_up() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
@@ -301,7 +301,7 @@ async fn a_silent_worker_loses_its_lease_and_gets_nothing_until_it_is_clean() {
     };
     let run = cluster.run(start).await;
     let lease = hand.takes().await;
-    // It renews nothing: the leader ends the lease, not before its time.
+    // The worker does not renew, so the leader expires the lease, but not before its deadline.
     let id = Id::parse(&lease.id).unwrap();
     until(&cluster.replica, |view| {
         runs::lease(view, id).is_some_and(|lease| lease.state() == LeaseState::Ended)
@@ -325,7 +325,7 @@ async fn a_silent_worker_loses_its_lease_and_gets_nothing_until_it_is_clean() {
 }
 
 #[tokio::test]
-async fn a_returning_worker_is_reconciled_before_it_gets_work() {
+async fn reconnected_worker_is_reconciled_before_new_offers() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 3).await;
@@ -338,12 +338,12 @@ async fn a_returning_worker_is_reconciled_before_it_gets_work() {
     let lost = cluster.run(start).await;
     let gone = hand.takes().await;
     let hand = hand.again(&cluster.control).await;
-    // The first is held still, the second is not: nothing of it runs.
+    // The worker reports the first lease as running, and omits the second.
     let (keep, end) = hand.report(vec![held(&lease, "running")]).await;
     assert_eq!(keep, [Id::parse(&lease.id).unwrap()]);
     assert_eq!(end.len(), 1, "{end:?}");
     assert_eq!(end[0].lease_id.to_string(), gone.id);
-    // Its statement is good still, so it is asked for nothing; work comes when it has cleaned up.
+    // The attestation is still valid, so there is no challenge. New work arrives after the cleanup.
     hand.accepted(cleaned(&gone, true)).await;
     let again = hand.offered().await;
     assert_eq!((again.run_id, again.attempt), (id_of(&lost.id), 2));
@@ -355,7 +355,7 @@ async fn a_returning_worker_is_reconciled_before_it_gets_work() {
 }
 
 #[tokio::test]
-async fn operators_decisions_reach_the_worker() {
+async fn operator_actions_are_delivered_to_worker() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
@@ -385,7 +385,7 @@ async fn operators_decisions_reach_the_worker() {
         Lifecycle::Available
     );
 
-    // A cleanup that failed, and is asked for again.
+    // A cleanup fails, and the operator requests it again.
     cluster.run(StartRequest::default()).await;
     let lease = hand.takes().await;
     hand.accepted(finish(&lease)).await;
@@ -403,7 +403,7 @@ async fn operators_decisions_reach_the_worker() {
         Lifecycle::Available
     );
 
-    // Another policy: what it allows no more is quarantined by the leader, and the difference was shown.
+    // The leader quarantines workers that a new policy does not allow. A dry run shows the effect first.
     let mut other = policy();
     other.builds = vec![palyra_state::Digest::of(b"newer").to_string()];
     let dry = SetPolicyRequest {
@@ -428,7 +428,7 @@ async fn operators_decisions_reach_the_worker() {
 }
 
 #[tokio::test]
-async fn a_revoked_worker_is_out_and_its_leases_end() {
+async fn revoked_worker_is_disconnected_and_loses_leases() {
     let cluster = Cluster::found().await;
     cluster.hold_workers_to(policy()).await;
     let hand = Hand::ready(&cluster, "w", 1).await;
@@ -454,7 +454,7 @@ async fn a_revoked_worker_is_out_and_its_leases_end() {
     assert!(hand.says(finish(&lease)).await.is_err());
     let found = runs::lease(&cluster.replica.view(), Id::parse(&lease.id).unwrap()).unwrap();
     assert!(!found.is_live(), "{found:?}");
-    // Whoever proposes in its name at a replica that has not heard of it is refused by the log.
+    // Apply also refuses the worker's commands if they come from a replica that has not seen the revocation.
     let late = runs::Finish {
         lease_id: found.id,
         fence: found.fence,
@@ -476,7 +476,7 @@ async fn a_revoked_worker_is_out_and_its_leases_end() {
 }
 
 #[tokio::test]
-async fn polls_carry_no_work() {
+async fn polling_session_refuses_worker_messages() {
     let cluster = Cluster::found().await;
     let machine = cluster.node("w").await;
     let request = palyra_control::AttachRequest {
@@ -501,14 +501,14 @@ async fn polls_carry_no_work() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_of_leader_moves_no_deadline_and_loses_no_answer() {
+async fn leader_change_keeps_lease_deadlines_and_loses_no_response() {
     let timings = Timings {
         call_timeout: Duration::from_secs(2),
         ..quick()
     };
     let (one, two, three) = Cluster::of_three(timings).await;
     one.hold_workers_to(policy()).await;
-    // The worker is at a replica that goes on living.
+    // Attach the worker to a replica that stays reachable.
     let machine = one.node("w").await;
     until(&two.replica, |view| {
         palyra_state::nodes::node(view, machine.device_id).is_some()
@@ -540,7 +540,7 @@ async fn a_change_of_leader_moves_no_deadline_and_loses_no_answer() {
 }
 
 #[tokio::test]
-async fn what_is_not_decided_is_no_refusal() {
+async fn lease_renewals_are_batched_without_false_refusals() {
     let timings = Timings {
         call_timeout: Duration::from_millis(300),
         ..quick()
@@ -553,7 +553,7 @@ async fn what_is_not_decided_is_no_refusal() {
         cluster.run(StartRequest::default()).await;
         leases.push(hand.takes().await);
     }
-    // Many wishes of many messages are one entry; the newest of each lease is the one that is answered.
+    // Renewals from many messages share a log entry. The response is for the newest request of each lease.
     let before = cluster.control.renewal_counts();
     for sequence in 100..120 {
         let leases = leases.clone();
@@ -572,7 +572,7 @@ async fn what_is_not_decided_is_no_refusal() {
     let after = cluster.control.renewal_counts();
     assert!(after.entries - before.entries <= 3, "{before:?} {after:?}");
     assert_eq!(after.refused, before.refused);
-    // What is over is told at once, and costs nothing.
+    // Renewing a finished lease is refused immediately, without a log entry.
     hand.finishes(&leases[0]).await;
     let entries = cluster.control.renewal_counts().entries;
     let over = hand.renew(&leases[..1]).await;

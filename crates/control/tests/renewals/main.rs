@@ -1,6 +1,6 @@
-//! What ten thousand live leases cost the log, over three replicas, under virtual time.
+//! Measures the log entries that 10,000 live leases cost, on three replicas in virtual time.
 //!
-//! A test program of its own: the hooks of virtual time are one process's.
+//! This is a separate test program because the virtual-time hooks are global to the process.
 #![allow(clippy::unwrap_used, missing_docs, dead_code, unused_imports)]
 
 #[path = "../control/beginning.rs"]
@@ -31,11 +31,11 @@ use support::{Cluster, quick, until};
 const WORKERS: u64 = 160;
 const SLOTS: u64 = 63;
 const LEASES: u64 = 10_000;
-/// A third of the leases' time.
+/// The renewal interval: a third of the lease TTL.
 const RENEW: Duration = Duration::from_secs(10);
-/// How long it is measured: as long as two renewals of each take.
+/// The duration of the measurement in seconds: two renewal intervals.
 const MEASURED: u64 = 20;
-/// Entries a second that they may cost.
+/// The most log entries per second that renewals may cost.
 const BUDGET: u64 = 40;
 
 thread_local! {
@@ -85,7 +85,7 @@ impl Hooks for Virtual {
     }
 }
 
-/// A worker that keeps what it is given: it takes nothing and renews everything.
+/// Simulates a worker that renews every lease it is offered, without ever accepting one.
 async fn keep(hand: Hand, first: Duration, refused: Arc<AtomicU64>) {
     let mut leases: Vec<LeaseName> = Vec::new();
     let mut next = platform::now() + first;
@@ -143,7 +143,7 @@ async fn ten_thousand_leases() {
             propose(&one.replica, one.root(), run).await;
             number
         };
-        // The first decides for all that come later.
+        // Start the first batch one by one: the first approval covers all later grants.
         let at_once = if batch == 0 { 1 } else { 50 };
         for chunk in (0..50).collect::<Vec<u64>>().chunks(at_once) {
             join_all(chunk.iter().map(|number| start(*number))).await;
@@ -151,7 +151,7 @@ async fn ten_thousand_leases() {
     }
     let totals = runs::totals(&one.replica.view());
     assert_eq!(totals.live, LEASES, "{totals:?}");
-    // Each has been renewed once at least when this is over.
+    // After this sleep, every lease has been renewed at least once.
     platform::sleep(RENEW).await;
 
     let cost = || {
@@ -189,7 +189,7 @@ async fn ten_thousand_leases() {
 }
 
 #[test]
-fn ten_thousand_leases_cost_tens_of_entries_a_second() {
+fn ten_thousand_leases_cost_tens_of_log_entries_per_second() {
     platform::install(&Virtual);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()

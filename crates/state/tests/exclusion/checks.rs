@@ -1,5 +1,5 @@
-//! Who judges: the rows and answers of apply are held against what is known of each lease from rows and
-//! answers alone, and against the programs that run.
+//! The checkers of the exclusion test. They compare apply's journal rows and replies with the earlier ones for each
+//! lease, and with the running programs.
 
 use palyra_state::reply::Reply;
 use palyra_state::runs::{self, LeaseRef};
@@ -9,7 +9,7 @@ use super::{Letter, ObservedLease, Program, Sim};
 use crate::kit;
 
 impl Sim {
-    /// Applies, and lets the judges look at what came of it.
+    /// Applies a command, and runs the checkers on the result.
     pub(super) fn run(&mut self, actor: Actor, command: Command) -> Result<Reply, palyra_state::Reject> {
         let name = command.name();
         let by_word = matches!(name, "leases.cleaned" | "leases.reconcile");
@@ -86,7 +86,7 @@ impl Sim {
         *self.reached.entry(what).or_default() += 1;
     }
 
-    /// What was accepted under a fence was said under the present one.
+    /// Asserts that an accepted message carried the current fencing token of a live lease.
     pub(super) fn judge_fence(&mut self, lease_id: Id, fence: u64) {
         let known = self.known.get(&lease_id);
         assert!(
@@ -97,7 +97,7 @@ impl Sim {
         );
     }
 
-    /// The program begins, unless its time is over or the worker was restarted meanwhile.
+    /// Starts the lease's program, unless it already runs or the worker has restarted or cleaned up since.
     pub(super) fn begin(&mut self, machine: usize, accept: &runs::Accept) {
         let lease = runs::lease(&self.world.state, accept.lease_id).unwrap();
         let mine = &self.machines[machine];
@@ -143,7 +143,7 @@ impl Sim {
         let known = self.known.get_mut(&wish.lease_id).unwrap();
         assert!(answer.deadline_at >= known.deadline_at, "a deadline went back");
         known.deadline_at = answer.deadline_at;
-        // From when it was sent, so that the worker is never later than the ledger.
+        // Count from the send time, so that the worker's deadline is never later than the cluster's.
         if let Some(program) = self.machines[letter.from].programs.get_mut(&wish.lease_id)
             && program.epoch == wish.epoch
         {
@@ -154,7 +154,7 @@ impl Sim {
         self.reach("renewed");
     }
 
-    /// The wardens do what they are for.
+    /// Acts as the watchdogs: kills every program whose deadline has passed.
     pub(super) fn kill_late(&mut self) {
         let now = self.world.at;
         for machine in &mut self.machines {

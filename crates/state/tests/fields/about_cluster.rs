@@ -1,4 +1,4 @@
-//! Fields of the commands of the cluster.
+//! Field limits of the cluster commands.
 
 use palyra_state::{cluster, limits};
 

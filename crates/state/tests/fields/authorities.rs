@@ -1,4 +1,4 @@
-//! Fields of the commands about authorities.
+//! Field limits of the CA commands.
 
 use palyra_state::{ca, limits};
 

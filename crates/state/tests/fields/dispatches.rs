@@ -1,4 +1,4 @@
-//! The fields of commands about dispatches.
+//! Field limits of the dispatch commands.
 
 use palyra_state::dispatch::Outcome;
 use palyra_state::{Actor, Command, dispatch, limits};

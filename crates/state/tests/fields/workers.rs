@@ -1,4 +1,4 @@
-//! The fields of commands about workers.
+//! Field limits of the worker commands.
 
 use palyra_state::workers::{self, Policy};
 use palyra_state::{Actor, Command, limits};
@@ -6,7 +6,7 @@ use palyra_state::{Actor, Command, limits};
 use super::{Field, Stage, by_replica, root, text};
 use crate::kit::{self, attack};
 
-/// The id of a node that has asked for a challenge.
+/// Opens a challenge for the node `n1`, and returns its worker id.
 fn worker(stage: &mut Stage) -> palyra_state::Id {
     kit::workers::challenged(&mut stage.world, "n1").worker_id
 }

@@ -93,7 +93,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
     add(all, "reply.grant_created", &seen);
 }
 
-/// The fields of level 5. The binding's bytes also fix how its digests are computed.
+/// Samples of the fields of feature level 5. The grant scope's bytes also pin how its digests are computed.
 fn bound_records(all: &mut BTreeMap<String, Vec<u8>>, approval: Approval, grant: Grant) {
     let run = crate::grants::run(id(3));
     let (binding, note) = (Some(Box::new(GrantScope::of(&run))), text("thumbnails"));
@@ -153,7 +153,7 @@ fn policy() -> Policy {
     }
 }
 
-/// One envelope for each command.
+/// Adds one sample envelope for each command.
 pub(super) fn commands(samples: &mut BTreeMap<String, Vec<u8>>) {
     let all: [Command; 6] = [
         CreateGrant {
@@ -210,7 +210,7 @@ pub(super) fn commands(samples: &mut BTreeMap<String, Vec<u8>>) {
     }
 }
 
-/// Numbers of enums, and keys.
+/// Adds samples of enum numbers and key layouts.
 pub(super) fn shapes(samples: &mut BTreeMap<String, Vec<u8>>) {
     fn numbers<E: TryFrom<i32> + std::fmt::Debug>() -> Vec<u8> {
         let known = |number: i32| E::try_from(number).ok().map(|it| format!("{it:?}={number} "));

@@ -1,4 +1,4 @@
-//! Samples of the commands about authorities.
+//! Golden samples of the CA commands.
 
 use super::*;
 

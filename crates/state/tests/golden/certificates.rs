@@ -1,4 +1,4 @@
-//! Samples of what the life of certificates adds to records.
+//! Golden samples of the record fields for certificate renewal, rotation and recovery.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use palyra_state::identity;
 
 use super::records::{add, text};
 
-/// A device, a certificate, and the policy.
+/// Adds samples of a device, a certificate and the certificate policy.
 pub(crate) fn records(
     all: &mut BTreeMap<String, Vec<u8>>,
     device: &identity::Device,
@@ -29,7 +29,7 @@ pub(crate) fn records(
     add(all, "record.certificate_policy", &policy);
 }
 
-/// A device with everything that its certificates' life adds.
+/// Returns the device with all fields for renewal, rotation and clone detection set.
 fn lived(device: &identity::Device) -> identity::Device {
     identity::Device {
         counter: 20,

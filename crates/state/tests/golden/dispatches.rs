@@ -1,4 +1,4 @@
-//! Golden samples of dispatches: their commands, and what these and a record got later.
+//! Golden samples of dispatch commands, and of fields that were later added to commands and records.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use palyra_state::{Command, Envelope, dispatch, nodes};
 use super::records::text;
 use crate::kit::{World, commands};
 
-/// Fields that came after the command, each in a line of its own.
+/// Adds a separate sample for each command that has gained fields.
 pub(super) fn fields(samples: &mut BTreeMap<String, Envelope>) {
     let mut world = World::new();
     let base = samples["command.dispatch.expire"].clone();
@@ -136,7 +136,7 @@ pub(super) fn dispatch_commands(world: &mut World) -> Vec<Command> {
     ]
 }
 
-/// A cordon and its end.
+/// Returns a cordon command and an uncordon command.
 pub(super) fn cordons(device_id: palyra_state::Id) -> [palyra_state::Command; 2] {
     use palyra_state::nodes::{Cordon, Uncordon};
     let reason = || "new disks".to_owned();

@@ -1,7 +1,7 @@
-//! Which commands a cluster may be given at which feature level.
+//! Tests which commands are allowed at which feature level.
 //!
-//! `level-3.txt` names the samples of commands that the first release understands, and never changes. A command or a
-//! field that came later is not among them: a cluster in which that release may serve must never get it.
+//! `level-3.txt` lists the command samples that the first release understands, and never changes. A cluster that may
+//! include a replica of that release must never get any other command or field.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::samples;
 use crate::kit::World;
 
 #[test]
-fn what_the_first_release_does_not_understand_is_not_written_at_its_level() {
+fn first_feature_level_allows_only_commands_of_first_release() {
     let first: BTreeSet<&str> = include_str!("level-3.txt").lines().collect();
     let at_first = World::born().state;
     let samples = samples();

@@ -1,4 +1,4 @@
-//! Golden samples of origins, stopped records, revoked join tokens, and verdicts on the caller of a schedule.
+//! Golden samples of origins, stopped records, revoked join tokens, and policy decisions on a schedule's caller.
 
 use std::collections::BTreeMap;
 

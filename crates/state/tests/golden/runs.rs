@@ -91,7 +91,7 @@ fn finish() -> runs::Finish {
     }
 }
 
-/// One of each, in the order of the domain's actions.
+/// Returns one sample of each command, in the order of the domain's actions.
 pub(super) fn commands() -> Vec<Command> {
     vec![
         start().into(),

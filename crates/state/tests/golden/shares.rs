@@ -1,4 +1,4 @@
-//! Golden samples of shares, limits and forgotten people.
+//! Golden samples of shares, limits and deleted company accounts.
 
 use std::collections::BTreeMap;
 

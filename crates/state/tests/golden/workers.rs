@@ -1,4 +1,4 @@
-//! Golden samples of the fleet. A new field must be filled in here: the literals name every field.
+//! Golden samples of workers. A new field must be filled in here: the literals name every field.
 
 use std::collections::BTreeMap;
 
@@ -175,7 +175,7 @@ pub(super) fn records(all: &mut BTreeMap<String, Vec<u8>>) {
     replies(all);
 }
 
-/// Remembered answers.
+/// Adds samples of the replies that are stored for deduplication.
 fn replies(all: &mut BTreeMap<String, Vec<u8>>) {
     let attestation = reply::Attestation {
         refusal: Some(Reject::new(Code::ImageNotAllowed, [&"w", &"i"])),
@@ -205,7 +205,7 @@ fn replies(all: &mut BTreeMap<String, Vec<u8>>) {
     }
 }
 
-/// One envelope for each command.
+/// Adds one sample envelope for each command.
 #[allow(clippy::too_many_lines)] // one list
 pub(super) fn commands(samples: &mut BTreeMap<String, Vec<u8>>) {
     let (worker_id, reason) = (id(1), text("odd"));
@@ -283,7 +283,7 @@ pub(super) fn commands(samples: &mut BTreeMap<String, Vec<u8>>) {
     }
 }
 
-/// The numbers of enums, and the layout of keys.
+/// Adds samples of enum numbers and key layouts.
 pub(super) fn shapes(samples: &mut BTreeMap<String, Vec<u8>>) {
     fn numbers<E: TryFrom<i32> + std::fmt::Debug>() -> Vec<u8> {
         let known = |number: i32| E::try_from(number).ok().map(|it| format!("{it:?}={number} "));

@@ -1,9 +1,9 @@
-//! Honest statements, and what attackers make of them.
+//! Builds honest attestation statements, and the forged ones of the attack table.
 //!
-//! Knows neither a state nor a connection, so that the same table is replayed against apply
-//! (`tests/attacks.rs`) and over the wire: a [`Situation`] says who attests to whom, over which nonce and at
-//! what time; [`forge`] makes what is shown. Steps that need more than one statement are in
-//! [`Attack::before`], for the replaying side to play. Needs `palyra_state`, `p256`, `prost`, `bytes`.
+//! The module uses neither a state nor a connection, so the same table can be replayed against apply
+//! (`tests/attacks.rs`) and over the wire. A [`Situation`] gives the worker, cluster, nonce and time, and [`forge`]
+//! builds the signed statement. The caller plays the setup steps in [`Attack::before`]. Needs the crates
+//! `palyra_state`, `p256`, `prost` and `bytes`.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -16,24 +16,24 @@ use palyra_state::workers::{
 use palyra_state::{Digest, Id};
 use prost::Message as _;
 
-/// The table.
+/// The text of the attack table.
 pub const TABLE: &str = include_str!("../attacks.txt");
 
-/// One attack.
+/// One row of the attack table.
 #[derive(Clone, Debug)]
 pub struct Attack {
     pub name: &'static str,
     pub severity: &'static str,
     pub code: &'static str,
-    /// Action of the journal's row; empty: the entry itself is refused, and leaves none.
+    /// The expected journal action. Empty if the log entry is rejected and writes no row.
     pub journal: &'static str,
-    /// What happens before the statement is shown.
+    /// The setup steps to play before the statement is submitted.
     pub before: Vec<&'static str>,
-    /// What is done to the honest statement.
+    /// The edits to make to the honest statement.
     pub steps: Vec<&'static str>,
 }
 
-/// Words that begin a step of [`Attack::before`].
+/// The keywords that mark a step as part of [`Attack::before`].
 const BEFORE: [&str; 11] = [
     "policy",
     "admitted",
@@ -48,7 +48,7 @@ const BEFORE: [&str; 11] = [
     "stranger",
 ];
 
-/// Every attack of the table: `name | severity | code | journal | steps`, steps parted by `;`.
+/// Parses the attack table. Each line is `name | severity | code | journal | steps`, with `;` between steps.
 pub fn table() -> Vec<Attack> {
     let lines = TABLE
         .lines()
@@ -78,7 +78,7 @@ pub fn table() -> Vec<Attack> {
         .collect()
 }
 
-/// Who attests to whom.
+/// The context of an attestation: the cluster, worker, nonce and time.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation {
     pub cluster_id: Id,
@@ -88,7 +88,7 @@ pub struct Situation {
     pub now: u64,
 }
 
-/// What is shown.
+/// A signed statement, as a worker submits it.
 #[derive(Clone, Debug)]
 pub struct Shown {
     pub statement: Bytes,
@@ -96,7 +96,7 @@ pub struct Shown {
     pub signature: Bytes,
 }
 
-/// A digest with a name.
+/// Derives a digest from a name.
 pub fn digest(name: &str) -> Digest {
     Digest::of(name.as_bytes())
 }
@@ -105,7 +105,7 @@ fn bytes_of(name: &str) -> Bytes {
     Bytes::copy_from_slice(&digest(name).to_bytes())
 }
 
-/// A key with a name.
+/// Derives a signing key from a name.
 pub fn key(name: &str) -> SigningKey {
     SigningKey::from_slice(&digest(name).to_bytes()).unwrap()
 }
@@ -120,7 +120,7 @@ pub fn public_key(key: &SigningKey) -> Bytes {
     spki.into()
 }
 
-/// A signature over a label and a message.
+/// Signs the concatenation of `label` and `message`.
 pub fn sign(key: &SigningKey, label: &[u8], message: &[u8]) -> Bytes {
     let signature: Signature = key.sign(&[label, message].concat());
     Bytes::copy_from_slice(signature.to_der().as_bytes())
@@ -141,7 +141,7 @@ fn capability(name: &str, min_evidence: Evidence) -> TrustedCapability {
     }
 }
 
-/// The policy that honest statements meet.
+/// A worker policy that honest statements satisfy.
 pub fn policy() -> Policy {
     Policy {
         images: vec![digest("image")],
@@ -172,7 +172,7 @@ fn claimed(name: &str, authority: &str) -> ClaimedCapability {
     }
 }
 
-/// What an honest worker says, at the level of evidence `supervisor`; not signed yet.
+/// Builds the unsigned statement of an honest worker, at evidence level `supervisor`.
 pub fn honest(at: &Situation) -> Statement {
     let mut egress = EgressBinding {
         proxy: "egress-1".to_owned(),
@@ -202,8 +202,7 @@ pub fn honest(at: &Situation) -> Statement {
     }
 }
 
-/// What is shown when these steps are done to an honest statement of the worker whose key is `signer`;
-/// without steps, the honest one.
+/// Applies `steps` to an honest statement and signs it with `signer`. With no steps, the statement is honest.
 pub fn forge(at: &Situation, signer: &SigningKey, steps: &[&str]) -> Shown {
     let mut made = honest(at);
     let last = |step: &&&str| ["sign", "encode", "quote"].contains(&step.split(' ').next().unwrap());
@@ -228,7 +227,7 @@ pub fn forge(at: &Situation, signer: &SigningKey, steps: &[&str]) -> Shown {
     shown
 }
 
-/// Changes what the statement says: `image other`, `issued +40s`.
+/// Edits a field of the statement, for a step such as `image other` or `issued +40s`.
 fn change(at: &Situation, made: &mut Statement, step: &str) {
     let mut words = step.split(' ');
     let (field, value) = (words.next().unwrap(), words.next().unwrap_or_default());
@@ -259,7 +258,7 @@ fn change(at: &Situation, made: &mut Statement, step: &str) {
     }
 }
 
-/// A time so far from now: `+40s`, `-1s`, `+40d`.
+/// Returns `now` shifted by an offset such as `+40s`, `-1s` or `+40d`.
 fn moved(now: u64, by: &str) -> u64 {
     let (sign, rest) = by.split_at(1);
     let (number, unit) = rest.split_at(rest.len() - 1);
@@ -286,7 +285,7 @@ fn tools(made: &mut Statement, value: &str, other: &str) {
     }
 }
 
-/// Another egress binding: signed as it is, unless it is forged.
+/// Edits the egress binding, and signs it again unless the step attacks its signature.
 fn egress(at: &Situation, made: &mut Statement, value: &str) {
     let mut binding = made.egress.clone().unwrap_or_default();
     let mut signer = "egress-1";
@@ -313,7 +312,7 @@ fn egress(at: &Situation, made: &mut Statement, value: &str) {
     made.egress = Some(binding);
 }
 
-/// A quote over the statement as it is by now.
+/// Adds a hardware quote over the statement's current contents.
 fn quote(made: &mut Statement, step: &str) {
     let mut quote = HardwareQuote {
         provider: "provider-1".to_owned(),
@@ -336,12 +335,12 @@ fn quote(made: &mut Statement, step: &str) {
     made.quote = Some(quote);
 }
 
-/// Other bytes for the same, or nearly the same, statement; signed afterwards.
+/// Replaces the encoding with a non-canonical or invalid one. The caller signs the result.
 fn encode(made: &Statement, encoded: &mut Vec<u8>, step: &str) {
     match step.split(' ').nth(1).unwrap_or_default() {
-        // Field 40, which nobody knows.
+        // Append the unknown field 40.
         "unknown-field" => encoded.extend_from_slice(&[0xc0, 0x02, 0x01]),
-        // `slots` once more: the later one counts to a reader that does not care.
+        // Repeat `slots`. A lenient decoder would use the last value.
         "field-twice" => encoded.extend_from_slice(&[0x78, 0x40]),
         "default" => encoded.extend_from_slice(&[0x78, 0x00]),
         "reordered" => {
@@ -363,20 +362,20 @@ fn encode(made: &Statement, encoded: &mut Vec<u8>, step: &str) {
 
 fn resign(shown: &mut Shown, signer: &SigningKey, step: &str) {
     match step.split(' ').nth(1).unwrap_or_default() {
-        // With a key of its own, and says so.
+        // Sign with another key, and present that key.
         "stranger" => {
             let stranger = key("stranger");
             shown.public_key = public_key(&stranger);
             shown.signature = sign(&stranger, statement::STATEMENT_LABEL, &shown.statement);
         }
-        // With a key of its own under the worker's name.
+        // Sign with another key, but present the worker's key.
         "impostor" => shown.signature = sign(&key("stranger"), statement::STATEMENT_LABEL, &shown.statement),
         "unlabelled" => shown.signature = sign(signer, b"", &shown.statement),
         "egress-label" => shown.signature = sign(signer, statement::EGRESS_LABEL, &shown.statement),
         "none" => shown.signature = Bytes::new(),
         "no-key" => shown.public_key = Bytes::new(),
         "large" => shown.signature = vec![0x30; 4_096].into(),
-        // More slots than was signed.
+        // Raise `slots` after signing.
         "tampered" => {
             let mut changed = Statement::decode(shown.statement.clone()).unwrap();
             changed.slots += 1;
@@ -386,7 +385,7 @@ fn resign(shown: &mut Shown, signer: &SigningKey, step: &str) {
     }
 }
 
-/// The policy after a step `policy ..`.
+/// Returns the policy that a `policy ..` step sets.
 pub fn policy_after(step: &str) -> Option<Policy> {
     let mut changed = policy();
     match step.split(' ').nth(1).unwrap_or_default() {
@@ -402,7 +401,7 @@ pub fn policy_after(step: &str) -> Option<Policy> {
     Some(changed)
 }
 
-/// The severity that the state gives a code.
+/// Returns the severity that the state machine assigns to an error code.
 pub fn severity_of(code: &str) -> Option<&'static str> {
     let number: i32 = code.strip_prefix('E')?.parse().ok()?;
     palyra_state::Code::from_number(number).map(|code| workers::severity(code).as_str())

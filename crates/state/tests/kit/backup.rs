@@ -1,4 +1,4 @@
-//! Backups and restores.
+//! Test helpers for backup commands and restores.
 
 use palyra_state::backup::{self, Backup, Export, Readmit, Record, Restore, Schedule, SetSchedule};
 use palyra_state::identity::{CertificateKind, NewCertificate};
@@ -13,7 +13,7 @@ pub const COMMANDS: [&str; 4] = [
     "backup.readmit",
 ];
 
-/// Restores the world's state. The new admin is `restored`, and has a number from the second time on.
+/// Restores the world's state. The new admin is named `restored`, with a numeric suffix after the first restore.
 pub fn restore(world: &mut World, readmits: bool) {
     let authority = cluster::cluster(&world.state).unwrap().next_replica_id;
     let admin =
@@ -90,7 +90,7 @@ pub fn stored(index: u64, revision: u64) -> Record {
     }
 }
 
-/// The readmission of a device's certificate of this name.
+/// Builds the command that readmits the device's certificate `name`.
 pub fn readmit(world: &mut World, device: &str, name: &str) -> Readmit {
     Readmit {
         kind: CertificateKind::Node.into(),

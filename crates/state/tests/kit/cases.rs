@@ -1,7 +1,6 @@
-//! The cases of `benches/commands.txt`, one for each command: a state, and the entry that meets it.
+//! Parses the benchmark cases of `benches/commands.txt`. Each [`Case`] is a state and one log entry to apply to it.
 //!
-//! Needs `crate::kit` and `crate::script`. Invariant: nothing of a case depends on where or when it is
-//! played.
+//! Needs `crate::kit` and `crate::script`. A case never depends on the machine or the time at which it runs.
 
 use palyra_state::{Applied, Envelope, MemRead, Position, apply, nodes, runs};
 
@@ -14,7 +13,7 @@ fn lines() -> impl Iterator<Item = &'static str> {
     include_str!("../../benches/commands.txt").lines().chain(extras)
 }
 
-/// An entry that was not applied yet, over the state that it meets.
+/// A log entry, and the state to apply it to.
 pub(crate) struct Case {
     pub(crate) state: MemRead,
     pub(crate) position: Position,
@@ -35,7 +34,7 @@ pub(crate) fn names() -> Vec<&'static str> {
     lines().filter_map(|line| line.strip_prefix("== ")).collect()
 }
 
-/// A case, over a world as `kit::large::large` makes it.
+/// Prepares the case `name` on a world from `kit::large::large`.
 pub(crate) fn case(mut world: World, name: &str) -> Case {
     let lines = lines().skip_while(|line| *line != format!("== {name}"));
     let lines = lines.skip(1).take_while(|line| !line.starts_with("== "));
@@ -73,7 +72,7 @@ pub(crate) fn case(mut world: World, name: &str) -> Case {
     }
 }
 
-/// The line with what stands for a number: `@node` for the epoch of its session, `@run/1` for the fence of a lease.
+/// Expands the placeholders of a line: `@node` to the node's session epoch, `@run/1` to the lease's fencing token.
 fn looked_up(world: &mut World, line: &str) -> String {
     if !line.contains("=@") {
         return line.to_owned();

@@ -1,4 +1,4 @@
-//! Builders of commands, with names for ids and sensible fields.
+//! Builders of commands for tests, which take names in place of ids and fill in valid defaults.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ pub fn addresses(name: &str) -> Addresses {
 }
 
 pub fn genesis(world: &mut World) -> cluster::Genesis {
-    // The certificates of genesis are the root's, for no replica exists before it.
+    // The root CA issues the genesis certificates, because no replica exists yet.
     let by_root = |name: &str| identity::NewCertificate {
         authority: 0,
         ..certificate(name)
@@ -151,7 +151,7 @@ pub fn create_token(name: &str, ttl_ms: u64) -> access::CreateToken {
     }
 }
 
-/// The one session that scripts and histories know.
+/// The id of the only browser session in scripts and random histories.
 pub const SESSION: &str = "01J0000000000000000000SESS";
 
 pub fn create_sign_in(secret: &str, ttl_ms: u64) -> access::CreateToken {
@@ -319,7 +319,7 @@ pub fn complete(
     }
 }
 
-/// The same registration with other limits: slots of the node, of each capability, and places in their queues.
+/// Returns the registration with other slot counts and queue limits, each given as `[node, capability]`.
 pub fn limited(mut register: nodes::Register, slots: [u32; 2], queues: [u32; 2]) -> nodes::Register {
     [register.max_concurrency, register.queue_limit] = [slots[0], queues[0]];
     for capability in &mut register.capabilities {
@@ -335,7 +335,7 @@ pub fn revoke(world: &mut World, device: &str) -> identity::RevokeDevice {
     }
 }
 
-/// Removes a device that is revoked, or purges one that was removed, if there is any; otherwise names `other`.
+/// Builds a command that removes a revoked device or purges a removed one. Uses `other` if there is none.
 pub fn end_of_some(world: &World, other: Id, remove: bool, chance: u8) -> Command {
     if remove {
         let revoked = |device: &identity::Device| device.revoked_index != 0;
@@ -345,7 +345,7 @@ pub fn end_of_some(world: &World, other: Id, remove: bool, chance: u8) -> Comman
         let remove = identity::RemoveDevice {
             device_id: found.map_or(other, |device| device.id),
             reason: "sold".to_owned(),
-            // Rare as well: mostly of what is revoked.
+            // Rarely revoke as well: most removals are of devices that are already revoked.
             revoke: chance == 0,
         };
         return remove.into();
@@ -359,7 +359,7 @@ pub fn end_of_some(world: &World, other: Id, remove: bool, chance: u8) -> Comman
     purge.into()
 }
 
-/// The session's id follows from its cookie.
+/// Builds a company sign-in, whose session id is derived from `cookie`.
 pub fn company_sign_in(subject: &str, login: &str, cookie: &str) -> access::CompanySignIn {
     let key = access::token_key(cookie.as_bytes());
     access::CompanySignIn {

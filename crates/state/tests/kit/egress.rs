@@ -1,4 +1,4 @@
-//! The commands of egress proxies.
+//! Builders of egress commands for tests.
 
 use palyra_state::allowlist::Allowlist;
 use palyra_state::egress::{self, Claim};
@@ -21,7 +21,7 @@ pub fn allow(host: &str) -> egress::SetPolicy {
     }
 }
 
-/// Trust in one build.
+/// Builds the command that trusts a proxy with one build.
 pub fn trust(device_id: Id, name: &str, build: &str) -> egress::TrustProxy {
     egress::TrustProxy {
         device_id,
@@ -46,7 +46,7 @@ pub fn attest(world: &World, proxy_id: Id, build: &str, nonce: Option<Digest>) -
     }
 }
 
-/// The refusal of a host that is not listed.
+/// Builds a proxy's report that it refused an unlisted host.
 pub fn refuse(claim: Claim, counts: bool) -> egress::Refuse {
     let [scheme, host, code, rule] = ["https", "other.example", "E1302", "hosts"].map(str::to_owned);
     egress::Refuse {
@@ -61,7 +61,7 @@ pub fn refuse(claim: Claim, counts: bool) -> egress::Refuse {
     }
 }
 
-/// The use of a version of the secret `api`.
+/// Builds a proxy's report that it used this version of the secret `api`.
 pub fn use_secret(claim: Claim, version: u64) -> egress::UseSecret {
     egress::UseSecret {
         claim,

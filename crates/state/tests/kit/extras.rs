@@ -15,11 +15,11 @@ pub const EXTRAS: &[Extra] = &[schedules::EXTRA, models::EXTRA, tasks::EXTRA];
 /// The `key=value` arguments of a script line.
 type Arguments<'a> = &'a [(&'a str, &'a str)];
 
-/// Everything that the shared tests and the benchmarks need from one domain.
+/// The hooks that the shared tests and benchmarks need from one extra domain.
 pub struct Extra {
-    /// The first part of its command names.
+    /// The prefix of the domain's command names.
     pub name: &'static str,
-    /// The prefix of its error codes, and their heading in `docs/errors/README.md`.
+    /// The prefix of the domain's error codes, and their heading in `docs/errors/README.md`.
     pub errors: (&'static str, &'static str),
     /// Builds the command of a script line from the command's name and arguments.
     pub command: fn(&mut World, &str, Arguments<'_>) -> Command,
@@ -27,10 +27,10 @@ pub struct Extra {
     pub histories: usize,
     /// Applies one step of a random history, chosen by a random number.
     pub step: fn(&mut World, u8),
-    /// Adds the golden samples of its records and commands.
+    /// Adds the golden samples of the domain's records and commands.
     pub samples: fn(&mut Samples),
     /// One benchmark case for each command, in the format of `benches/commands.txt`.
     pub cases: &'static str,
-    /// Its tables and commands, as lines in the format of `tests/rights.txt`.
+    /// The domain's tables and commands, as lines in the format of `tests/rights.txt`.
     pub rights: &'static [&'static str],
 }

@@ -1,4 +1,4 @@
-//! The journal's commands.
+//! Builders of journal commands for tests.
 
 use palyra_state::journal::{Denial, RecordDenials, Retention, SetRetention, Trim};
 use palyra_state::{Actor, Command, limits};

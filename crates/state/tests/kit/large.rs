@@ -1,9 +1,9 @@
-//! A state of realistic size, the same at every call: what guards of instruction counts measure against.
+//! A deterministic state of realistic size, on which the instruction-count benchmarks run.
 //!
-//! Two replicas, twenty operators, a thousand nodes of which nine hundred are connected, dispatches in all stages,
-//! forty workers that are all busy, runs that wait for a worker of another kind, grants that wait for a decision. A
-//! worker or node that comes on top is therefore the only free one. Making it takes some thousand entries; [`keep`]
-//! and [`kept`] put it into a file, so that a process that is simulated instruction by instruction only reads it.
+//! It has 2 replicas, 20 operators, 1,000 nodes (900 connected), dispatches in all stages, 40 busy workers, queued runs
+//! that match no worker, and pending grants. Any worker or node that a case adds is therefore the only free one.
+//! Building it takes thousands of entries, so [`keep`] and [`kept`] cache it in a file for the slow, instrumented
+//! process.
 
 use std::path::Path;
 
@@ -14,17 +14,17 @@ use palyra_state::{Id, MemRead, access, approvals, nodes, runs};
 
 use super::{World, commands, leasing, operator, replica};
 
-/// Nodes that are paired and registered.
+/// The number of paired and registered nodes.
 pub const NODES: u64 = 1_000;
-/// Those of them that are in a session, every other one at each replica.
+/// The number of nodes with a session. They alternate between the two replicas.
 pub const CONNECTED: u64 = 900;
 
-/// The name of a node, from 0.
+/// Returns the name of the node with this zero-based number.
 pub fn node(number: u64) -> String {
     format!("node-{number:04}")
 }
 
-/// The state.
+/// Builds the large state.
 pub fn large() -> World {
     let mut world = World::born();
     world.checked = false;
@@ -77,7 +77,7 @@ fn second_replica(world: &mut World) {
     }
 }
 
-/// Of every nine connected nodes one has an ended dispatch, one a dispatch under way, one more that waits behind it.
+/// Of every nine connected nodes, one gets no dispatch, one a finished dispatch, and seven get two open ones.
 fn dispatches(world: &mut World) {
     for number in 0..CONNECTED {
         let (name, count) = (node(number), number % 9);
@@ -97,7 +97,7 @@ fn dispatches(world: &mut World) {
     }
 }
 
-/// Workers with one slot, each of them with a run; and runs that none of them may be given.
+/// Adds 40 single-slot workers with one run each, and 40 queued runs that match no worker.
 fn workers(world: &mut World) {
     leasing::policy(world, 1);
     for number in 0..40 {
@@ -132,7 +132,7 @@ fn start(world: &mut World, run: &str) -> runs::StartRun {
     }
 }
 
-/// Writes a world into a file: its place, its names, its keys and values.
+/// Saves a world to a file: its log index and time, its names, and its keys and values.
 #[allow(clippy::disallowed_methods)]
 pub fn keep(world: &World, path: &Path) {
     let mut out = Vec::new();
@@ -154,7 +154,7 @@ pub fn keep(world: &World, path: &Path) {
     std::fs::write(path, out).unwrap();
 }
 
-/// The world that lies in a file.
+/// Loads a world that [`keep`] saved.
 #[allow(clippy::disallowed_methods)]
 pub fn kept(path: &Path) -> World {
     let mut rest = Bytes::from(std::fs::read(path).unwrap());
@@ -179,8 +179,8 @@ pub fn kept(path: &Path) -> World {
     world
 }
 
-/// Has the allocator put together what was freed so far. It does so at the next request that is not small, and what is
-/// counted must not pay for what was freed while it was prepared.
+/// Makes the allocator coalesce freed memory now. It would otherwise do so at the next large allocation, and the
+/// measured code would pay for memory that the setup freed.
 pub fn settle() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(64 * 1024)));
 }

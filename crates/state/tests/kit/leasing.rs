@@ -1,10 +1,10 @@
-//! Workers that may be given work, and grants, for tests of leases.
+//! Helpers for lease tests, which create admitted workers and grants.
 
 use palyra_state::{Actor, approvals, runs, workers};
 
 use crate::kit::{self, World, attack, commands, operator};
 
-/// The policy that honest workers meet, with so many slots of each.
+/// Sets a policy that honest workers satisfy, with `slots` leases per worker.
 pub fn policy(world: &mut World, slots: u32) {
     let policy = workers::Policy {
         leases_per_worker: slots,
@@ -15,7 +15,7 @@ pub fn policy(world: &mut World, slots: u32) {
     world.accept(operator("root"), set);
 }
 
-/// The policy from now on wants no more of any worker than its own word.
+/// Changes the policy so that self-reported evidence is enough for every tool.
 pub fn lax(world: &mut World) {
     let mut lax = workers::policy(&world.state).unwrap();
     for capability in &mut lax.capabilities {
@@ -25,7 +25,7 @@ pub fn lax(world: &mut World) {
     world.accept(operator("root"), set);
 }
 
-/// What a worker says it holds, in its present session.
+/// Reports the leases that a worker holds, in its current session.
 pub fn report(world: &mut World, name: &str, held: Vec<runs::HeldLease>) {
     let report = runs::Reconcile {
         worker_id: world.id(name),
@@ -36,7 +36,7 @@ pub fn report(world: &mut World, name: &str, held: Vec<runs::HeldLease>) {
     world.accept(node, report);
 }
 
-/// A session of this worker, in which it says what it holds.
+/// Opens a new session for the worker, and reports the leases that it holds.
 pub fn attach(world: &mut World, name: &str, held: Vec<runs::HeldLease>) {
     let node = world.node(name);
     let attach = commands::attach(world, name, 1, &[]);
@@ -44,8 +44,8 @@ pub fn attach(world: &mut World, name: &str, held: Vec<runs::HeldLease>) {
     report(world, name, held);
 }
 
-/// A worker that may be given `echo` and `lint`: reconciled and admitted. `steps` change what it shows, as in
-/// attacks.
+/// Creates a reconciled and admitted worker that offers `echo` and `lint`. `steps` edit its statement, as in the attack
+/// table.
 pub fn ready(world: &mut World, name: &str, steps: &[&str]) -> Actor {
     let node = kit::workers::pair(world, name);
     report(world, name, Vec::new());
@@ -54,7 +54,7 @@ pub fn ready(world: &mut World, name: &str, steps: &[&str]) -> Actor {
     node
 }
 
-/// A grant of this run, asked for and allowed by `root`.
+/// Creates a grant for this run, requested and approved by `root`.
 pub fn grant(world: &mut World, run: &str, tool: &str) {
     let create = approvals::CreateGrant {
         grant_id: world.id(&format!("grant-{run}")),

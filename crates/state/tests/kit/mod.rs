@@ -1,6 +1,6 @@
-//! A state in memory with names for ids, shared by the tests of this crate.
+//! The shared test kit of this crate. [`World`] is an in-memory state in which tests use names in place of ids.
 //!
-//! Every entry goes through bytes, as in a log, and is followed by a check of all invariants.
+//! Every entry is encoded and decoded, as in a real log, and all invariants are checked after it is applied.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub mod workers;
 )]
 pub use extras::*;
 
-/// When every test begins.
+/// The time at which every test starts, in Unix milliseconds.
 pub const T0: u64 = 1_000_000_000_000;
 
 /// A state with a log position and a clock.
@@ -41,11 +41,11 @@ pub struct World {
     pub index: u64,
     pub at: u64,
     pub names: BTreeMap<String, Id>,
-    /// Everything applied so far: time and bytes.
+    /// The time and encoded bytes of every entry applied so far.
     pub log: Vec<(u64, Vec<u8>)>,
     /// How often each command was accepted and changed something.
     pub effective: BTreeMap<&'static str, u32>,
-    /// Whether each step is checked.
+    /// Whether to check the invariants after each entry.
     pub checked: bool,
 }
 
@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    /// A world with a cluster: replica 1 and the admin `root`.
+    /// Creates a world with a bootstrapped cluster: replica 1 and the admin `root`.
     pub fn born() -> World {
         let mut world = World::new();
         let genesis = commands::genesis(&mut world);
@@ -70,7 +70,7 @@ impl World {
         world
     }
 
-    /// The id of a name, made at its first mention.
+    /// Returns the id for a name, creating it on first use.
     pub fn id(&mut self, name: &str) -> Id {
         if let Some(id) = Id::parse(name) {
             return id;
@@ -136,7 +136,7 @@ impl World {
         }
     }
 
-    /// Has all members understand a feature level, and the cluster be at it.
+    /// Upgrades all replicas to a feature level, and raises the cluster to that level.
     pub fn raise_level(&mut self, level: u32) {
         let members = cluster::replicas(&self.state).into_iter();
         for member in members.filter(cluster::Replica::is_member) {
@@ -155,7 +155,7 @@ impl World {
         self.at += ms;
     }
 
-    /// A node of this name: paired, registered, not attached.
+    /// Pairs and registers a node with this name, without attaching it.
     pub fn pair(&mut self, name: &str) -> Actor {
         let pairing = format!("pairing-{name}");
         let mint = commands::mint(self, &format!("code-{name}"), "ticket");
@@ -170,7 +170,7 @@ impl World {
         node
     }
 
-    /// The actor for a node with the certificate of its name.
+    /// Returns the node as an actor, with the certificate of the same name.
     pub fn node(&mut self, name: &str) -> Actor {
         Actor::Node {
             device_id: self.id(name),
@@ -179,17 +179,17 @@ impl World {
     }
 }
 
-/// Renewals have an effect and no row.
+/// Whether the entry renewed a lease, which changes the state without writing a journal row.
 fn has_renewed(applied: &Applied) -> bool {
     match &applied.reply {
         Ok(Reply::LeasesRenewed(reply)) => reply.renewals.iter().any(|renewal| renewal.refusal.is_none()),
-        // The reservation of a model call has no row either.
+        // Reserving tokens for a model call writes no journal row either.
         Ok(Reply::Counted(held)) => held.count > 0,
         _ => false,
     }
 }
 
-/// An id with this time and this number.
+/// Builds an id from a timestamp and a number.
 pub fn id_at(at: u64, number: u64) -> Id {
     let value = (u128::from(at) << 80) | u128::from(number);
     Id::from_bytes(value.to_be_bytes())

@@ -1,4 +1,4 @@
-//! Verdicts as a replica would reach them, without Cedar.
+//! Builds policy decisions as a replica would, but without Cedar.
 
 use palyra_state::policy::{self, PolicyDecision, Principal, Resource, Target};
 use palyra_state::{Actor, Command, Id, dispatch, runs};
@@ -9,7 +9,7 @@ pub fn target(world: &World, id: Id) -> Option<Target> {
     Resource::of(&world.state, id).map(|node| node.target())
 }
 
-/// A current verdict that allows.
+/// Builds an allowing decision under the current policy version.
 pub fn policy_decision(world: &World, actor: &Actor, node: Id) -> PolicyDecision {
     PolicyDecision {
         version: policy::head(&world.state).version,
@@ -20,7 +20,7 @@ pub fn policy_decision(world: &World, actor: &Actor, node: Id) -> PolicyDecision
     }
 }
 
-/// Gives a dispatch or a run the verdict that `judge` makes of its node; a run has none.
+/// Attaches the decision that `judge` returns to a dispatch or run. `judge` gets the target node, or `None` for a run.
 pub fn judge(command: &mut Command, judge: impl FnOnce(Option<Id>) -> PolicyDecision) {
     match command {
         Command::Dispatch(dispatch::Command {

@@ -9,7 +9,7 @@ use super::{T0, id_at};
 
 pub type Samples = BTreeMap<String, Vec<u8>>;
 
-/// A name and the bytes of a sample, which must read back as itself.
+/// Adds a sample under `name`, after checking that it survives an encoding round trip.
 pub fn add<M: Message + Default + PartialEq + Clone + std::fmt::Debug>(
     all: &mut Samples,
     name: &str,

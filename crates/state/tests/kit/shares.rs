@@ -1,4 +1,4 @@
-//! Limits of principals, and forgotten people.
+//! Builders of commands that set a principal's limits, and that remove or forget a company account.
 
 use palyra_state::access::{ForgetOperator, RemoveOperator};
 use palyra_state::shares::{Limit, Rate, SetLimit};
@@ -40,7 +40,7 @@ pub fn forget(name: &str) -> ForgetOperator {
     }
 }
 
-/// Sets a rate that no history reaches, and forgets the person `gone`.
+/// Sets a rate limit that no history reaches, and creates, removes and forgets the company account `gone`.
 pub fn prepare(world: &mut World) {
     world.accept(operator("root"), jobs("*", 1_000));
     world.accept(replica(1), commands::company_sign_in("gone", "gone", "gone"));

@@ -1,4 +1,4 @@
-//! Times in what comes out of scripts: `T+90s`.
+//! Rewrites the timestamps in script output as offsets from the test's start, such as `T+90s`.
 
 use std::fmt::Write as _;
 

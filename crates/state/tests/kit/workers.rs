@@ -1,4 +1,4 @@
-//! Workers: nodes whose identity key is a real one, so that they can attest.
+//! Test helpers for workers. Their identity keys are real, so that they can sign attestations.
 
 use bytes::Bytes;
 use palyra_state::identity::{NewCertificate, RenewCertificate};
@@ -7,7 +7,7 @@ use palyra_state::{Actor, Applied, Command, Digest, Reply, cluster, nodes, reply
 use super::attack::{self, Shown, Situation};
 use super::{World, certificate, commands, operator};
 
-/// The certificate of a worker of this name: over its real key.
+/// Builds a certificate for the real key of the worker `name`.
 pub fn worker_certificate(name: &str, number: u64) -> NewCertificate {
     NewCertificate {
         der: Bytes::from(format!("worker certificate {number} of {name}")),
@@ -16,7 +16,7 @@ pub fn worker_certificate(name: &str, number: u64) -> NewCertificate {
     }
 }
 
-/// The policy, set on top of the present one.
+/// Builds the command that replaces the current worker policy.
 pub fn set_policy(world: &World, policy: workers::Policy) -> workers::SetPolicy {
     workers::SetPolicy {
         policy,
@@ -25,7 +25,7 @@ pub fn set_policy(world: &World, policy: workers::Policy) -> workers::SetPolicy 
     }
 }
 
-/// A node of this name with a real key, in a session.
+/// Pairs a node that has a real key, and attaches it.
 pub fn pair(world: &mut World, name: &str) -> Actor {
     let node = world.pair(name);
     let renew = RenewCertificate {
@@ -40,7 +40,7 @@ pub fn pair(world: &mut World, name: &str) -> Actor {
     node
 }
 
-/// Epoch of the present session of a node, or of its last one.
+/// Returns the epoch of the node's current or last session.
 pub fn epoch(world: &mut World, name: &str) -> u64 {
     let id = world.id(name);
     nodes::node(&world.state, id).map_or(0, |node| node.last_epoch)
@@ -54,7 +54,7 @@ pub fn challenge(world: &mut World, name: &str) -> workers::OpenChallenge {
     }
 }
 
-/// Opens a challenge, which must be accepted; the situation that a statement is made in.
+/// Opens a challenge, asserts that it is accepted, and returns the context for a statement.
 #[track_caller]
 pub fn challenged(world: &mut World, name: &str) -> Situation {
     let (node, open) = (world.node(name), challenge(world, name));
@@ -68,7 +68,7 @@ pub fn challenged(world: &mut World, name: &str) -> Situation {
     }
 }
 
-/// The situation of a worker now, over the nonce of its open challenge.
+/// Returns the worker's current attestation context, with the nonce of its open challenge.
 pub fn situation(world: &mut World, name: &str) -> Situation {
     let worker_id = world.id(name);
     let open = workers::worker(&world.state, worker_id).and_then(|worker| worker.challenge);
@@ -90,7 +90,7 @@ pub fn attest(world: &mut World, name: &str, shown: Shown) -> workers::Attest {
     }
 }
 
-/// Attests over a new challenge, with these steps; the entry must be accepted.
+/// Attests to a new challenge with a statement edited by `steps`. The log entry must be accepted.
 #[track_caller]
 pub fn attests(world: &mut World, name: &str, steps: &[&str]) -> reply::Attestation {
     let at = challenged(world, name);
@@ -99,7 +99,7 @@ pub fn attests(world: &mut World, name: &str, steps: &[&str]) -> reply::Attestat
     outcome(&world.accept(node, attest))
 }
 
-/// What became of a statement.
+/// Returns the attestation result from a reply.
 pub fn outcome(applied: &Applied) -> reply::Attestation {
     match &applied.reply {
         Ok(Reply::Attestation(attestation)) => attestation.clone(),
@@ -107,19 +107,19 @@ pub fn outcome(applied: &Applied) -> reply::Attestation {
     }
 }
 
-/// By the operator `root`.
+/// Applies a command as the operator `root`, and asserts that it is accepted.
 pub fn ask(world: &mut World, command: impl Into<Command>) -> Applied {
     world.accept(operator("root"), command)
 }
 
-/// Whether a worker's statement counts.
+/// Whether the worker has an attestation that the policy accepts.
 pub fn is_admitted(world: &mut World, name: &str) -> bool {
     let id = world.id(name);
     let attested = workers::worker(&world.state, id).and_then(|worker| worker.attested);
     attested.is_some_and(|attested| attested.policy_version != 0)
 }
 
-/// What a worker holds, in its present session: nothing but what is named.
+/// Builds the report that the worker holds exactly the leases `held` in its current session.
 pub fn reconcile(world: &mut World, name: &str, held: Vec<runs::HeldLease>) -> runs::Reconcile {
     runs::Reconcile {
         worker_id: world.id(name),
@@ -128,7 +128,7 @@ pub fn reconcile(world: &mut World, name: &str, held: Vec<runs::HeldLease>) -> r
     }
 }
 
-/// A worker of this name that may be given work.
+/// Creates a reconciled and admitted worker, which can be given leases.
 pub fn ready(world: &mut World, name: &str) -> Actor {
     if workers::policy(&world.state).is_none() {
         let set = set_policy(world, attack::policy());

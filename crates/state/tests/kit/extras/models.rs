@@ -1,4 +1,4 @@
-//! The model `m`, the project `p` with root in it, and the budget `b` of 1,000 tokens a day.
+//! Test kit for models. It uses the model `m`, the project `p` with root in it, and a budget `b` of 1,000 tokens a day.
 
 use palyra_state::models::{
     self, Budget, Expire, Extend, Kind, Offer, Project, Provider, Remove, Reserve, SetBudget, SetProject,
@@ -124,7 +124,7 @@ pub fn command(verb: &str, number: u64) -> Command {
     }
 }
 
-/// A provider with every setting.
+/// Builds a provider with every setting filled in.
 pub fn provider_with_settings() -> SetProvider {
     let one = |entry: &str| vec![entry.to_owned()];
     let settings = models::Settings {
@@ -149,7 +149,7 @@ pub fn provider_with_settings() -> SetProvider {
     SetProvider { provider }
 }
 
-/// A step of a random history.
+/// Applies one step of a random history.
 pub fn step(world: &mut World, chance: u8) {
     let at = usize::from(chance) % VERBS.len();
     let actor = if at < 5 { operator("root") } else { Actor::System };

@@ -1,4 +1,4 @@
-//! The schedule `tick`, whose slots are the multiples of a minute.
+//! Test kit for schedules. It uses the schedule `tick`, which has an occurrence every full minute.
 
 use palyra_state::schedules::{
     self, Backfill, Fire, Firing, Pause, Remove, Resume, Schedule, Set, Spec, Target, Totals, Trigger,
@@ -59,7 +59,7 @@ pub fn set(world: &mut World, device: &str) -> Set {
     }
 }
 
-/// What a leader proposes at this civil time.
+/// Builds the command that the leader would propose at this cluster wall time.
 pub fn fire(world: &World, wall_ms: u64) -> Fire {
     let it = tick(world);
     let mut firing = Firing {
@@ -116,7 +116,7 @@ pub fn command(world: &mut World, verb: &str, device: &str) -> Command {
     }
 }
 
-/// A step of a random history.
+/// Applies one step of a random history.
 pub fn step(world: &mut World, chance: u8) {
     let verb = VERBS[usize::from(chance % 12).min(6)];
     let command = command(world, verb, "n0");

@@ -1,4 +1,4 @@
-//! Tasks of the model `m`, whose tool `sum` is a run.
+//! Test kit for tasks. The tasks use the model `m` and the worker tool `sum`.
 
 use palyra_state::reply::TaskStarted;
 use palyra_state::runs::StartRun;
@@ -102,7 +102,7 @@ pub fn command(world: &World, verb: &str) -> Command {
     }
 }
 
-/// A step of a random history.
+/// Applies one step of a random history.
 pub fn step(world: &mut World, chance: u8) {
     let at = usize::from(chance % 5).min(3);
     world.run(

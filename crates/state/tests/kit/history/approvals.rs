@@ -1,4 +1,4 @@
-//! Histories of approvals and grants: few tools, few runs, few operators, so that they meet.
+//! Approvals and grants in random histories. Few tools, runs and operators are used, so that commands interact.
 
 use palyra_state::approvals::{
     self, ApprovalState, CreateGrant, Decide, Expire, GrantState, Policy, RevokeGrant, SetPolicy, Withdraw,
@@ -68,7 +68,7 @@ pub(crate) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
 }
 
 fn create(world: &World, step: &Step) -> CreateGrant {
-    // Runs meet too, now and then.
+    // Sometimes reuse a run id.
     let run = if step.two == 4 {
         u64::from(step.one)
     } else {

@@ -1,11 +1,11 @@
-//! Random histories of the authorities.
+//! CA commands in random histories.
 
 use palyra_state::{Actor, Command, ca, cluster};
 
 use super::Step;
 use crate::kit::{World, commands, operator, replica};
 
-/// The authorities: mostly what brings a rotation forward, now and then something else.
+/// Picks a CA command, usually one that advances a root rotation.
 pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
     let state = ca::ca(&world.state);
     let root = operator("root");

@@ -1,4 +1,4 @@
-//! Random histories of certificates: renewals, copies, recoveries, rotations.
+//! Certificates in random histories: renewals, clones, recoveries and rotations.
 
 use bytes::Bytes;
 use palyra_state::{Actor, Command, Id, cluster, identity};
@@ -6,7 +6,7 @@ use palyra_state::{Actor, Command, Id, cluster, identity};
 use super::Step;
 use crate::kit::{World, certificate, operator, replica};
 
-/// The next renewal of a device; now and then that of a copy, which is behind.
+/// Builds the device's next renewal. Sometimes it has a stale counter, as if a clone had sent it.
 pub(super) fn renewal(
     world: &World,
     device_id: Id,
@@ -22,9 +22,9 @@ pub(super) fn renewal(
     }
 }
 
-/// What operators ask of certificates, and devices that come back.
+/// Picks an operator's command about certificates, or a device's recovery.
 pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
-    // Where there is a suspicion, something can be done about it.
+    // Prefer a device that is suspected of being cloned, so that suspicions get cleared.
     let suspected = |world: &mut World, name: &String| {
         let id = world.id(name);
         identity::device(&world.state, id).is_some_and(|device| device.suspicion.is_some())
@@ -88,7 +88,7 @@ pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
     }
 }
 
-/// An operator with the newest certificate that it has.
+/// Returns the operator as an actor with its newest certificate.
 pub(super) fn shown_operator(world: &World, name: &str) -> Actor {
     let newest = identity::certificates_of(&world.state, identity::CertificateKind::Operator, name).pop();
     match newest {
@@ -100,7 +100,7 @@ pub(super) fn shown_operator(world: &World, name: &str) -> Actor {
     }
 }
 
-/// A node with the newest certificate that it has.
+/// Returns the node as an actor with its newest certificate.
 pub(super) fn shown(world: &mut World, name: &str) -> Actor {
     let device_id = world.id(name);
     let newest = identity::certificates_of(

@@ -1,4 +1,4 @@
-//! The part of a random history that is about dispatches.
+//! Dispatch commands in random histories.
 
 use bytes::Bytes;
 use palyra_state::{Actor, Command, Id, dispatch, nodes};
@@ -10,7 +10,7 @@ fn waits(found: &dispatch::Dispatch) -> bool {
     found.state() == dispatch::State::AwaitingLocalMediation
 }
 
-/// Whether a node has a session, and something in it that is `wanted`.
+/// Whether the node has a session and an open dispatch that matches `wanted`.
 fn is_busy(world: &mut World, name: &str, wanted: fn(&dispatch::Dispatch) -> bool) -> bool {
     let device = world.id(name);
     let online = nodes::node(&world.state, device).is_some_and(|node| node.session.is_some());
@@ -25,7 +25,7 @@ pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
     if !ready.is_empty() && step.one > 2 {
         return (Actor::System, dispatch::Wake { ids: ready }.into());
     }
-    // A report makes sense where something is under way.
+    // Prefer a node that has a dispatch to report on.
     let wanted: fn(&dispatch::Dispatch) -> bool = match step.kind % 10 {
         4..7 => |found| found.state().is_bound(),
         7 => waits,
@@ -97,7 +97,7 @@ fn complete(step: &Step, dispatch_id: Id, epoch: u64) -> dispatch::Complete {
     });
     dispatch::Complete {
         dispatch_id,
-        // Now and then from an older session.
+        // Sometimes use the epoch of an older session.
         epoch: epoch.saturating_sub(u64::from(step.actor.is_multiple_of(8))),
         outcome,
         result: Bytes::from(vec![b'y'; usize::from(step.actor)]),

@@ -1,5 +1,5 @@
-//! Random histories: commands that mostly make sense, by actors that mostly may, over few names, so that they
-//! meet.
+//! Generates random command histories for property tests. Most commands are valid and come from a permitted actor, and
+//! they use few names so that they interact.
 
 mod approvals;
 mod authorities;
@@ -19,7 +19,7 @@ use proptest::prelude::*;
 use self::certificates::{shown, shown_operator};
 use crate::kit::{World, certificate, commands, id_at, operator, replica};
 
-/// One step of a history: who, what, and how much later.
+/// One step of a history: random numbers that pick the actor and the command, and the time to wait first.
 #[derive(Clone, Debug)]
 pub(crate) struct Step {
     pub actor: u8,
@@ -27,9 +27,9 @@ pub(crate) struct Step {
     pub one: u8,
     pub two: u8,
     pub wait: u64,
-    /// Sends the request of an earlier step again instead.
+    /// Whether to resend the request of an earlier step instead.
     pub again: bool,
-    /// The clock of whoever proposes is behind.
+    /// Whether the proposer's clock is behind.
     pub back: bool,
 }
 
@@ -84,14 +84,14 @@ pub(crate) fn fleet() -> World {
     world
 }
 
-/// The same registration, with attempts of what may be run again.
+/// Returns the registration with retries enabled for its idempotent capability.
 fn patient(mut register: nodes::Register, attempts: u32) -> nodes::Register {
     register.capabilities[0].max_attempts = attempts;
     register.capabilities[0].backoff_ms = 200;
     register
 }
 
-/// What a step asks for, and who usually does.
+/// Picks the actor and the command for a step.
 pub(crate) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
     if let Some(about_egress) = proxies::command(world, step) {
         return about_egress;
@@ -111,7 +111,7 @@ pub(crate) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
         32.. => authorities::command(world, step),
         _ => people_command(world, step),
     };
-    // One in sixteen is asked by somebody else.
+    // One command in sixteen comes from a different actor than usual.
     let actor = match step.actor {
         0 => Actor::System,
         1..4 => replica(u64::from(step.one)),
@@ -134,7 +134,7 @@ fn pairing_command(world: &mut World, step: &Step) -> (Actor, Command) {
         .get(usize::from(one) % open.len().max(1))
         .cloned()
         .unwrap_or_default();
-    // Of every other code nobody knows the PIN.
+    // Treat the PIN of every second code as unknown.
     let is_known = |code: &&pairing::Code| code.number % 2 == 1;
     let tried: Vec<(&pairing::Code, &pairing::Attempt)> = open
         .iter()
@@ -142,7 +142,7 @@ fn pairing_command(world: &mut World, step: &Step) -> (Actor, Command) {
         .collect();
     let root = operator("root");
     match step.kind % 8 {
-        // Few at a time, so that attempts gather at the same one.
+        // Keep few codes open, so that attempts accumulate on the same code.
         0 if open.len() < 3 => {
             let method = if one % 2 == 0 { "pin" } else { "ticket" };
             (root, commands::mint(world, &name, method).into())
@@ -191,7 +191,7 @@ fn pairing_command(world: &mut World, step: &Step) -> (Actor, Command) {
     }
 }
 
-/// Names every code and every request that is due, the open ones too.
+/// Builds a command that tries to expire every code, including open ones, and every request that is due.
 fn expire_pairing(world: &World) -> (Actor, Command) {
     let codes = pairing::codes(&world.state).into_iter().map(|code| code.id);
     let requests = pairing::due_requests(&world.state, world.at).into_iter();
@@ -202,7 +202,7 @@ fn expire_pairing(world: &World) -> (Actor, Command) {
     (Actor::System, expire.into())
 }
 
-/// Approves or rejects a request that waits.
+/// Approves or rejects a pending pairing request.
 fn decide(world: &mut World, step: &Step) -> (Actor, Command) {
     let root = operator("root");
     let waiting = pairing::pending(&world.state, world.at);
@@ -296,7 +296,7 @@ fn nodes_command(world: &mut World, step: &Step) -> (Actor, Command) {
     }
 }
 
-/// Gives up whoever is late, and names some that are not.
+/// Builds a `Lapse` for all overdue nodes, plus some that are not overdue.
 fn lapse_command(world: &World, step: &Step) -> (Actor, Command) {
     let mut ids = nodes::due(&world.state, world.at, 50);
     ids.extend(
@@ -308,7 +308,7 @@ fn lapse_command(world: &World, step: &Step) -> (Actor, Command) {
     (Actor::System, nodes::Lapse { ids, lost_after }.into())
 }
 
-/// Ends the sessions that two nodes have or had, each in its way.
+/// Detaches the current or last sessions of two nodes, each with a different cause.
 fn detach_many_command(world: &mut World, step: &Step) -> (Actor, Command) {
     let ends = [step.two, step.two + 1].map(|number| {
         let device_id = world.id(&format!("n{number}"));
@@ -344,7 +344,7 @@ fn identity_command(world: &mut World, step: &Step) -> (Actor, Command) {
     let name = format!("n{}", step.two);
     let device_id = world.id(&name);
     match step.kind % 4 {
-        // Rare, for nothing can be done with a revoked device.
+        // Revoke rarely, because a revoked device can take no further steps.
         0 if step.actor > 200 => (
             operator("root"),
             identity::RevokeDevice {
@@ -528,7 +528,7 @@ fn replica_command(world: &mut World, step: &Step) -> (Actor, Command) {
     }
 }
 
-/// A command of a later feature level, or a step on the way there.
+/// Returns the command if the feature level allows it, or else a step towards raising the level.
 fn later(world: &World, actor: Actor, command: impl Into<Command>) -> (Actor, Command) {
     let command = command.into();
     match cluster::check_level(&world.state, &command) {
@@ -537,7 +537,7 @@ fn later(world: &World, actor: Actor, command: impl Into<Command>) -> (Actor, Co
     }
 }
 
-/// Raises the feature level when it can be, and otherwise lets who understands least say that it was updated.
+/// Raises the feature level if possible. Otherwise, upgrades the replica with the lowest level.
 fn level_command(world: &World) -> (Actor, Command) {
     if let Some(level) = cluster::next_feature_level(&world.state) {
         return (Actor::System, cluster::RaiseFeatureLevel { level }.into());

@@ -6,7 +6,7 @@ use super::{Step, later};
 use crate::kit::policy::{judge, policy_decision, target};
 use crate::kit::{World, operator};
 
-/// A permit for a run that waits, or seldom a change of the policy. Steps of runs and workers, which are rare, stay.
+/// Picks a permit for a queued run or, rarely, a policy change. Never replaces the rare run and worker steps.
 pub(super) fn command(world: &World, step: &Step) -> Option<(Actor, Command)> {
     let head = policy::head(&world.state);
     if step.actor == u8::MAX && step.kind < 164 {
@@ -34,7 +34,7 @@ pub(super) fn command(world: &World, step: &Step) -> Option<(Actor, Command)> {
     Some((Actor::System, permit.into()))
 }
 
-/// The command with the verdict that it needs.
+/// Attaches a policy decision to the command if a policy is in force.
 pub(super) fn judged(world: &World, actor: Actor, mut command: Command) -> (Actor, Command) {
     if policy::head(&world.state).in_force {
         judge(&mut command, |node| {

@@ -7,10 +7,10 @@ use palyra_state::{Actor, Command, cluster, runs, tables};
 use super::Step;
 use crate::kit::{World, egress, leasing, operator};
 
-/// The life of the leases with a network, which outlast most pauses between steps.
+/// The TTL of leases with network access. It is longer than most waits between steps.
 const TTL_MS: u64 = 60_000;
 
-/// Gives a worker two active leases with a network, which chance alone seldom does.
+/// Gives a worker two active leases with network access, which random steps would rarely produce.
 pub(crate) fn begin_leases(world: &mut World) {
     world.pair("proxy");
     leasing::policy(world, 2);
@@ -36,7 +36,7 @@ pub(crate) fn begin_leases(world: &mut World) {
     }
 }
 
-/// A proxy's next step towards a report, while a lease is active. Steps of runs and workers, which are rare, stay.
+/// Picks a proxy's next step towards a report on an active lease. Never replaces the rare run and worker steps.
 pub(super) fn command(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
     if step.kind >= 164 || step.actor.is_multiple_of(3) || cluster::cluster(&world.state)?.feature_level < 4 {
         return None;

@@ -1,4 +1,4 @@
-//! The part of a random history that is about runs and leases.
+//! Run and lease commands in random histories.
 
 use bytes::Bytes;
 use palyra_state::dispatch::{Effect, Failure};
@@ -13,7 +13,7 @@ use crate::kit::{World, id_at, operator, replica};
 
 /// The tool that every honest worker offers.
 const TOOL: &str = "lint";
-/// The one file that runs have.
+/// The content of the only file that runs use.
 const FILE: &[u8] = b"file";
 
 pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
@@ -41,7 +41,7 @@ pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
         pick(LeaseState::Active),
         pick(LeaseState::Ending),
     );
-    // What is rare is sought first, so that leases come to their ends.
+    // Prefer the rarer lease states, so that leases reach the end of their lifecycle.
     let next = match (step.one, active, granted, ending) {
         (0, ..) => None,
         (1..=3, Some(lease), ..) => Some(progress(world, &lease, step)),
@@ -54,7 +54,7 @@ pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
     next.unwrap_or_else(|| begin(world, step))
 }
 
-/// Names every lease and run that is due, and some that are not.
+/// Builds an `Expire` for all leases and runs that are due, plus some that are not.
 fn expire(mut due: runs::Expire, live: &[Lease]) -> Command {
     due.leases.extend(live.iter().take(2).map(|lease| lease.id));
     due.into()
@@ -70,7 +70,7 @@ fn revoke(lease_id: Id) -> (Actor, Command) {
     (operator("root"), runs::RevokeLease { lease_id, reason }.into())
 }
 
-/// The actor that a worker is.
+/// Returns the worker as an actor.
 fn worker(world: &mut World, id: Id) -> Actor {
     let name = (0..5)
         .map(|number| format!("n{number}"))
@@ -78,7 +78,7 @@ fn worker(world: &mut World, id: Id) -> Actor {
     shown(world, &name.unwrap_or_else(|| "n0".to_owned()))
 }
 
-/// What a worker holds, when it has not said so in its session; sometimes again.
+/// Builds a worker's lease report if it has sent none in this session, and sometimes a repeated one.
 fn report(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
     let name = format!("n{}", step.two);
     let worker_id = world.id(&name);
@@ -129,7 +129,7 @@ fn accept(world: &mut World, lease: &Lease, step: &Step) -> (Actor, Command) {
     (worker(world, lease.worker_id), accept.into())
 }
 
-/// An output, or the result.
+/// Picks an output upload, a violation or a result for an active lease.
 fn progress(world: &mut World, lease: &Lease, step: &Step) -> (Actor, Command) {
     let actor = worker(world, lease.worker_id);
     if step.actor.is_multiple_of(4) {
@@ -199,7 +199,7 @@ fn manifest() -> Manifest {
     Manifest { entries: vec![entry] }
 }
 
-/// The whole file in one piece, or something that is not.
+/// Uploads the file in one chunk, sometimes with corrupt content.
 fn piece(run_id: Id, step: &Step, lease: Option<&Lease>) -> Command {
     let spoilt = step.kind.is_multiple_of(4);
     runs::PutArtifact {
@@ -214,7 +214,7 @@ fn piece(run_id: Id, step: &Step, lease: Option<&Lease>) -> Command {
     .into()
 }
 
-/// The next thing on the way to a run: its files, its start, its grant.
+/// Picks the next step towards a new run: uploading its files, starting it, or getting its grant.
 fn begin(world: &mut World, step: &Step) -> (Actor, Command) {
     let root = operator("root");
     let waiting: Vec<Run> = runs::runs_in_state(&world.state, RunState::AwaitingInput, None, 5);

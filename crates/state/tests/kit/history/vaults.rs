@@ -6,7 +6,7 @@ use super::Step;
 use crate::kit::World;
 use crate::script;
 
-/// A command that some steps are preceded by. It takes no step's place, so rare ends of other domains stay as likely.
+/// Picks a vault command to run before some steps. It replaces no step, so other domains keep their coverage.
 pub(crate) fn command(world: &mut World, step: &Step) -> Option<(Actor, Command)> {
     if step.actor < 236 {
         return None;

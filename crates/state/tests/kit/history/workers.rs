@@ -1,4 +1,4 @@
-//! The part of a random history that is about workers.
+//! Worker commands in random histories.
 
 use bytes::Bytes;
 use palyra_state::{Actor, Command, Id, identity, nodes, workers};
@@ -7,7 +7,7 @@ use super::Step;
 use super::certificates::{renewal, shown};
 use crate::kit::{self, World, attack, operator};
 
-/// What workers show, mostly honest.
+/// The edits that workers make to their statements. Most statements stay valid.
 const STEPS: [&[&str]; 8] = [
     &[],
     &[],
@@ -19,7 +19,7 @@ const STEPS: [&[&str]; 8] = [
     &["issued +40s"],
 ];
 
-/// A policy, and two nodes with real keys: one has attested, the other was asked to.
+/// Sets up a policy and two workers with real keys: one has attested, and the other has an open challenge.
 pub(super) fn begin(world: &mut World) {
     let set = kit::workers::set_policy(world, attack::policy());
     kit::workers::ask(world, set);
@@ -58,7 +58,7 @@ pub(super) fn command(world: &mut World, step: &Step) -> (Actor, Command) {
         }
         _ => {}
     }
-    // Few, so that what they go through has several steps.
+    // Use only two workers, so that each goes through several steps.
     let name = format!("n{}", step.two % 2);
     let worker_id = world.id(&name);
     let held = workers::worker(&world.state, worker_id).unwrap_or_default();
@@ -80,7 +80,7 @@ fn policy(world: &World, step: &Step) -> workers::SetPolicy {
     kit::workers::set_policy(world, policy)
 }
 
-/// The next thing on the way to an accepted statement: a real key, a session, a challenge, a statement.
+/// Picks the next step towards an accepted attestation: a real key, a session, a challenge, then a statement.
 fn attests(world: &mut World, step: &Step, name: &str) -> (Actor, Command) {
     let worker_id = world.id(name);
     let node = shown(world, name);
@@ -124,7 +124,7 @@ fn attests(world: &mut World, step: &Step, name: &str) -> (Actor, Command) {
     (node, kit::workers::attest(world, name, made).into())
 }
 
-/// What operators ask of a worker, and what it tells of a lease.
+/// Picks an operator's command about a worker, or a worker's report about a lease.
 fn asked(world: &World, step: &Step, worker_id: Id) -> (Actor, Command) {
     let reason = "spring".to_owned();
     let held = workers::worker(&world.state, worker_id).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The commands about operators, as scripts write them.
+//! Parses the operator and access commands of test scripts.
 
 use palyra_state::{Command, access};
 

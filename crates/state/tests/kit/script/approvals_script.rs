@@ -1,4 +1,4 @@
-//! The commands about approvals and grants, as scripts write them.
+//! Parses the approval and grant commands of test scripts.
 
 use palyra_state::Command;
 use palyra_state::approvals::{

@@ -1,4 +1,4 @@
-//! The commands about authorities, as scripts write them.
+//! Parses the CA commands of test scripts.
 
 use palyra_state::{Command, ca};
 

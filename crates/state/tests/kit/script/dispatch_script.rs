@@ -1,4 +1,4 @@
-//! The commands about dispatches, as scripts write them.
+//! Parses the dispatch commands of test scripts.
 
 use bytes::Bytes;
 use palyra_state::{Command, dispatch};

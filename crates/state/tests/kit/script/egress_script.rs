@@ -1,4 +1,4 @@
-//! The commands about egress, as scripts write them.
+//! Parses the egress commands of test scripts.
 
 use palyra_state::Command;
 use palyra_state::egress::{Claim, RemoveProxy, SetPolicy};

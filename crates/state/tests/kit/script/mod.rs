@@ -1,7 +1,7 @@
-//! One line of a script, `actor command key=value ..`, as an actor and a command.
+//! Parses a script line, `actor command key=value ..`, into an actor and a command. Names stand for ids.
 //!
-//! Shared by the scripts (`tests/scripts.rs`) and by the guards of instruction counts (`benches/commands.rs`), which
-//! have the kit as `crate::kit`. Names stand for ids.
+//! The script tests (`tests/scripts.rs`) and the instruction-count benchmarks (`benches/commands.rs`) share this
+//! module. Both provide the kit as `crate::kit`.
 
 mod access_script;
 mod approvals_script;
@@ -18,7 +18,7 @@ use palyra_state::{Actor, Command, Id, access, cluster, identity, nodes, pairing
 
 use crate::kit::{self, World, certificate, commands, fingerprint};
 
-/// The actor and the command of a line, and the name of its request when it has one.
+/// Parses a line into its actor, its command, and the name of its request (`req=`) if it has one.
 pub(crate) fn parse(world: &mut World, line: &str) -> (Actor, Command, Option<String>) {
     let mut words = line.split_whitespace();
     let (actor, name) = (words.next().unwrap(), words.next().expect(line));
@@ -31,7 +31,7 @@ pub(crate) fn parse(world: &mut World, line: &str) -> (Actor, Command, Option<St
     (actor, command, request)
 }
 
-/// `90s` in milliseconds.
+/// Parses a duration such as `90s` into milliseconds.
 pub(crate) fn duration(text: &str) -> u64 {
     let (number, unit) = text.split_at(text.len() - 1);
     let unit = match unit {
@@ -44,7 +44,7 @@ pub(crate) fn duration(text: &str) -> u64 {
     number.parse::<u64>().unwrap() * unit
 }
 
-/// `system`, `r2`, `anon`, `node:n1`, `node:n1/certificate`, `alice`, `alice/certificate`, `alice/token:ci`.
+/// Parses an actor: `system`, `r2`, `anon`, `node:n1[/certificate]`, `alice[/certificate]` or `alice/token:ci`.
 fn actor_of(world: &mut World, text: &str) -> Actor {
     if text == "system" {
         return Actor::System;
@@ -112,7 +112,7 @@ impl Args<'_> {
             .collect()
     }
 
-    /// `cert=name`, with `authority=`, `until=` (seconds after the start).
+    /// Builds the certificate `cert=name`, with optional `authority=` and `until=` (seconds after the test's start).
     pub(crate) fn certificate(&self) -> identity::NewCertificate {
         let mut made = certificate(&self.text("cert"));
         if let Some(name) = self.has("real_key") {
@@ -431,7 +431,7 @@ fn lost_after(text: &str) -> u64 {
     }
 }
 
-/// `devices=n1,n2`, the same `epoch=`, `how=` (lost, left, moving), `reason=` and `silent=` for all.
+/// Parses `devices=n1,n2`. `epoch=`, `how=` (lost, left, moving), `reason=` and `silent=` apply to all of them.
 fn detach_many(args: &mut Args<'_>) -> nodes::DetachMany {
     let how = match args.text("how").as_str() {
         "left" => nodes::How::Left,

@@ -1,4 +1,4 @@
-//! The commands about the access policy, and verdicts, as scripts write them.
+//! Parses the access policy commands and policy decisions of test scripts.
 
 use palyra_state::policy::{self, Principal};
 use palyra_state::{Actor, Command, Digest};
@@ -38,7 +38,7 @@ pub(crate) fn command(args: &mut Args<'_>, name: &str) -> Command {
     }
 }
 
-/// `verdict=VERSION on=NODE`, with `deny=CAUSE`, and `stale=node` or `stale=role` for an input that has changed since.
+/// Parses `verdict=VERSION on=NODE`. `deny=CAUSE` denies, and `stale=node` or `stale=role` makes an input outdated.
 pub(crate) fn add_policy_decision(args: &mut Args<'_>, actor: &Actor, command: &mut Command) {
     if args.has("verdict").is_none() {
         return;

@@ -1,6 +1,6 @@
-//! The commands about runs and leases, as scripts write them. A lease is named by its run and attempt,
-//! `run/1`, and has the fence that the ledger gave it unless another is said; `file=name:size` stands for
-//! bytes that the name makes.
+//! Parses the run and lease commands of test scripts. A lease is named by its run and attempt, as in `run/1`, and uses
+//! its real fencing token unless `fence=` gives another. `file=name:size` stands for bytes that are derived from the
+//! name.
 
 use bytes::Bytes;
 use palyra_state::dispatch::{Effect, Failure};
@@ -22,8 +22,8 @@ pub(crate) fn name_all(world: &mut World) {
     }
 }
 
-/// `policy 2` (slots of a worker), `lax policy` (their word is enough), `worker w1 slots 1, evidence 1` (what it
-/// shows, as in attacks), `grant run lint`.
+/// Plays a `given` line: `policy 2` (slots per worker), `lax policy` (self-reported evidence is enough), `worker w1
+/// slots 1, evidence 1` (statement edits, as in the attack table) or `grant run lint`.
 pub(crate) fn given(world: &mut World, made: &str) {
     let mut words = made.splitn(3, ' ');
     let (what, name, rest) = (
@@ -48,7 +48,7 @@ pub(crate) fn given(world: &mut World, made: &str) {
     }
 }
 
-/// The bytes of a file with this name and size.
+/// Generates the content of a file from its name and size.
 pub(crate) fn file(name: &str, size: usize) -> Bytes {
     let seed = name.bytes().fold(7u8, u8::wrapping_add);
     let byte = |at: usize| seed.wrapping_add((at % 251) as u8);
@@ -60,7 +60,7 @@ fn sized(text: &str) -> (String, Bytes) {
     (name.to_owned(), file(name, size.parse().expect(text)))
 }
 
-/// `a:5,b:7` as files that are kept with the run.
+/// Parses `a:5,b:7` (name and size) into a manifest of files that are stored with the run.
 fn manifest(text: &str) -> Option<Manifest> {
     if text.is_empty() {
         return None;
@@ -79,7 +79,7 @@ fn manifest(text: &str) -> Option<Manifest> {
     Some(Manifest { entries })
 }
 
-/// The lease of `run/attempt`, and its fence.
+/// Returns the id and fencing token of the lease named `run/attempt`.
 pub(crate) fn named_lease(args: &mut Args<'_>, name: &str) -> (Id, u64) {
     let Some((run, attempt)) = name.split_once('/') else {
         return (args.world.id(name), 0);
@@ -93,14 +93,14 @@ pub(crate) fn named_lease(args: &mut Args<'_>, name: &str) -> (Id, u64) {
     (found.id, found.fence)
 }
 
-/// `epoch=`, or that of the worker's present session.
+/// Returns the `epoch=` argument. Default: the epoch of the worker's current session.
 fn epoch(args: &Args<'_>, worker_id: Id) -> u64 {
     let session = nodes::node(&args.world.state, worker_id).and_then(|node| node.session);
     let present = session.map_or(0, |session| session.epoch);
     args.has("epoch").map_or(present, |_| args.number("epoch"))
 }
 
-/// `lease=run/1`, and `fence=` when it is another one.
+/// Parses `lease=run/1` into a lease id and fencing token. `fence=` overrides the token.
 pub(super) fn lease(args: &mut Args<'_>) -> (Id, u64) {
     let name = args.text("lease");
     let (id, fence) = named_lease(args, &name);
@@ -171,7 +171,7 @@ fn finish(args: &mut Args<'_>) -> runs::Finish {
     }
 }
 
-/// `run/1:running,run/2:cleaned`.
+/// Parses `held=run/1:running,run/2:cleaned` into a list of held leases.
 fn held(args: &mut Args<'_>) -> Vec<runs::HeldLease> {
     let list = args.text("held");
     let said = args.has("fence").map(|_| args.number("fence"));
@@ -195,7 +195,7 @@ fn held(args: &mut Args<'_>) -> Vec<runs::HeldLease> {
     .collect()
 }
 
-/// `leases=a/1`, of the worker that is named.
+/// Builds the renewal of `leases=a/1,..` for the worker `worker=`.
 fn renew(args: &mut Args<'_>) -> runs::Renew {
     let names = args.text("leases");
     let said = args.has("fence").map(|_| args.number("fence"));

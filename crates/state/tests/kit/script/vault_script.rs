@@ -1,4 +1,4 @@
-//! The commands of the vault, as scripts write them.
+//! Parses the vault commands of test scripts.
 
 use palyra_state::vault::*;
 use palyra_state::{Command, Digest};

@@ -1,4 +1,4 @@
-//! The commands about workers, as scripts write them.
+//! Parses the worker commands of test scripts.
 
 use palyra_state::{Command, workers};
 
