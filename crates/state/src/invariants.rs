@@ -1,5 +1,5 @@
-//! What must be true of every reachable state, and of every step. Each rung of the tests checks these same
-//! rules: scripts, properties, simulation, and the harness on a copied data folder.
+//! Invariant checks for every reachable state ([`check`]) and every log entry ([`check_step`]). Scripted tests,
+//! property tests, the simulator and the fault harness (on a copied data directory) all run the same checks.
 //!
 //! The checks read the whole state and trust no index: indexes and counters are compared with the records.
 
@@ -29,12 +29,12 @@ use crate::read::Read;
 use crate::tables::{self, Present, Table};
 use crate::{dedup, journal, limits, meta};
 
-/// A rule that a state breaks.
+/// An invariant that a state violates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// Stable name of the rule.
     pub rule: &'static str,
-    /// What breaks it.
+    /// A description of the offending data.
     pub detail: String,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    /// Notes a violation unless `holds`.
+    /// Records a violation unless `holds` is true.
     pub(crate) fn expect(&mut self, rule: &'static str, holds: bool, detail: impl FnOnce() -> String) {
         if !holds {
             self.found.push(Violation {
@@ -55,7 +55,7 @@ impl Findings {
         }
     }
 
-    /// Notes a violation unless both are equal.
+    /// Records a violation unless `is` equals `should`.
     pub(crate) fn equal<T: PartialEq + std::fmt::Debug>(
         &mut self,
         rule: &'static str,
@@ -69,7 +69,7 @@ impl Findings {
     }
 }
 
-/// Checks everything; empty when all holds. Reads the whole state.
+/// Checks every invariant and returns the violations. Reads the whole state.
 #[must_use]
 pub fn check(r: &dyn Read) -> Vec<Violation> {
     let mut findings = Findings::default();
@@ -78,7 +78,7 @@ pub fn check(r: &dyn Read) -> Vec<Violation> {
     findings.found
 }
 
-/// The same without the journal, whose chain takes by far the longest.
+/// Like [`check`], but skips the journal's hash chain, which is by far the slowest part.
 #[must_use]
 pub fn check_records(r: &dyn Read) -> Vec<Violation> {
     let mut findings = Findings::default();
@@ -106,7 +106,7 @@ pub(crate) fn all<V: Message + Default>(r: &dyn Read, table: &Table<V>) -> Vec<V
     table.list(r, (), usize::MAX)
 }
 
-/// The bytes behind a table's tag, of every key.
+/// Every key of a table, without the table's tag.
 pub(crate) fn keys<V: Message + Default>(r: &dyn Read, table: &Table<V>) -> Vec<Vec<u8>> {
     table.suffixes(r, (), usize::MAX)
 }
@@ -182,7 +182,7 @@ fn requests_are_counted(r: &dyn Read, findings: &mut Findings) {
     let by_age: Vec<Vec<u8>> = keys(r, &tables::REQUESTS_BY_AGE);
     findings.equal(RULE, "rows", by_actor.len() as u64, seen);
     findings.expect(RULE, seen <= limits::DEDUP_MAX, || seen.to_string());
-    // (age, id, actor) turned into (actor, id) must be the same set, with the ages that the records have.
+    // The age index and the per-actor table must list the same requests with the same ages.
     let mut listed: Vec<(Vec<u8>, u64)> = by_age
         .iter()
         .filter_map(|key| dedup::split(key))

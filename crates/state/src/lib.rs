@@ -1,8 +1,8 @@
-//! The replicated state machine of Palyra: records, tables, commands, `apply`, queries, invariants.
+//! Palyra's replicated state machine: records, tables, commands, `apply`, queries and invariants.
 //!
-//! Pure: no clock, no randomness, no files, no network, no threads, no logging, no hash maps, no floats. Time
-//! comes with the entry, ids and signatures come with the command. Equal logs make equal bytes on every
-//! replica.
+//! The crate is deterministic: it uses no clock, randomness, files, network, threads, logging, hash maps or floats. The
+//! time comes with each log entry, and ids and signatures come with the command. So the same log produces the same
+//! bytes on every replica.
 //!
 //! `machine/` holds the machinery, `domains/` the core domains such as [`cluster`] and [`dispatch`], and `extras/` the
 //! domains that build on them. Each domain has queries that work on any [`Read`].

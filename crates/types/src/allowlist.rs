@@ -1,7 +1,7 @@
-//! The egress allowlist, and its verdict on a scheme, a host, a port and the host's addresses.
+//! The egress [`Allowlist`], which decides whether a scheme, host, port and the host's addresses are allowed.
 //!
-//! What never lives here: lookups, sockets, and IDNA (names arrive in ASCII). Invariants: an empty list allows
-//! nothing; one refused address refuses the name; no entry opens loopback, link-local or metadata addresses.
+//! This module does no DNS lookups, I/O or IDNA conversion (names arrive in ASCII). Invariants: an empty list allows
+//! nothing; one denied address denies the whole name; no entry allows loopback, link-local or metadata addresses.
 
 mod address;
 mod canonical;
@@ -13,7 +13,7 @@ pub use address::PRIVATE_RANGES;
 use address::{Range, Scope};
 pub use target::{Host, Target, split_authority, split_url};
 
-/// The destinations and limits of a lease. Verdicts expect the form that [`Allowlist::canonical`] returns.
+/// A lease's allowed destinations and limits. Checks expect the form that [`Allowlist::canonical`] returns.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Allowlist {
     /// `http`, `https` or both.
@@ -22,28 +22,28 @@ pub struct Allowlist {
     /// Exact names and IP addresses.
     #[prost(string, repeated, tag = "2")]
     pub hosts: Vec<String>,
-    /// Names that are allowed with every name below them.
+    /// Domains that are allowed together with all their subdomains.
     #[prost(string, repeated, tag = "3")]
     pub dns_suffixes: Vec<String>,
     /// TCP ports.
     #[prost(uint32, repeated, tag = "4")]
     pub ports: Vec<u32>,
-    /// CIDR ranges inside [`PRIVATE_RANGES`] or 100.64.0.0/10 that a listed host may lie in.
+    /// The CIDR ranges inside [`PRIVATE_RANGES`] or 100.64.0.0/10 that a listed host may resolve to.
     #[prost(string, repeated, tag = "5")]
     pub allow_private: Vec<String>,
-    /// Addresses, and names with every name below them, whose refusal quarantines no worker.
+    /// Addresses and domains (with subdomains) for which a denial does not quarantine the worker.
     #[prost(string, repeated, tag = "6")]
     pub tolerated: Vec<String>,
-    /// Open connections of a lease; 0 is 256.
+    /// The maximum open connections per lease; 0 means 256.
     #[prost(uint32, tag = "7")]
     pub max_connections: u32,
-    /// Bytes that a lease sends to servers; 0 is 1 GiB.
+    /// The maximum bytes that a lease may send to servers; 0 means 1 GiB.
     #[prost(uint64, tag = "8")]
     pub max_sent_bytes: u64,
-    /// Bytes that a lease receives from servers; 0 is 16 GiB.
+    /// The maximum bytes that a lease may receive from servers; 0 means 16 GiB.
     #[prost(uint64, tag = "9")]
     pub max_received_bytes: u64,
-    /// Silence after which a connection is closed; 0 is ten minutes.
+    /// The idle time after which a connection is closed; 0 means ten minutes.
     #[prost(uint64, tag = "10")]
     pub idle_timeout_ms: u64,
 }
@@ -51,13 +51,13 @@ pub struct Allowlist {
 /// The limits of an [`Allowlist`], with the defaults filled in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Open connections, and requests under way.
+    /// The maximum number of open connections and requests in flight.
     pub connections: u32,
-    /// Bytes to servers.
+    /// The maximum bytes sent to servers.
     pub sent_bytes: u64,
-    /// Bytes from servers.
+    /// The maximum bytes received from servers.
     pub received_bytes: u64,
-    /// Silence in both directions.
+    /// How long a connection may be idle in both directions, in milliseconds.
     pub idle_ms: u64,
 }
 
@@ -86,13 +86,13 @@ impl Denial {
         }
     }
 
-    /// The request names no destination, or one that parsers read differently.
+    /// A denial for a request with a missing or ambiguous destination.
     #[must_use]
     pub fn malformed(message: impl Into<String>) -> Denial {
         Denial::new("E1300", "form", message)
     }
 
-    /// The resolver gave no address.
+    /// A denial for a name that resolved to no address.
     #[must_use]
     pub fn unresolved(message: impl Into<String>) -> Denial {
         Denial::new("E1306", "dns", message)
@@ -109,10 +109,10 @@ pub struct Listed<'a> {
 }
 
 impl Allowlist {
-    /// The whole verdict. `answers` are the addresses of a name, and are ignored for an IP address.
+    /// Runs all checks on a destination. `answers` are a name's resolved addresses, and are ignored for an IP address.
     ///
     /// # Errors
-    /// The first rule that refuses.
+    /// The first rule that denies the request.
     pub fn judge(&self, target: &Target, answers: &[IpAddr]) -> Result<Listed<'_>, Denial> {
         let listed = self.judge_target(target)?;
         if target.host.address().is_none() {
@@ -121,10 +121,10 @@ impl Allowlist {
         Ok(listed)
     }
 
-    /// The half of the verdict that precedes the lookup, so that a refused name never reaches a resolver.
+    /// Runs the checks that precede the DNS lookup, so that a denied name never reaches a resolver.
     ///
     /// # Errors
-    /// The first rule that refuses.
+    /// The first rule that denies the request.
     pub fn judge_target(&self, target: &Target) -> Result<Listed<'_>, Denial> {
         let Target { scheme, host, port } = target;
         if !self.schemes.contains(scheme) {
@@ -142,10 +142,10 @@ impl Allowlist {
         Ok(listed)
     }
 
-    /// The verdict on a host, whatever the scheme and port.
+    /// Checks a host, regardless of scheme and port.
     ///
     /// # Errors
-    /// When the host is not listed, or is a refused address.
+    /// The host is not listed, or is a denied address.
     pub fn judge_host(&self, host: &Host) -> Result<Listed<'_>, Denial> {
         if let Some(address) = host.address() {
             self.judge_answers(host, &[address])?;
@@ -174,10 +174,10 @@ impl Allowlist {
         ))
     }
 
-    /// The half of the verdict that follows the lookup.
+    /// Checks the addresses that a DNS lookup returned.
     ///
     /// # Errors
-    /// When there is no answer, or any answer is refused.
+    /// There is no address, or any address is denied.
     pub fn judge_answers(&self, host: &Host, answers: &[IpAddr]) -> Result<(), Denial> {
         if answers.is_empty() {
             return Err(Denial::unresolved(format!("{host} has no address")));
@@ -204,7 +204,7 @@ impl Allowlist {
         decision
     }
 
-    /// A denial that counts unless the host is tolerated.
+    /// Builds a denial that quarantines the worker, unless the host is in `tolerated`.
     #[must_use]
     pub fn deny(&self, host: &Host, code: &'static str, rule: &'static str, message: String) -> Denial {
         let tolerated = self

@@ -1,6 +1,6 @@
-//! Identifiers: ULIDs, SHA-256 digests and checksums, as small copyable values that encode as protobuf messages.
+//! Identifiers: ULIDs ([`Id`]), SHA-256 digests and checksums, as small `Copy` values that encode as protobuf messages.
 //!
-//! Nothing here makes an identifier: randomness and time belong to the caller. Ids and digests order like their
+//! This module generates no ULIDs, because randomness and time belong to the caller. Ids and digests sort like their
 //! bytes, so a table keyed by `Id` is ordered by the time in the id.
 
 use std::fmt;
@@ -22,7 +22,7 @@ impl Id {
     /// All zeroes: "no id". Never a valid id of anything.
     pub const ZERO: Id = Id { hi: 0, lo: 0 };
 
-    /// From the 16 bytes of a ULID.
+    /// Builds an id from the 16 bytes of a ULID.
     #[must_use]
     #[inline]
     pub const fn from_bytes(bytes: [u8; 16]) -> Id {
@@ -33,7 +33,7 @@ impl Id {
         }
     }
 
-    /// From a slice that must be 16 bytes long.
+    /// Builds an id from a slice; `None` unless it is 16 bytes long.
     #[must_use]
     #[inline]
     pub fn from_slice(bytes: &[u8]) -> Option<Id> {
@@ -47,7 +47,7 @@ impl Id {
         self.value().to_be_bytes()
     }
 
-    /// From the 26-character text form; lower case is accepted. `None` when it is no ULID.
+    /// Parses the 26-character text form, in either case; `None` if it is not a ULID.
     #[must_use]
     pub fn parse(text: &str) -> Option<Id> {
         // The first character holds 3 bits only; a larger one would overflow silently.
@@ -59,14 +59,15 @@ impl Id {
             .map(|ulid| Id::from_bytes(ulid.0.to_be_bytes()))
     }
 
-    /// The time in the id, in milliseconds since the Unix epoch, as its maker's clock had it.
+    /// The id's timestamp in milliseconds since the Unix epoch, by its creator's clock.
     #[must_use]
     #[inline]
     pub fn time_ms(self) -> u64 {
         self.hi >> 16
     }
 
-    /// The request id for an idempotency key: the largest time, which no clock shows, and 80 bits of the key's hash.
+    /// The request id for an idempotency key: the maximum timestamp, which no clock shows, and 80 bits of the key's
+    /// hash.
     #[must_use]
     pub fn from_key(key: &[u8]) -> Id {
         let mut bytes = [0xff; 16];
@@ -74,7 +75,7 @@ impl Id {
         Id::from_bytes(bytes)
     }
 
-    /// Whether [`Id::from_key`] made it, so that its time means nothing.
+    /// Whether the id came from [`Id::from_key`], so that its timestamp is meaningless.
     #[must_use]
     #[inline]
     pub fn is_key(self) -> bool {
@@ -88,8 +89,8 @@ impl Id {
         self == Id::ZERO
     }
 
-    /// The first and the last id whose text form begins with `prefix` (Crockford base 32, either case).
-    /// `None` when no id can begin so.
+    /// The first and last id whose text form starts with `prefix` (Crockford base 32, either case); `None` if no id can
+    /// have that prefix.
     #[must_use]
     pub fn prefix_range(prefix: &str) -> Option<(Id, Id)> {
         if prefix.len() > 26 || !prefix.is_ascii() {
@@ -119,7 +120,7 @@ impl fmt::Debug for Id {
     }
 }
 
-/// 32 bytes of SHA-256. Of a certificate's DER it is the certificate's fingerprint.
+/// A 32-byte SHA-256 digest. The digest of a certificate's DER is its fingerprint.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Message)]
 #[prost(skip_debug)]
 pub struct Digest {
@@ -152,7 +153,7 @@ impl Digest {
         Digest::from_bytes(Sha256::digest(bytes).into())
     }
 
-    /// From 32 bytes.
+    /// Builds a digest from its 32 bytes.
     #[must_use]
     #[inline]
     pub fn from_bytes(bytes: [u8; 32]) -> Digest {
@@ -169,14 +170,14 @@ impl Digest {
         }
     }
 
-    /// From a slice that must be 32 bytes long.
+    /// Builds a digest from a slice; `None` unless it is 32 bytes long.
     #[must_use]
     #[inline]
     pub fn from_slice(bytes: &[u8]) -> Option<Digest> {
         bytes.try_into().ok().map(Digest::from_bytes)
     }
 
-    /// From 64 hexadecimal characters, either case.
+    /// Parses 64 hexadecimal characters, in either case.
     #[must_use]
     pub fn parse(text: &str) -> Option<Digest> {
         if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -222,8 +223,8 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// 128 bits of XXH3: tells whether two replicas have the same, whatever went wrong by itself. No proof against who
-/// makes something up: that is a [`Digest`]'s.
+/// A 128-bit XXH3 checksum that detects accidental divergence between replicas. It does not protect against deliberate
+/// tampering; use a [`Digest`] for that.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 #[prost(skip_debug)]
 pub struct Checksum {
@@ -264,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_read_back_from_text_and_keep_their_time() {
+    fn id_round_trips_through_text_and_bytes() {
         let id = Id::parse("01ARZ3NDEKTSV4RRFFQ69G5FAV").unwrap();
         assert_eq!(id.to_string(), "01ARZ3NDEKTSV4RRFFQ69G5FAV");
         assert_eq!(id.time_ms(), 1_469_922_850_259);
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_ulid_is_refused() {
+    fn parse_rejects_invalid_ulids() {
         for text in [
             "",
             "01ARZ3NDEKTSV4RRFFQ69G5FA",
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_spans_exactly_the_ids_that_begin_so() {
+    fn prefix_range_covers_only_matching_ids() {
         let id = Id::parse("01ARZ3NDEKTSV4RRFFQ69G5FAV").unwrap();
         let (first, last) = Id::prefix_range("01arz3").unwrap();
         assert!(first <= id && id <= last);
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_read_back() {
+    fn digest_round_trips_through_text_and_bytes() {
         let digest = Digest::of(b"palyra");
         assert_eq!(Digest::from_slice(&digest.to_bytes()), Some(digest));
         assert_eq!(Digest::parse(&digest.to_string()), Some(digest));

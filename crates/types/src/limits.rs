@@ -1,8 +1,7 @@
-//! Every bound of the state in one place, with the relations that must hold between them checked at compile
-//! time.
+//! All limits of the state machine, with compile-time checks of the relations between them.
 //!
-//! Times are milliseconds, sizes bytes, unless a name says otherwise. A limit is part of the state machine:
-//! replicas that disagree on one diverge, so a change needs a new feature level.
+//! Times are in milliseconds and sizes in bytes, unless the name says otherwise. Replicas that disagree on a limit
+//! diverge, so changing one needs a new feature level.
 
 /// One second in milliseconds.
 pub const SECOND: u64 = 1_000;
@@ -13,22 +12,22 @@ pub const HOUR: u64 = 60 * MINUTE;
 /// One day in milliseconds.
 pub const DAY: u64 = 24 * HOUR;
 
-/// The feature level that this binary understands; a cluster of a higher one must not be served by it.
+/// The highest feature level that this binary supports. It must not serve a cluster at a higher level.
 pub const FEATURE_LEVEL: u32 = 5;
-/// The level at which every cluster is born, whatever binary applies its first entry. Those below were never released:
-/// their rules are gone, and a cluster of one of them must not be served either.
+/// The feature level of every new cluster, whichever binary bootstraps it. Lower levels were never released, and this
+/// binary must not serve them.
 pub const FIRST_FEATURE_LEVEL: u32 = 3;
 
 /// Largest encoded envelope.
 pub const ENVELOPE_MAX: usize = 1024 * 1024;
 
-/// How long a request id is remembered.
+/// How long a request's reply is stored for deduplication.
 pub const DEDUP_WINDOW: u64 = HOUR;
-/// How many requests are remembered in all.
+/// The maximum number of replies stored for deduplication.
 pub const DEDUP_MAX: u64 = 65_536;
-/// How many requests of one actor are remembered.
+/// The maximum number of stored replies per actor.
 pub const DEDUP_PER_ACTOR: u64 = 16_384;
-/// How many remembered requests one entry may forget.
+/// The maximum number of stored replies that one entry evicts.
 pub const DEDUP_EVICT: usize = 4;
 /// How far the time in a request id may be ahead of the state's clock.
 pub const REQUEST_AHEAD_MAX: u64 = DAY;
@@ -37,22 +36,22 @@ pub const REQUEST_AHEAD_MAX: u64 = DAY;
 pub const JOURNAL_ROWS: u64 = 200_000;
 /// How long journal rows are kept by default: a year, and time for the audit of that year.
 pub const JOURNAL_AGE: u64 = 400 * DAY;
-/// What that age may be set to. The minimum keeps an admin from erasing what they have just done.
+/// The allowed range of the journal's maximum age. The minimum stops an admin from erasing recent actions.
 pub const JOURNAL_AGE_RANGE: std::ops::RangeInclusive<u64> = DAY..=3_660 * DAY;
-/// How many rows are kept by default of each class of audit rows that machines write: the certificate renewals of 300
-/// nodes in [`JOURNAL_AGE`].
+/// The default row limit of each high-volume audit class: enough for the certificate renewals of 300 nodes over
+/// [`JOURNAL_AGE`].
 pub const JOURNAL_AUTOMATIC_ROWS: u64 = 500_000;
-/// What a number of journal rows may be set to. One entry can write about a thousand.
+/// The allowed range of a journal row limit. One entry can write about a thousand rows.
 pub const JOURNAL_ROWS_RANGE: std::ops::RangeInclusive<u64> = 1_000..=50_000_000;
-/// How many rows, beside as many as it adds, one entry reads to trim one class: a few milliseconds of apply.
+/// The rows that one entry reads to trim a class, on top of as many as it adds. This costs a few milliseconds.
 pub const JOURNAL_SCAN: usize = 4_096;
 /// How many rows about denied calls one replica writes in a minute.
 pub const DENIAL_ROWS: usize = 20;
-/// How many rows more than it adds an entry trims that finds too many.
+/// The number of extra rows that trimming removes, so that the next entries need not trim.
 pub const JOURNAL_TRIM: u64 = 64;
 /// How many details a row may have.
 pub const DETAILS: usize = 16;
-/// Longest actor, subject, or value of a detail of a row; longer ones are cut.
+/// The maximum length of a journal row's actor, subject or detail value; longer ones are truncated.
 pub const DETAIL_VALUE: usize = 512;
 /// Longest argument of a refusal; longer ones are cut.
 pub const REJECT_ARG: usize = 256;
@@ -70,395 +69,396 @@ pub const CERTIFICATE_MAX: usize = 16 * 1024;
 /// Largest sealed blob.
 pub const SEALED_MAX: usize = 8 * 1024;
 
-/// Replicas that are not removed.
+/// The maximum number of replicas that are not removed.
 pub const REPLICAS: usize = 32;
-/// Replicas that ever were.
+/// The maximum number of replicas over a cluster's lifetime.
 pub const REPLICAS_EVER: u64 = 1_024;
-/// Schedules of a cluster.
+/// The maximum number of schedules in a cluster.
 pub const SCHEDULES: usize = 10_000;
-/// Bytes of a schedule's spec with its input, which each slot writes again.
+/// The maximum size of a schedule's spec, including its input. Each occurrence rewrites it.
 pub const SCHEDULE_SPEC: usize = 16 * 1024;
-/// Schedules that one entry fires.
+/// The maximum number of schedules that one entry fires.
 pub const FIRE_BATCH: usize = 64;
-/// Slots that a schedule shows.
+/// The number of recent occurrences kept in a schedule's history.
 pub const OCCURRENCES_KEPT: usize = 16;
-/// Slots that wait in one schedule.
+/// The maximum number of waiting occurrences per schedule.
 pub const OCCURRENCES_WAITING: usize = 100;
-/// Spans of skipped slots that a schedule keeps for a backfill.
+/// The number of ranges of skipped occurrences that a schedule keeps for backfills.
 pub const OCCURRENCE_GAPS: usize = 128;
-/// A slot that is so late is overdue.
+/// The delay after which an occurrence counts as overdue.
 pub const OCCURRENCE_OVERDUE: u64 = MINUTE;
-/// The least lateness that a schedule may allow: an election must cost no slot.
+/// The minimum `start_within` of a schedule, so that a leader election cannot cost an occurrence.
 pub const OCCURRENCE_WITHIN_MIN: u64 = 10_000;
-/// Providers of models. Each call reads all of them, and all projects and budgets.
+/// The maximum number of model providers. Each call reads all providers, projects and budgets.
 pub const PROVIDERS: usize = 64;
-/// Models of one provider.
+/// The maximum number of models per provider.
 pub const PROVIDER_MODELS: usize = 64;
-/// Entries in each list of a provider's settings.
+/// The maximum number of entries in each list of a provider's settings.
 pub const PROVIDER_SETTINGS: usize = 16;
-/// Bytes of a model's name.
+/// The maximum length of a model's name.
 pub const MODEL_NAME: usize = 128;
-/// Projects.
+/// The maximum number of projects.
 pub const PROJECTS: usize = 128;
-/// Members of one project.
+/// The maximum number of members per project.
 pub const PROJECT_MEMBERS: usize = 128;
-/// Budgets.
+/// The maximum number of budgets.
 pub const BUDGETS: usize = 256;
-/// A model call whose replica is silent for so long is charged as reserved.
+/// How long a model call may go without an update before it is charged its full reservation.
 pub const RESERVATION_TTL: u64 = MINUTE;
-/// Tasks that are kept.
+/// The maximum number of stored tasks.
 pub const TASKS: u64 = 10_000;
-/// Tasks that have not ended.
+/// The maximum number of unfinished tasks.
 pub const TASKS_OPEN: usize = 256;
-/// Tools of one task.
+/// The maximum number of tools per task.
 pub const TASK_TOOLS: usize = 32;
-/// The longest task, whose grants live until its deadline.
+/// The maximum timeout of a task. Its grants must be able to last until its deadline.
 pub const TASK_TIMEOUT_MAX: u64 = GRANT_TTL_MAX;
-/// Entries of one tape.
+/// The maximum number of entries on a tape.
 pub const TAPE_ENTRIES: u32 = 1_000;
-/// Bytes of an entry's text, and of a task's spec.
+/// The maximum size of a tape entry's text, and of a task's spec.
 pub const TAPE_TEXT: usize = 64 * 1024;
-/// Bytes of one tape: more than most models read.
+/// The maximum size of a tape, which is more than most models can read.
 pub const TAPE_BYTES: u64 = 1024 * 1024;
-/// Bytes of all tapes, above which a new task displaces ended ones.
+/// The total size of all tapes above which a new task evicts finished ones.
 pub const TAPES_BYTES: u64 = 256 * TAPE_BYTES;
-/// Time between two scheduled backups.
+/// The allowed range of the interval between scheduled backups.
 pub const BACKUP_EVERY: std::ops::RangeInclusive<u64> = MINUTE..=366 * DAY;
-/// Bytes of a backup's location, and of the cause of its failure.
+/// The maximum length of a backup's location, and of its failure message.
 pub const BACKUP_TEXT_MAX: usize = 1_024;
-/// Bytes of the certificates that are trusted for the backup store: room for about 15.
+/// The maximum size of the CA certificates trusted for the backup store: room for about 15.
 pub const BACKUP_CA_MAX: usize = 32 * 1_024;
-/// Join tokens kept, used and expired ones included.
+/// The maximum number of stored join tokens, including used and expired ones.
 pub const JOIN_TOKENS: usize = 32;
-/// Life of a join token when none is asked for.
+/// The default lifetime of a join token.
 pub const JOIN_TOKEN_TTL: u64 = HOUR;
-/// Longest life of a join token.
+/// The maximum lifetime of a join token.
 pub const JOIN_TOKEN_TTL_MAX: u64 = DAY;
-/// Shortest life of a join token.
+/// The minimum lifetime of a join token.
 pub const JOIN_TOKEN_TTL_MIN: u64 = 30 * SECOND;
 
-/// Percent that one operator may hold of what the other operators leave free of a pool. It is high because one
+/// The percentage that one operator may hold of the pool capacity that the others leave free. It is high because one
 /// operator often drives a whole fleet.
 pub const SHARE_PERCENT: u32 = 75;
-/// The same for an admin.
+/// Like [`SHARE_PERCENT`], for an admin.
 pub const ADMIN_SHARE_PERCENT: u32 = 90;
 /// Percent of each pool that only admins may use, however many other operators hold their shares.
 pub const ADMIN_RESERVE_PERCENT: u32 = 5;
-/// Principals that have a limit of their own. Each job and run reads all of them.
+/// The maximum number of principals with their own limits. Each new job and run reads all of them.
 pub const PRINCIPAL_LIMITS: usize = 256;
-/// Largest count of a rate: in a period of one second, each takes a whole microsecond.
+/// The maximum count of a rate limit, so that even with a one-second period each event takes a whole microsecond.
 pub const RATE_COUNT_MAX: u32 = 1_000_000;
 
-/// Operators, removed ones included. From level 5 on: so many with certificates, and as many people of the company
-/// sign-in.
+/// The maximum number of operators, including removed ones. From feature level 5, this applies separately to
+/// certificate operators and company sign-in users.
 pub const OPERATORS: usize = 1_000;
-/// Forgotten people, who stay locked out. None is ever evicted: a full table refuses another.
+/// The maximum number of forgotten people, who stay locked out. None is evicted: a full table rejects another.
 pub const FORGOTTEN: usize = 100_000;
-/// API tokens of one operator, and as many browser sessions. From level 5 on: as many again that its tokens made.
+/// The maximum API tokens per operator, and also browser sessions. From level 5, its tokens may create as many again.
 pub const TOKENS: usize = 100;
-/// Longest chain of tokens and sessions that made each other: all that one operator can have.
+/// The longest possible chain of tokens and sessions that created each other: all that one operator can have.
 pub const TOKEN_CHAIN: usize = 4 * TOKENS;
-/// Shortest life of a token.
+/// The minimum lifetime of a token.
 pub const TOKEN_TTL_MIN: u64 = SECOND;
-/// Longest life of a token.
+/// The maximum lifetime of a token.
 pub const TOKEN_TTL_MAX: u64 = 366 * DAY;
-/// Life of a sign-in secret: a browser opens in that time, and a link in a terminal's scrollback is dead.
+/// The lifetime of a sign-in secret: enough to open a browser, yet a link left in terminal scrollback is useless.
 pub const SIGN_IN_TTL: u64 = 60 * SECOND;
-/// Longest life of a browser session.
+/// The maximum lifetime of a browser session.
 pub const BROWSER_SESSION_TTL_MAX: u64 = 30 * DAY;
-/// Stopped records that a removal or revocation lists; it counts the rest. The reply is stored for retries.
+/// The maximum number of stopped records that a reply lists; the rest are only counted. Replies are stored for retries.
 pub const STOPPED_LISTED: usize = 1_000;
-/// Bytes of an access policy.
+/// The maximum size of an access policy.
 pub const POLICY_TEXT: usize = 64 * 1024;
-/// Versions of the access policy that are kept.
+/// The number of access policy versions that are kept.
 pub const POLICY_VERSIONS: u64 = 100;
-/// Permits that are kept, of 33 bytes each. One that was evicted delays a run until the leader's next pass.
+/// The maximum number of stored permits, of 33 bytes each. An evicted one delays a run until the leader's next pass.
 pub const PERMITS: u64 = 131_072;
-/// Workers that one entry permits; their ids fit into one detail of its journal row.
+/// The maximum number of workers that one entry permits, so that their ids fit in one journal detail.
 pub const PERMIT_BATCH: usize = 16;
-/// Certificates kept for one device or operator.
+/// The maximum number of stored certificates per device or operator.
 pub const CERTIFICATES: usize = 8;
-/// Devices, revoked ones included.
+/// The maximum number of devices, including revoked ones.
 pub const DEVICES: u64 = 2_000_000;
-/// Removed devices whose id and keys stay refused. None is ever pushed out: a full table refuses another.
+/// The maximum number of bans of removed devices. None is evicted: a full table rejects another removal.
 pub const BANS: u64 = 100_000;
-/// Removed devices whose expired certificates one removal forgets.
+/// The number of removed devices whose expired certificates each removal deletes.
 pub const BANS_SWEPT: usize = 4;
-/// How long after the end of its certificate a device may recover, unless the cluster's policy says otherwise.
+/// The default time after certificate expiry within which a device may recover.
 pub const RECOVERY_WINDOW: u64 = 30 * DAY;
-/// The longest that the policy may say.
+/// The maximum recovery window that the policy may set.
 pub const RECOVERY_WINDOW_MAX: u64 = 366 * DAY;
-/// How far ahead of the last counter that was taken a renewal's may be. A node is ahead by what a restored cluster has
-/// forgotten; who says more would leave no numbers for those who come after.
+/// How far a renewal's counter may exceed the last accepted one. A node can be ahead after a restore, but an unbounded
+/// jump would leave no numbers for later renewals.
 pub const COUNTER_AHEAD: u64 = 1_000_000;
-/// Within which time a rotation should be in use when nothing is asked for.
+/// The default time within which a device should complete a certificate rotation.
 pub const ROTATION_DEADLINE: u64 = DAY;
-/// Shortest such time.
+/// The minimum deadline of a certificate rotation.
 pub const ROTATION_DEADLINE_MIN: u64 = SECOND;
-/// Longest such time.
+/// The maximum deadline of a certificate rotation.
 pub const ROTATION_DEADLINE_MAX: u64 = 30 * DAY;
 
-/// Codes that are open at one time.
+/// The maximum number of open pairing codes.
 pub const CODES_OPEN: usize = 20;
-/// Codes kept, closed ones included.
+/// The maximum number of stored pairing codes, including closed ones.
 pub const CODES: u64 = 512;
-/// Shortest life of a code.
+/// The minimum lifetime of a pairing code.
 pub const CODE_TTL_MIN: u64 = 30 * SECOND;
-/// Life of a code when none is asked for.
+/// The default lifetime of a pairing code.
 pub const CODE_TTL: u64 = 10 * MINUTE;
-/// Longest life of a code.
+/// The maximum lifetime of a pairing code.
 pub const CODE_TTL_MAX: u64 = DAY;
-/// Attempts that burn a code.
+/// The number of failed attempts that invalidate a pairing code.
 pub const ATTEMPTS: u32 = 5;
-/// How long an attempt may be proved after it began.
+/// How long a machine has to prove a pairing attempt.
 pub const ATTEMPT_TTL: u64 = 2 * MINUTE;
-/// Attempts without a right proof, within [`FAILURE_WINDOW`], that close pairing.
+/// The number of unproved attempts within [`FAILURE_WINDOW`] that suspend pairing.
 pub const FAILURES: usize = 20;
 /// The window in which failures are counted.
 pub const FAILURE_WINDOW: u64 = 10 * MINUTE;
-/// Pairing requests that wait for an operator.
+/// The maximum number of pending pairing requests.
 pub const REQUESTS_PENDING: u64 = 256;
-/// Pairing requests kept, decided ones included.
+/// The maximum number of stored pairing requests, including decided ones.
 pub const REQUESTS: u64 = 2_048;
 /// How long a pairing request waits for an operator.
 pub const REQUEST_TTL: u64 = DAY;
 
-/// Capabilities of a node.
+/// The maximum number of capabilities per node.
 pub const CAPABILITIES: usize = 64;
-/// Labels of a node.
+/// The maximum number of labels per node.
 pub const LABELS: usize = 32;
 /// Longest description of a capability.
 pub const DESCRIPTION_MAX: usize = 256;
-/// Sessions that one entry may detach.
+/// The maximum number of sessions that one entry detaches.
 pub const DETACH_BATCH: usize = 256;
-/// Nodes that one entry may move to their next status.
+/// The maximum number of nodes that one entry moves to their next status.
 pub const LAPSE_BATCH: usize = 256;
-/// How long a node whose session ended may take to come back before it is offline, when nothing else is asked for:
-/// a lost session is noticed by the node within 7 s, and a pause before a new one is at most 5 s.
+/// The default time that a node has to reconnect before it becomes offline. A node notices a lost session within 7 s,
+/// and its reconnect backoff is at most 5 s.
 pub const SUSPECT_FOR: u64 = 15 * SECOND;
-/// How long a node may be offline before it is gone, when nothing else is asked for.
+/// The default time that a node may be offline before it is declared gone.
 pub const LOST_AFTER: u64 = DAY;
-/// Shortest time that a node may ask for.
+/// The minimum `lost_after` that a node may request.
 pub const LOST_AFTER_MIN: u64 = SECOND;
-/// Longest time that a node may ask for, save [`NEVER`].
+/// The maximum `lost_after` that a node may request, apart from [`NEVER`].
 pub const LOST_AFTER_MAX: u64 = 366 * DAY;
-/// Asks for no end of a time.
+/// The value that disables a timeout.
 pub const NEVER: u64 = u64::MAX;
 
 /// Largest payload or result of a dispatch.
 pub const PAYLOAD: usize = 512 * 1024;
-/// Dispatches of one device that have not ended.
+/// The maximum number of unfinished dispatches per device.
 pub const OPEN_PER_DEVICE: u32 = 1_024;
-/// Dispatches that are with one device at a time, whatever it declares: what an attach may have to move.
+/// The maximum number of dispatches assigned to one device, whatever it declares. This bounds the work of an attach.
 pub const BOUND_PER_DEVICE: u32 = 256;
-/// How far a class of priority goes before the one below it: a dispatch passes what is at most so much older.
+/// The head start of each priority class: a dispatch overtakes those of the next class that are at most this much
+/// older.
 pub const PRIORITY_LEAD: u64 = 5 * MINUTE;
-/// Deliveries of one dispatch.
+/// The maximum number of deliveries of one dispatch.
 pub const DELIVERIES: u32 = 100;
-/// Earlier attempts that a dispatch remembers.
+/// The number of earlier attempts kept in a dispatch's record.
 pub const ATTEMPTS_KEPT: usize = 16;
 /// Longest message of an earlier attempt; longer ones are cut.
 pub const ATTEMPT_MESSAGE: usize = 256;
-/// Longest wait before the next attempt.
+/// The maximum retry backoff.
 pub const BACKOFF_MAX: u64 = HOUR;
-/// Reasons that a capability may name for another attempt.
+/// The maximum number of entries in a capability's `retry_on`.
 pub const RETRY_ON: usize = 16;
-/// Last lines of a program that are kept with the result, in bytes.
+/// The maximum size of the last output lines that are kept with a result.
 pub const LOG_TAIL: usize = 4_096;
-/// How long a node may take to say what became of a dispatch that was taken back.
+/// How long a node has to report the outcome of a cancelled dispatch.
 pub const CANCEL_PATIENCE: u64 = MINUTE;
-/// Bytes of all dispatches that have not ended: their payloads, and [`DISPATCH_COST`] for each.
+/// The maximum total size of unfinished dispatches: their payloads, plus [`DISPATCH_COST`] each.
 pub const OPEN_BYTES: u64 = 512 * 1024 * 1024;
-/// Of these, what the payloads of one device may have: a node that is away must not use up what all others need.
+/// One device's share of [`OPEN_BYTES`], so that an offline node's queue cannot use up the space of all others.
 pub const OPEN_BYTES_PER_DEVICE: u64 = OPEN_BYTES / 8;
-/// What a dispatch counts beside its payload, so that empty ones are bounded too.
+/// The bytes that a dispatch counts for in addition to its payload, so that empty dispatches are bounded too.
 pub const DISPATCH_COST: u64 = 1024;
-/// Ended dispatches kept.
+/// The maximum number of finished dispatches that are kept.
 pub const FINISHED: u64 = 10_000;
-/// Payload and result bytes of ended dispatches kept.
+/// The maximum total payload and result bytes of finished dispatches that are kept.
 pub const FINISHED_BYTES: u64 = 256 * 1024 * 1024;
-/// Deadline of a dispatch when none is asked for.
+/// The default timeout of a dispatch.
 pub const DEADLINE: u64 = 30 * SECOND;
-/// Longest deadline of a dispatch.
+/// The maximum timeout of a dispatch.
 pub const DEADLINE_MAX: u64 = DAY;
-/// Ids that one `Expire` may name.
+/// The maximum number of ids in one `Expire` command.
 pub const EXPIRE_BATCH: usize = 256;
 
-/// Roots kept, retired ones included.
+/// The maximum number of stored root CAs, including retired ones.
 pub const ROOTS: usize = 8;
-/// Authorities of one replica that are kept: the active one, and those whose certificates are good still.
+/// The maximum stored intermediate CAs per replica: the active one, and those whose certificates are still valid.
 pub const AUTHORITIES: usize = 8;
-/// Devices, or operators, of which one entry may say that they hold a bundle.
+/// The maximum number of devices, or of operators, in one trust bundle acknowledgement.
 pub const ACK_BATCH: usize = 256;
-/// Certificates that one list of revoked ones holds; of more, those that end last.
+/// The maximum number of certificates in one CRL. If there are more, those that expire last are listed.
 pub const CRL_ENTRIES: usize = 8_192;
-/// Largest signed list of revoked certificates: that many entries of 48 bytes, and what stands around them.
+/// The maximum size of a signed CRL: [`CRL_ENTRIES`] entries of 48 bytes, plus overhead.
 pub const CRL_MAX: usize = 512 * 1024;
 
-/// Workers, whatever the policy says.
+/// The hard limit on the number of workers, whatever the policy says.
 pub const WORKERS: u64 = 10_000;
-/// Slots of one worker, whatever the policy says.
+/// The hard limit on slots per worker, whatever the policy says.
 pub const SLOTS_PER_WORKER: u32 = 64;
-/// How long a challenge is open.
+/// How long an attestation challenge stays open.
 pub const CHALLENGE_TTL: u64 = 2 * MINUTE;
-/// How far ahead of the state's clock a statement, a binding or a quote may have been made.
+/// How far a statement, egress binding or quote may be dated ahead of the state machine's clock.
 pub const ISSUED_AHEAD: u64 = 30 * SECOND;
-/// Longest life of a statement when the policy says nothing.
+/// The default maximum lifetime of an attestation statement.
 pub const ATTESTATION_LIFE: u64 = DAY;
-/// The longest that the policy may say.
+/// The highest statement lifetime that the policy may allow.
 pub const ATTESTATION_LIFE_MAX: u64 = 30 * DAY;
-/// Largest statement.
+/// The maximum size of an attestation statement.
 pub const STATEMENT_MAX: usize = 32 * 1024;
 /// Largest public key or signature.
 pub const KEY_MAX: usize = 256;
-/// Digests of one kind, keys, or tools that the policy names.
+/// The maximum number of entries in each list of the worker policy (digests, keys or tools).
 pub const POLICY_ENTRIES: usize = 256;
-/// Authorities of one tool.
+/// The maximum number of authorities that may vouch for one tool.
 pub const AUTHORITIES_PER_TOOL: usize = 16;
-/// How long a worker's session may be away when the policy says nothing.
+/// The default time that a worker may be without a session before it is declared lost.
 pub const HEARTBEAT_TIMEOUT: u64 = 15 * SECOND;
-/// Shortest and longest that the policy may say.
+/// The minimum heartbeat timeout that the policy may set.
 pub const HEARTBEAT_TIMEOUT_MIN: u64 = SECOND;
-/// See [`HEARTBEAT_TIMEOUT_MIN`].
+/// The maximum heartbeat timeout that the policy may set.
 pub const HEARTBEAT_TIMEOUT_MAX: u64 = DAY;
-/// How long a drain lets what runs go on when nothing is asked for.
+/// The default time that a drain lets running leases continue.
 pub const DRAIN: u64 = HOUR;
-/// Longest drain.
+/// The maximum deadline of a drain.
 pub const DRAIN_MAX: u64 = 7 * DAY;
-/// How long a worker must have been away before it may be forgotten, when nothing is asked for.
+/// The default time that a worker must be offline before it may be deleted.
 pub const REAP_AFTER: u64 = DAY;
-/// Statements that one entry checks again: each may take two signatures, of a quarter of a millisecond each.
+/// The maximum statements that one entry rechecks. Each may need two signature checks of a quarter of a millisecond.
 pub const RECHECK_BATCH: usize = 64;
-/// Leases of which no cleanup was reported that one worker remembers; with more it is failed.
+/// The maximum number of leases without a cleanup report per worker. Beyond this, the worker is marked as failed.
 pub const UNCLEAN: usize = 128;
 
-/// Time between two renewals that a lease survives when nothing is asked for.
+/// The default TTL of a lease: how long it lasts without a renewal.
 pub const LEASE_TTL: u64 = 30 * SECOND;
-/// The shortest.
+/// The minimum TTL of a lease.
 pub const LEASE_TTL_MIN: u64 = SECOND;
-/// The longest, whatever the policy says.
+/// The maximum TTL of a lease, whatever the policy says.
 pub const LEASE_TTL_MAX: u64 = HOUR;
-/// Renewals of one entry.
+/// The maximum number of lease renewals in one entry.
 pub const RENEW_BATCH: usize = 1_024;
-/// Leases that a worker may have something of.
+/// The maximum number of leases that a worker may report when it reconciles.
 pub const LEASES_HELD: usize = 256;
-/// Deadline of a run when none is asked for.
+/// The default timeout of a run.
 pub const RUN_TIMEOUT: u64 = 10 * MINUTE;
-/// The longest.
+/// The maximum timeout of a run.
 pub const RUN_TIMEOUT_MAX: u64 = 7 * DAY;
-/// Attempts of an idempotent run when nothing is asked for.
+/// The default number of attempts of an idempotent run.
 pub const RUN_ATTEMPTS: u32 = 3;
-/// The most.
+/// The maximum number of attempts of a run.
 pub const RUN_ATTEMPTS_MAX: u32 = 16;
-/// Largest parameters of a run.
+/// The maximum size of a run's parameters.
 pub const RUN_PARAMS: usize = 256 * 1024;
 /// Largest result of a run.
 pub const RUN_RESULT: usize = 256 * 1024;
-/// Files of a manifest.
+/// The maximum number of files in a manifest.
 pub const MANIFEST: usize = 64;
 /// Longest path of a manifest or scope.
 pub const PATH_MAX: usize = 255;
-/// Paths of a scope, of each kind.
+/// The maximum number of writable paths, and of read-only paths, in a scope.
 pub const SCOPE_PATHS: usize = 32;
-/// Pieces that files arrive in; the last one is less.
+/// The size of the chunks in which files are uploaded; the last chunk may be smaller.
 pub const ARTIFACT_CHUNK: usize = 256 * 1024;
 /// Largest file that is kept with a run.
 pub const ARTIFACT_MAX: u64 = 4 * 1024 * 1024;
-/// Bytes of all inputs, and of all outputs, of a run that are kept.
+/// The maximum total size of a run's stored inputs, and separately of its outputs.
 pub const ARTIFACTS_OF_RUN: u64 = 8 * 1024 * 1024;
-/// Bytes of all files that are kept; ended runs are forgotten to make room.
+/// The maximum total size of all stored files. Finished runs are deleted to make room.
 pub const ARTIFACT_BYTES: u64 = 256 * 1024 * 1024;
-/// Runs that have not ended.
+/// The maximum number of unfinished runs.
 pub const RUNS_OPEN: u64 = 50_000;
-/// Ended runs kept.
+/// The maximum number of finished runs that are kept.
 pub const RUNS_ENDED: u64 = 10_000;
-/// Bytes of runs that have not ended, beside their files.
+/// The maximum total size of unfinished runs, excluding their files.
 pub const RUNS_OPEN_BYTES: u64 = 512 * 1024 * 1024;
-/// Bytes of ended runs kept, beside their files.
+/// The maximum total size of the finished runs that are kept, excluding their files.
 pub const RUNS_ENDED_BYTES: u64 = 256 * 1024 * 1024;
-/// Bytes of files of runs that have not ended which inputs may fill; the rest is for outputs, or no run could end.
+/// The part of [`ARTIFACT_BYTES`] that inputs may fill. The rest is for outputs, or else no run could finish.
 pub const INPUT_BYTES: u64 = ARTIFACT_BYTES / 2;
-/// Candidates that one search for a worker, or for a run, looks at.
+/// The maximum number of candidates that one search for a worker or a run examines.
 pub const SELECTION: usize = 64;
-/// Candidates that a search for the worker of a run with labels looks at: most may have others.
+/// Like [`SELECTION`], for a run that requires labels. It is higher because most workers may not match.
 pub const SELECTION_LABELS: usize = 1_024;
-/// Figures that a worker reports of what a run used, and words on what held it.
+/// The maximum number of usage figures, and of sandbox mechanisms, that a worker reports for a run.
 pub const RUN_USAGE: usize = 16;
 
-/// Approvals that wait, beside those of pairings.
+/// The maximum number of pending approvals, not counting pairings.
 pub const APPROVALS_PENDING: u64 = 4_096;
-/// Approvals, and grants, that are kept, decided ones included.
+/// The maximum number of stored approvals, and separately of grants, including closed ones.
 pub const APPROVALS: u64 = 16_384;
-/// How many of them one entry may forget.
+/// The maximum number of closed approvals, and of grants, that one entry deletes.
 pub const APPROVALS_FORGET: usize = 4;
-/// Grants of one operator that are pending or active: what the entry that removes the operator takes back.
+/// The maximum pending or active grants per operator. This bounds the work of the entry that removes the operator.
 pub const GRANTS_LIVE: usize = 1_024;
-/// Decisions that stand for one operator; the same.
+/// The maximum standing decisions per operator. This bounds the work of the entry that removes the operator.
 pub const STANDING: usize = 64;
-/// How long an approval of a grant waits when the policy says nothing.
+/// The default time that a grant's approval waits for a decision.
 pub const APPROVAL_TIMEOUT: u64 = HOUR;
-/// How long a grant may be used when nothing is asked for.
+/// The default lifetime of a grant.
 pub const GRANT_TTL: u64 = HOUR;
-/// The longest, for grants and for decisions that cover more.
+/// The maximum lifetime of a grant or a standing decision.
 pub const GRANT_TTL_MAX: u64 = 7 * DAY;
-/// The shortest time that the policy may let approvals wait.
+/// The minimum approval timeout that the policy may set.
 pub const APPROVAL_TIMEOUT_MIN: u64 = SECOND;
-/// How long a decision that covers more is good when nothing is asked for.
+/// The default lifetime of a standing decision.
 pub const TIMEBOX: u64 = HOUR;
-/// The longest when the policy says nothing.
+/// The maximum lifetime of a standing decision under the default policy.
 pub const TIMEBOX_MAX: u64 = DAY;
-/// Longest summary of a prompt.
+/// The maximum length of an approval's summary.
 pub const SUMMARY_MAX: usize = 2_048;
 /// A run up to this size is kept as long as its approval: 64 MiB for all approvals that are kept.
 pub const APPROVAL_RUN_SMALL: u64 = 4 * 1024;
-/// Bytes of larger runs that wait for approval. They are dropped at the decision.
+/// The maximum total size of larger runs that await approval. They are deleted when the approval is decided.
 pub const APPROVAL_RUNS_BYTES: u64 = 64 * 1024 * 1024;
-/// One operator's share of them: about 30 runs of the largest size.
+/// One operator's share of [`APPROVAL_RUNS_BYTES`]: about 30 runs of the largest size.
 pub const APPROVAL_RUNS_SHARE: u64 = APPROVAL_RUNS_BYTES / 8;
 
-/// Secrets in the vault; one answer lists them all.
+/// The maximum number of secrets in the vault. One response lists them all.
 pub const SECRETS: usize = 1_000;
-/// Secrets of one tool: a person reads them in each approval.
+/// The maximum number of secrets per tool. Kept small because a person reads them in each approval.
 pub const SECRETS_PER_TOOL: usize = 8;
-/// Versions that are kept of a secret.
+/// The number of versions that are kept per secret.
 pub const SECRET_VERSIONS: usize = 10;
-/// Bytes of a value, which has to fit [`SEALED_MAX`] when it is sealed.
+/// The maximum size of a secret's value, which must fit in [`SEALED_MAX`] when sealed.
 pub const SECRET_VALUE: usize = 8_000;
-/// Hosts of a secret.
+/// The maximum number of hosts per secret.
 pub const SECRET_HOSTS: usize = 8;
-/// Bytes of a host's name, as in DNS.
+/// The maximum length of a secret's host name, as in DNS.
 pub const SECRET_HOST: usize = 253;
-/// Tools of a secret.
+/// The maximum number of tools per secret.
 pub const SECRET_TOOLS: usize = 16;
-/// Bytes of a header's value around the secret.
+/// The maximum length of a secret's header template.
 pub const SECRET_TEMPLATE: usize = 256;
-/// Replaced KEKs that are kept for blobs that arrive late.
+/// The number of replaced KEKs that are kept to unseal blobs that arrive late.
 pub const KEK_PREDECESSORS: usize = 32;
-/// Blobs that one entry seals anew; that many of [`SEALED_MAX`] fit [`ENVELOPE_MAX`].
+/// The maximum number of blobs that one entry reseals. This many of [`SEALED_MAX`] fit in [`ENVELOPE_MAX`].
 pub const RESEAL_BATCH: usize = 100;
 
-/// Entries of a page when none is asked for.
+/// The default page size of a list.
 pub const PAGE: usize = 500;
-/// Most entries of a page.
+/// The maximum page size of a list.
 pub const PAGE_MAX: usize = 1_000;
 
 const _: () = {
     assert!(FIRST_FEATURE_LEVEL <= FEATURE_LEVEL);
-    // A retry must find its answer for longer than any wait that can be asked for.
+    // A stored reply must outlast any wait that a client can be told to make before it retries.
     assert!(DEDUP_WINDOW >= 2 * FAILURE_WINDOW);
     assert!(DEDUP_PER_ACTOR < DEDUP_MAX);
-    // Forgetting must outrun remembering, or a table grows without bound.
+    // Eviction must be faster than insertion, or the table grows without bound.
     assert!(DEDUP_EVICT > 1);
     assert!(CODE_TTL_MIN < CODE_TTL && CODE_TTL < CODE_TTL_MAX);
     assert!(TOKEN_TTL_MIN < TOKEN_TTL_MAX);
     assert!(JOIN_TOKEN_TTL_MIN < JOIN_TOKEN_TTL && JOIN_TOKEN_TTL < JOIN_TOKEN_TTL_MAX);
-    // Forgetting must outrun removing.
+    // Each removal must clean up more devices than it adds.
     assert!(BANS_SWEPT > 1);
     assert!((ATTEMPTS as usize) < FAILURES);
     assert!(ATTEMPT_TTL < FAILURE_WINDOW);
     assert!((CODES_OPEN as u64) < CODES);
     assert!(REQUESTS_PENDING < REQUESTS);
-    // Forgetting must outrun asking, and what waits must leave room for what was decided.
+    // Pruning must be faster than insertion, and pending approvals must leave room for decided ones.
     assert!(APPROVALS_FORGET > 1 && APPROVALS_PENDING + REQUESTS_PENDING < APPROVALS);
     assert!(APPROVAL_TIMEOUT_MIN < APPROVAL_TIMEOUT && APPROVAL_TIMEOUT <= GRANT_TTL_MAX);
     assert!(TIMEBOX < TIMEBOX_MAX && TIMEBOX_MAX <= GRANT_TTL_MAX);
@@ -481,7 +481,7 @@ const _: () = {
     );
     assert!((SLOTS_PER_WORKER as usize) < LEASES_HELD);
     assert!(CRL_MAX + 1024 <= ENVELOPE_MAX && CRL_ENTRIES * 48 < CRL_MAX);
-    // Both roots of a rotation, and one that is retired to make room.
+    // Room for both roots of a rotation, plus a retired root that can be evicted.
     assert!(ROOTS > 2);
     assert!(RECOVERY_WINDOW < RECOVERY_WINDOW_MAX);
     assert!(ROTATION_DEADLINE_MIN < ROTATION_DEADLINE && ROTATION_DEADLINE < ROTATION_DEADLINE_MAX);

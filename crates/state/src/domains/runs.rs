@@ -126,7 +126,7 @@ pub struct Lease {
     /// When the lease was granted.
     #[prost(uint64, tag = "9")]
     pub granted_at: u64,
-    /// When the lease expires unless renewed (exclusive). Never later than the run's deadline plus `ttl`.
+    /// When the lease expires unless renewed (exclusive). Never later than the deadline of the run.
     #[prost(uint64, tag = "10")]
     pub deadline_at: u64,
     /// When the lease was last renewed; 0 if never.

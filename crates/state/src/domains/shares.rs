@@ -1,9 +1,9 @@
-//! Each operator's share of the bounded pools that all operators use, and the [`Limit`]s that an admin sets.
+//! Fair sharing of bounded resources ([`Pool`]) between operators, and the [`Limit`]s that an admin sets.
 //!
-//! An operator may hold a percentage of what the other operators leave free of a [`Pool`], so one operator never fills
-//! it. Tokens, schedules and tasks count towards their operator: otherwise more tokens would give a larger share.
-//! Invariants: below feature level 5 nothing here writes or refuses; from that level on the table of shares equals what
-//! [`tally`] computes from the records.
+//! An operator may hold a percentage of the capacity that the other operators leave free, so one operator never fills a
+//! pool. Tokens, schedules and tasks count towards their operator; otherwise more tokens would give a larger share.
+//! Invariants: below feature level 5 this module writes and rejects nothing; from that level on, the table of shares
+//! equals what [`tally`] computes from the records.
 
 mod rates;
 
@@ -61,7 +61,7 @@ impl Pool {
         self.as_str()
     }
 
-    /// The most that all operators together may hold.
+    /// The pool's capacity, shared by all operators.
     #[must_use]
     pub fn bound(self) -> u64 {
         match self {
@@ -76,7 +76,7 @@ impl Pool {
         }
     }
 
-    /// What all operators together hold.
+    /// The amount of the pool that all operators together hold.
     #[must_use]
     pub fn used(self, r: &dyn Read, now: u64) -> u64 {
         match self {
@@ -94,7 +94,7 @@ impl Pool {
         }
     }
 
-    /// What one operator holds. The two small pools are counted on demand.
+    /// The amount of the pool that one operator holds. The two small pools are counted on demand.
     #[must_use]
     pub fn held(self, r: &dyn Read, operator: &str, now: u64) -> u64 {
         match self {
@@ -138,21 +138,21 @@ impl Pool {
     }
 }
 
-/// So many percent of an amount, rounded up.
+/// `percent` percent of `amount`, rounded up.
 #[must_use]
 pub fn percent_of(amount: u64, percent: u32) -> u64 {
     (amount * u64::from(percent)).div_ceil(100)
 }
 
-/// What one operator holds of one pool.
+/// The amount of one pool that one operator holds.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Holding {
-    /// In the pool's unit; never 0.
+    /// The amount, in the pool's unit; never 0.
     #[prost(uint64, tag = "1")]
     pub amount: u64,
 }
 
-/// Refuses `more` of a pool if it would take the acting operator past its share.
+/// Rejects taking `more` from a pool if that would exceed the acting operator's share.
 pub(crate) fn check(txn: &Txn<'_>, pool: Pool, more: u64) -> Result<(), Reject> {
     let Actor::Operator { name, fingerprint } = txn.actor else {
         return Ok(());
@@ -162,7 +162,7 @@ pub(crate) fn check(txn: &Txn<'_>, pool: Pool, more: u64) -> Result<(), Reject> 
     }
     let held = pool.held(txn, name, txn.now);
     let others = pool.used(txn, txn.now).saturating_sub(held);
-    // No role has a smaller share than this one, so most requests need not look theirs up.
+    // No role has a smaller share than `Operator`, so most requests need not look up the caller's role.
     if held + more <= pool.share(txn, name, Role::Operator, others) {
         return Ok(());
     }
@@ -182,9 +182,9 @@ fn name_in(actor: &str) -> &str {
     actor.strip_prefix("operator/").unwrap_or(actor)
 }
 
-/// A record that takes room in pools.
+/// A record that uses capacity in pools.
 pub(crate) trait Pooled {
-    /// The operator that it counts towards, and what it takes of each pool; nothing once it has ended.
+    /// Each pool that the record uses, with the operator charged and the amount; empty once the record is closed.
     fn takes(&self) -> impl Iterator<Item = (Pool, &str, u64)>;
 }
 

@@ -1,8 +1,8 @@
-//! The vault: secrets that the egress proxy puts into requests, and the rotation of the key encryption key (KEK).
+//! The vault: [`Secret`]s that the egress proxy injects into requests, and rotation of the key encryption key (KEK).
 //!
-//! What never lives here: a plain value or key; replicas seal before they propose. Invariants: a version keeps the
-//! binding that it was set with, so no value is ever bound to other hosts; a run gets no secret and no host that its
-//! approval did not show; a tool has at most one secret for a header of a host.
+//! The state holds no plaintext value or key; replicas seal them before proposing. Invariants: a version keeps the
+//! scope that it was set with, so a value is never sent to other hosts; a run gets no secret or host that its approval
+//! did not show; a tool has at most one secret per host and header.
 
 mod keys;
 mod rekey;
@@ -22,48 +22,48 @@ use crate::tables::{SECRET_VALUES, SECRETS, SECRETS_OF_TOOLS, Text};
 use crate::txn::Txn;
 use crate::{limits, runs};
 
-/// The place of the value in [`SecretScope::template`].
+/// Marks where the secret's value goes in [`SecretScope::template`].
 pub const PLACEHOLDER: &str = "{}";
 
-/// The requests that a value is put into.
+/// The requests that a secret's value is injected into.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SecretScope {
     /// Exact names in lower case, or canonical IP addresses.
     #[prost(string, repeated, tag = "1")]
     pub hosts: Vec<String>,
-    /// The header's name.
+    /// The name of the header that carries the secret.
     #[prost(string, tag = "2")]
     pub header: String,
     /// The header's value, with [`PLACEHOLDER`] once.
     #[prost(string, tag = "3")]
     pub template: String,
-    /// The tools whose runs use it.
+    /// The tools whose runs may use the secret.
     #[prost(string, repeated, tag = "4")]
     pub tools: Vec<String>,
-    /// Whether it may go over `http://`.
+    /// Whether the secret may be sent over `http://`.
     #[prost(bool, tag = "5")]
     pub plain: bool,
 }
 
-/// One value of a secret. The ciphertext lies in [`SECRET_VALUES`].
+/// One version of a secret. The ciphertext is stored in [`SECRET_VALUES`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Version {
-    /// From 1.
+    /// The version number, from 1.
     #[prost(uint64, tag = "1")]
     pub number: u64,
     /// The requests that this value is for.
     #[prost(message, required, tag = "2")]
     pub binding: SecretScope,
-    /// Its data key, sealed under the KEK; empty once it is destroyed.
+    /// The version's data key, sealed under the KEK; empty once the version is destroyed.
     #[prost(bytes = "bytes", tag = "3")]
     pub key_sealed: Bytes,
-    /// When it was set.
+    /// When the version was set.
     #[prost(uint64, tag = "4")]
     pub set_at: u64,
-    /// Actor who set it.
+    /// The actor that set the version.
     #[prost(string, tag = "5")]
     pub set_by: String,
-    /// When it was destroyed; 0: it is live.
+    /// When the version was destroyed; 0 while it is live.
     #[prost(uint64, tag = "6")]
     pub destroyed_at: u64,
 }
@@ -71,25 +71,25 @@ pub struct Version {
 /// A named secret.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Secret {
-    /// Its name.
+    /// The secret's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The log index that made it, which tells it from an earlier secret of that name.
+    /// The log index that created the secret, which distinguishes it from an earlier secret of the same name.
     #[prost(uint64, tag = "2")]
     pub serial: u64,
     /// The version in use.
     #[prost(uint64, tag = "3")]
     pub current: u64,
-    /// The newest `limits::SECRET_VERSIONS`, oldest first.
+    /// The newest `limits::SECRET_VERSIONS` versions, oldest first.
     #[prost(message, repeated, tag = "4")]
     pub versions: Vec<Version>,
-    /// When a run last used it; 0: never.
+    /// When a run last used the secret; 0 if never.
     #[prost(uint64, tag = "5")]
     pub last_used_at: u64,
 }
 
 impl Secret {
-    /// A version that is kept.
+    /// The version with this number, if it is still stored.
     #[must_use]
     pub fn version(&self, number: u64) -> Option<&Version> {
         self.versions.iter().find(|version| version.number == number)
@@ -102,7 +102,7 @@ impl Secret {
             .filter(|version| version.destroyed_at == 0)
     }
 
-    /// The tools that [`SECRETS_OF_TOOLS`] lists it under.
+    /// The tools under which [`SECRETS_OF_TOOLS`] indexes the secret.
     pub(crate) fn tools(&self) -> &[String] {
         self.live().map_or(&[], |version| &version.binding.tools)
     }
@@ -117,16 +117,16 @@ pub struct Usage {
     /// [`Secret::serial`].
     #[prost(uint64, tag = "2")]
     pub serial: u64,
-    /// The hosts that get it.
+    /// The hosts that the secret is sent to.
     #[prost(string, repeated, tag = "3")]
     pub hosts: Vec<String>,
-    /// Whether it may go over `http://`.
+    /// Whether the secret may be sent over `http://`.
     #[prost(bool, tag = "4")]
     pub plain: bool,
 }
 
 impl Usage {
-    /// Whether an approval of this allows `other` too.
+    /// Whether approving this usage also allows `other`.
     pub(crate) fn covers(&self, other: &Usage) -> bool {
         self.serial == other.serial
             && (self.plain || !other.plain)
@@ -134,16 +134,17 @@ impl Usage {
     }
 }
 
-/// Makes a secret, or a new version that is used from now on. Actor: admin. Reply: `SecretSet`.
+/// Creates a secret, or adds a version and makes it current. Actor: admin. Reply: `SecretSet`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SetSecret {
     /// The secret's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The version in use; 0: the secret is new.
+    /// The expected current version; 0 for a new secret.
     #[prost(uint64, tag = "2")]
     pub replaces: u64,
-    /// Checked by the proposing replica. Empty parts are those of the replaced version; `plain` goes with the hosts.
+    /// The scope, validated by the proposing replica. Empty fields are inherited, and `plain` is inherited with
+    /// `hosts`.
     #[prost(message, required, tag = "3")]
     pub binding: SecretScope,
     /// A fresh data key, sealed under the KEK.
@@ -155,21 +156,21 @@ pub struct SetSecret {
     /// Becomes [`Keks::seed_sealed`] if there is none yet.
     #[prost(bytes = "bytes", tag = "6")]
     pub seed_sealed: Bytes,
-    /// Why; may be empty.
+    /// The reason for the change; may be empty.
     #[prost(string, tag = "7")]
     pub reason: String,
 }
 
-/// Puts a live version in use, with its binding. Actor: admin. Reply: `Done`.
+/// Makes a live version, with its scope, the current one. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct UseVersion {
     /// The secret's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The version.
+    /// The version to make current.
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Why; may be empty.
+    /// The reason for the change; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
@@ -180,10 +181,10 @@ pub struct DestroyVersion {
     /// The secret's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The version.
+    /// The version to destroy.
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Why; may be empty.
+    /// The reason for destroying the version; may be empty.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
@@ -194,7 +195,7 @@ pub struct RemoveSecret {
     /// The secret's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Why; may be empty.
+    /// The reason for the removal; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
@@ -219,7 +220,7 @@ pub fn sealed_value(r: &dyn Read, secret: &Secret, version: u64) -> Option<Bytes
         .map(|blob| blob.bytes)
 }
 
-/// The secrets that a run may use now. In each, the binding of the version in use is narrowed to what the run's
+/// The secrets that a run may use now. Each has only its current version, with the scope narrowed to what the run's
 /// approval showed.
 #[must_use]
 pub fn secrets_of_run(r: &dyn Read, run: &runs::Run) -> Vec<Secret> {
@@ -238,7 +239,7 @@ pub fn secrets_of_run(r: &dyn Read, run: &runs::Run) -> Vec<Secret> {
     run.secrets.iter().filter_map(narrowed).collect()
 }
 
-/// Stamps a secret's last use.
+/// Updates a secret's `last_used_at`.
 pub(crate) fn note_use(txn: &mut Txn<'_>, name: &str) {
     if let Some(mut found) = secret(txn, name) {
         found.last_used_at = txn.now;

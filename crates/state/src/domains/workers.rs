@@ -1,12 +1,9 @@
-//! The worker fleet: which nodes run other people's work, how they proved themselves, and what they are held
-//! to.
+//! Workers: the nodes that run tools ([`Worker`]), their attestations, and the [`Policy`] that they must meet.
 //!
-//! A worker is a paired node that has attested; its id is the device id. What never lives here: what a worker
-//! runs (that is `leases`) and whether it is connected (that is `nodes`; this follows it). Invariants: a
-//! worker's lifecycle is what [`lifecycle::of`] makes of the facts in its record, and every change of it is a
-//! row of the journal and allowed by [`lifecycle::allowed`]; without a policy nobody is admitted; an
-//! attestation is accepted once, over the nonce that was open; a quarantine ends by an attestation that an
-//! operator asked for, and by nothing else.
+//! A worker is a paired node that has attested; its id is the device id. Its runs are in `runs` and its connection is
+//! in `nodes`. Invariants: [`lifecycle::of`] derives a worker's lifecycle from its record, and each transition is
+//! journaled and permitted by [`lifecycle::allowed`]; without a policy, no worker is admitted; an attestation is
+//! accepted once, for the open nonce; only an attestation that an operator requested can lift a quarantine.
 
 mod events;
 pub mod lifecycle;
@@ -40,16 +37,16 @@ pub use store::{
 pub use sweeps::unmet;
 pub use verify::severity;
 
-/// How strongly a statement is backed.
+/// The strength of the evidence behind a worker's attestation statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Evidence {
-    /// Nothing is claimed.
+    /// No evidence is claimed.
     #[strum(serialize = "")]
     None = 0,
-    /// The worker says so, and signs it.
+    /// The worker computed and signed the digests itself.
     #[strum(serialize = "self-reported")]
     SelfReported = 1,
     /// The supervisor that starts the tools computed the digests itself, and the policy names its build.
@@ -60,90 +57,90 @@ pub enum Evidence {
 
 named!(Evidence);
 
-/// A worker.
+/// A node that runs tools, with its attestation and availability.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Worker {
     /// The device id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// Where it stands: what `lifecycle::of` makes of the rest.
+    /// The lifecycle state, which `lifecycle::of` derives from the other fields.
     #[prost(enumeration = "Lifecycle", tag = "2")]
     pub lifecycle: i32,
-    /// Since when.
+    /// When the lifecycle state last changed.
     #[prost(uint64, tag = "3")]
     pub lifecycle_since: u64,
-    /// Why, in a short stable word or two.
+    /// The reason for the lifecycle state, as a short stable word.
     #[prost(string, tag = "4")]
     pub lifecycle_reason: String,
-    /// Actor of the entry that changed it.
+    /// The actor of the entry that last changed the lifecycle state.
     #[prost(string, tag = "5")]
     pub lifecycle_actor: String,
-    /// When it first asked for a challenge.
+    /// When the worker first requested a challenge.
     #[prost(uint64, tag = "6")]
     pub registered_at: u64,
     /// The newest statement that was accepted.
     #[prost(message, optional, tag = "7")]
     pub attested: Option<Attested>,
-    /// The nonce that a statement may be over now.
+    /// The open challenge, whose nonce the next statement must contain.
     #[prost(message, optional, tag = "8")]
     pub challenge: Option<Challenge>,
-    /// Why nothing may be given to it until an operator asks for an attestation and it passes.
+    /// Set while quarantined. The worker gets no work until an operator requests an attestation and it passes.
     #[prost(message, optional, tag = "9")]
     pub quarantine: Option<Hold>,
-    /// Why nothing new is given to it.
+    /// Set while the worker is draining and gets no new work.
     #[prost(message, optional, tag = "10")]
     pub drain: Option<Hold>,
-    /// The cleanup that failed.
+    /// Set while a cleanup has failed.
     #[prost(message, optional, tag = "11")]
     pub failure: Option<Hold>,
-    /// Epoch of the session in which it was reconciled with the ledger; work is given in that session only.
+    /// The epoch of the session in which the worker's leases were reconciled. It gets work only in that session.
     #[prost(uint64, tag = "12")]
     pub reconciled_epoch: u64,
-    /// Since when it has no session; 0 while it has one.
+    /// When the worker lost its session; 0 while it has one.
     #[prost(uint64, tag = "13")]
     pub away_since: u64,
-    /// Leases that ended and of which no cleanup was reported; nothing is given to it while there is one.
+    /// The leases that ended without a cleanup report. The worker gets no work until this is empty.
     #[prost(message, repeated, tag = "14")]
     pub unclean: Vec<Id>,
-    /// Slots that are taken.
+    /// The number of occupied slots.
     #[prost(uint32, tag = "15")]
     pub slots_used: u32,
-    /// Fence of the newest lease that it got: the older, the sooner it gets the next.
+    /// The fencing token of the worker's latest lease. Scheduling prefers workers with a lower value.
     #[prost(uint64, tag = "16")]
     pub last_fence: u64,
-    /// An operator wants it to attest again: since when; 0: nobody does.
+    /// When an operator requested a new attestation; 0 if none is requested.
     #[prost(uint64, tag = "17")]
     pub reverify_at: u64,
-    /// Actor who asked.
+    /// The actor that requested the new attestation.
     #[prost(string, tag = "18")]
     pub reverify_by: String,
-    /// The newest statement that was refused, until one is accepted.
+    /// The latest rejected statement; cleared when a statement is accepted.
     #[prost(message, optional, tag = "19")]
     pub refusal: Option<Refusal>,
-    /// When time alone changes something of it; 0: never. In `WORKERS_DUE`.
+    /// The worker's next deadline, as indexed in `WORKERS_DUE`; 0 if it has none.
     #[prost(uint64, tag = "20")]
     pub due_at: u64,
-    /// Its heartbeats stopped while it held leases: they are lost, and so is it until it is reconciled.
+    /// Whether the worker's heartbeats stopped while it held leases. Cleared when it reconciles.
     #[prost(bool, tag = "21")]
     pub orphaned: bool,
-    /// An operator wants the cleanup tried again; since when; 0: nobody does.
+    /// When an operator requested a cleanup retry; 0 if none is requested.
     #[prost(uint64, tag = "22")]
     pub cleanup_at: u64,
-    /// Its device was revoked or removed.
+    /// Whether the worker's device was revoked or removed.
     #[prost(bool, tag = "23")]
     pub barred: bool,
-    /// When it counts as lost unless it attaches; 0: it has a session, or it counts as lost already.
+    /// When the worker will be declared lost unless it attaches; 0 if it has a session or is already lost.
     #[prost(uint64, tag = "24")]
     pub lost_at: u64,
-    /// The nonce of the newest statement that was judged: another statement over it is a replay.
+    /// The nonce of the last verified statement. Another statement with this nonce is a replay.
     #[prost(message, optional, tag = "25")]
     pub last_nonce: Option<Digest>,
-    /// Its node is cordoned.
+    /// Whether the worker's node is cordoned.
     #[prost(bool, tag = "40")]
     pub cordoned: bool,
 }
 
-/// A statement that was accepted.
+/// An accepted attestation statement.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Attested {
     /// The statement as it was signed.
@@ -152,102 +149,102 @@ pub struct Attested {
     /// SubjectPublicKeyInfo of the signer.
     #[prost(bytes = "bytes", tag = "2")]
     pub public_key: Bytes,
-    /// The signature.
+    /// The signature over the statement.
     #[prost(bytes = "bytes", tag = "3")]
     pub signature: Bytes,
-    /// What it proved.
+    /// The evidence level that the statement proved.
     #[prost(enumeration = "Evidence", tag = "4")]
     pub evidence: i32,
-    /// When it was accepted.
+    /// When the statement was accepted.
     #[prost(uint64, tag = "5")]
     pub accepted_at: u64,
-    /// Log index of that.
+    /// The log index at which the statement was accepted.
     #[prost(uint64, tag = "6")]
     pub index: u64,
-    /// Version of the policy that it was last checked against; 0: it is void (expired, or the worker is
-    /// quarantined or barred, or showed another statement that was refused). While it is not 0 the worker is
-    /// admitted, and in `WORKERS_CHECKED`.
+    /// The policy version that the statement was last checked against. 0 means void: it expired, the worker is
+    /// quarantined or barred, or a later statement was rejected. While non-zero, the worker is admitted and in
+    /// `WORKERS_CHECKED`.
     #[prost(uint64, tag = "7")]
     pub policy_version: u64,
-    /// First moment at which it is not good any more: the statement's end, or that of its egress binding.
+    /// When the statement or its egress binding expires, whichever is first.
     #[prost(uint64, tag = "8")]
     pub expires_at: u64,
-    /// Slots that it may be given: what it declared, at most the policy's.
+    /// The worker's slots: the declared number, capped by the policy.
     #[prost(uint32, tag = "9")]
     pub slots: u32,
-    /// Tools that it may be given: the names, in order.
+    /// The sorted names of the tools that the worker may run.
     #[prost(string, repeated, tag = "10")]
     pub tools: Vec<String>,
 }
 
-/// A nonce.
+/// An attestation challenge.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Challenge {
-    /// 32 random bytes, made by the replica that asked.
+    /// 32 random bytes, generated by the serving replica.
     #[prost(message, required, tag = "1")]
     pub nonce: Digest,
-    /// First moment at which it is not good any more.
+    /// When the challenge expires (exclusive).
     #[prost(uint64, tag = "2")]
     pub expires_at: u64,
-    /// Session that it was asked for in.
+    /// The epoch of the session that requested the challenge.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
 }
 
-/// Why work is held back.
+/// A quarantine, drain or cleanup failure that keeps work away from a worker.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Hold {
-    /// Since when.
+    /// When the hold began.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// Actor.
+    /// The actor that placed the hold.
     #[prost(string, tag = "2")]
     pub by: String,
-    /// `operator`, `digest_drift`, `scope_violation`, `egress_violation`, `cleanup`.
+    /// The cause: `operator`, `digest_drift`, `scope_violation`, `egress_violation` or `cleanup`.
     #[prost(string, tag = "3")]
     pub cause: String,
-    /// In words.
+    /// A human-readable reason.
     #[prost(string, tag = "4")]
     pub reason: String,
-    /// Of a drain: when what runs is ended.
+    /// For a drain: when the remaining leases are ended.
     #[prost(uint64, tag = "5")]
     pub until: u64,
-    /// Of a failure or violation: the lease.
+    /// For a cleanup failure or a violation: the lease involved.
     #[prost(message, optional, tag = "6")]
     pub lease_id: Option<Id>,
-    /// Of a drain: what ran was ended at once.
+    /// For a drain: whether running leases were ended immediately.
     #[prost(bool, tag = "7")]
     pub forced: bool,
-    /// Of a drain: what ran was ended, at once or at the deadline.
+    /// For a drain: whether running leases have been ended, immediately or at the deadline.
     #[prost(bool, tag = "8")]
     pub over: bool,
 }
 
-/// A statement that was refused.
+/// The record of a rejected attestation statement.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Refusal {
-    /// When.
+    /// When the statement was rejected.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// The code and what it names.
+    /// The rejection's code and arguments.
     #[prost(message, optional, tag = "2")]
     pub reject: Option<crate::reject::Reject>,
-    /// How bad it is.
+    /// The severity of the rejection.
     #[prost(enumeration = "Severity", tag = "3")]
     pub severity: i32,
 }
 
-/// How bad a refused statement is.
+/// The severity of a rejected attestation statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Severity {
-    /// Happens to honest workers: a clock, an old nonce.
+    /// Can happen to an honest worker, such as clock skew or an expired nonce.
     Low = 0,
     /// A version or capability that is not trusted.
     Medium = 1,
-    /// What runs is not what may run.
+    /// The worker runs software that the policy does not allow.
     High = 2,
     /// Somebody forged or replayed something.
     Critical = 3,
@@ -255,61 +252,61 @@ pub enum Severity {
 
 named!(Severity);
 
-/// Counters of the fleet; there is one.
+/// Cluster-wide counters of workers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Totals {
-    /// Workers by lifecycle, in the order of the numbers of [`Lifecycle`].
+    /// The number of workers in each state, indexed by [`Lifecycle`] value.
     #[prost(uint64, repeated, tag = "1")]
     pub by_lifecycle: Vec<u64>,
     /// Slots of workers that are available or busy.
     #[prost(uint64, tag = "2")]
     pub slots: u64,
-    /// Slots that are taken, of all workers.
+    /// The number of occupied slots on all workers.
     #[prost(uint64, tag = "3")]
     pub slots_used: u64,
-    /// Workers whose statement counts: those that `Policy::max_workers` bounds.
+    /// The number of workers with a valid statement, which `Policy::max_workers` limits.
     #[prost(uint64, tag = "4")]
     pub admitted: u64,
 }
 
-/// Replaces the policy. Workers are checked against it by `Recheck`; until then nothing new is given to them.
-/// Actor: admin. Reply: `PolicySet`.
+/// Replaces the worker policy. Workers get no new work until `Recheck` has checked them against it. Actor: admin.
+/// Reply: `PolicySet`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetPolicy {
-    /// The new one; version, time and actor are set by apply.
+    /// The new policy. Apply fills in its version, time and actor.
     #[prost(message, required, tag = "1")]
     pub policy: Policy,
-    /// The version that it replaces; another one is a conflict.
+    /// The expected current version. A mismatch is rejected as a conflict.
     #[prost(uint64, tag = "2")]
     pub expected_version: u64,
-    /// Why.
+    /// The reason for the change.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
 
-/// Opens a challenge; the one before it is void. Makes the node a worker. Actor: that node. Reply:
-/// `Challenged`.
+/// Opens an attestation challenge, replacing any earlier one, and registers the node as a worker. Actor: that node.
+/// Reply: `Challenged`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct OpenChallenge {
-    /// The worker.
+    /// The worker's id.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// Session that it asks in.
+    /// The epoch of the worker's session.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// 32 random bytes, made by the replica.
+    /// 32 random bytes, generated by the replica.
     #[prost(message, required, tag = "3")]
     pub nonce: Digest,
 }
 
-/// Shows a statement. What is wrong with it is no refusal of the entry but its outcome, so that the journal
-/// has it: only what cannot be an attestation at all is refused. Actor: that node. Reply: `Attestation`.
+/// Submits an attestation statement. A failed verification is reported in the reply instead of rejecting the command,
+/// so that the journal records it. Actor: that node. Reply: `Attestation`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Attest {
-    /// The worker.
+    /// The worker's id.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// Session that it attests in.
+    /// The epoch of the worker's session.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
     /// The statement, encoded.
@@ -323,123 +320,121 @@ pub struct Attest {
     pub signature: Bytes,
 }
 
-/// Gives it nothing any more and ends its leases. Actor: operator. Reply: `Done`.
+/// Quarantines a worker: it gets no work, and its leases end. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Quarantine {
-    /// The worker.
+    /// The worker to quarantine.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// Why.
+    /// The reason for the quarantine.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Wants it to attest again: the next statement that passes lifts a quarantine. Actor: operator. Reply:
-/// `Done`.
+/// Asks a worker to attest again. The next accepted statement lifts a quarantine. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reverify {
-    /// The worker.
+    /// The worker that must attest.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// Why.
+    /// The reason for the request.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Takes a drain back. Actor: operator. Reply: `Done`.
+/// Cancels a drain. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Release {
-    /// The worker.
+    /// The draining worker.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// Why.
+    /// The reason for cancelling the drain.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Gives it nothing new; ends what runs at the deadline, or at once. Again: sets the deadline anew. Actor:
-/// operator. Reply: `Done`.
+/// Drains a worker: it gets no new work, and its leases end at the deadline. Repeating the command resets the deadline.
+/// Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Drain {
-    /// The worker.
+    /// The worker to drain.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// Why.
+    /// The reason for the drain.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// From now; 0: `limits::DRAIN`.
+    /// Milliseconds from now until the remaining leases end; 0 means `limits::DRAIN`.
     #[prost(uint64, tag = "3")]
     pub deadline_ms: u64,
-    /// At once.
+    /// End the worker's leases immediately.
     #[prost(bool, tag = "4")]
     pub force: bool,
 }
 
-/// Wants a failed cleanup tried again, or takes the operator's word that the worker is clean. Actor:
-/// operator. Reply: `Done`.
+/// Asks a worker to retry a failed cleanup, or marks it clean on an operator's authority. Actor: operator. Reply:
+/// `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Cleanup {
-    /// The worker.
+    /// The worker whose cleanup failed.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// Why.
+    /// The reason for the request.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// It is clean: the operator looked.
+    /// Mark the worker clean without a retry, because the operator has checked it.
     #[prost(bool, tag = "3")]
     pub force: bool,
 }
 
-/// Tells of a violation of scope by what ran under a lease: the worker is quarantined and the lease ends.
-/// Actor: that node. Reply: `Done`.
+/// Reports that a run violated its scope. Quarantines the worker and ends the lease. Actor: that node. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Violate {
-    /// The worker.
+    /// The reporting worker.
     #[prost(message, required, tag = "1")]
     pub worker_id: Id,
-    /// The lease.
+    /// The lease under which the violation happened.
     #[prost(message, required, tag = "2")]
     pub lease_id: Id,
-    /// Its fence.
+    /// The lease's fencing token.
     #[prost(uint64, tag = "3")]
     pub fence: u64,
-    /// `scope`, `disk`, `escape`, `manifest`.
+    /// The kind of violation: `scope`, `disk`, `escape` or `manifest`.
     #[prost(string, tag = "4")]
     pub kind: String,
-    /// In words.
+    /// A human-readable description.
     #[prost(string, tag = "5")]
     pub message: String,
 }
 
-/// Does what is due for those of the list: away too long, statement expired, drain over. Others are left
-/// alone. Actor: system or a replica. Reply: `Counted`.
+/// Handles the listed workers' passed deadlines (heartbeat timeout, statement expiry, end of a drain). Workers that are
+/// not due are ignored. Actor: system or a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Lapse {
-    /// At most `limits::LAPSE_BATCH`.
+    /// The workers to check, at most `limits::LAPSE_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub ids: Vec<Id>,
 }
 
-/// Checks accepted statements of those of the list against the present policy: who does not meet it is
-/// quarantined for `digest_drift`. Actor: system or a replica. Reply: `Counted`.
+/// Rechecks the listed workers' statements against the current policy, and quarantines workers that fail for
+/// `digest_drift`. Actor: system or a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Recheck {
-    /// At most `limits::RECHECK_BATCH`.
+    /// The workers to recheck, at most `limits::RECHECK_BATCH`.
     #[prost(message, repeated, tag = "1")]
     pub ids: Vec<Id>,
 }
 
-/// Forgets workers that have been away for so long and hold nothing, at most `limits::LAPSE_BATCH`. Actor:
-/// operator, system or a replica. Reply: `Counted`.
+/// Deletes up to `limits::LAPSE_BATCH` workers that have long been offline and hold no leases. Actor: operator, system
+/// or a replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reap {
-    /// In milliseconds; 0: `limits::REAP_AFTER`.
+    /// The minimum time offline, in milliseconds; 0 means `limits::REAP_AFTER`.
     #[prost(uint64, tag = "1")]
     pub older_than_ms: u64,
 }
 
 impl Worker {
-    /// Whether it is under a quarantine that has ended all its leases. A refused request ends only its own.
+    /// Whether the worker is under a quarantine that ended all its leases. An egress violation ends only one lease.
     pub(crate) fn is_stopped_by_quarantine(&self) -> bool {
         self.quarantine
             .as_ref()

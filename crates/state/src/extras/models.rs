@@ -1,7 +1,7 @@
-//! Providers of language models, the projects that use them, their budgets, and the calls under way.
+//! Language models: [`Provider`]s, the [`Project`]s that use them, [`Budget`]s, and the [`Call`]s in progress.
 //!
-//! What never lives here: a prompt or an answer. Invariants: no reservation takes spent and reserved tokens past a
-//! limit; a usage's reserved tokens are those of its open calls; a window never goes back.
+//! Prompts and responses are not stored here. Invariants: no reservation takes spent plus reserved tokens past a limit;
+//! a usage's reserved tokens equal those of its open calls; a budget window never moves backwards.
 
 mod calls;
 pub(super) mod hooks;
@@ -30,7 +30,7 @@ pub struct Offer {
     /// The name that clients ask for.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The name that the provider knows.
+    /// The model's name at the provider.
     #[prost(string, tag = "2")]
     pub upstream: String,
 }
@@ -38,28 +38,28 @@ pub struct Offer {
 /// A server that speaks the OpenAI API.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Provider {
-    /// Its name.
+    /// The provider's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The base URL without a final slash, checked by the proposing replica; empty for the test provider.
     #[prost(string, tag = "2")]
     pub url: String,
-    /// What it serves.
+    /// The models that the provider serves.
     #[prost(message, repeated, tag = "3")]
     pub models: Vec<Offer>,
-    /// The vault's secret that holds its key; may be empty.
+    /// The name of the vault secret that holds the API key; may be empty.
     #[prost(string, tag = "4")]
     pub secret: String,
     /// Providers of one model are tried from the lowest number up, then by name.
     #[prost(uint32, tag = "5")]
     pub priority: u32,
-    /// Whether it listens on the loopback address of each replica.
+    /// Whether the provider listens on the loopback address of each replica.
     #[prost(bool, tag = "6")]
     pub loopback: bool,
-    /// How long it may be silent.
+    /// How long the provider may send nothing before the call times out, in milliseconds.
     #[prost(uint64, tag = "7")]
     pub timeout_ms: u64,
-    /// Tokens of an answer that are reserved at a time.
+    /// The number of response tokens that are reserved at a time.
     #[prost(uint32, tag = "8")]
     pub step: u32,
     /// `None` if all settings have their defaults. Needs feature level 5.
@@ -70,13 +70,13 @@ pub struct Provider {
 /// How requests to a provider differ from the default. The proposing replica checks the syntax.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Settings {
-    /// Whether the provider is asked for whole answers.
+    /// Whether to request complete responses instead of streams.
     #[prost(bool, tag = "1")]
     pub no_stream: bool,
     /// Fields that are never sent: `NAME` of the request, or `messages.NAME` of each message.
     #[prost(string, repeated, tag = "2")]
     pub omit: Vec<String>,
-    /// The field that carries the answer's token limit; empty for the one that the client used.
+    /// The field that carries the response's token limit; if empty, the field that the client used.
     #[prost(string, tag = "3")]
     pub max_tokens_field: String,
     /// Fixed headers, as `Name: value`.
@@ -115,7 +115,7 @@ pub(crate) fn has_settings(command: &crate::Command) -> bool {
 /// Principals whose calls are counted together.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Project {
-    /// Its name.
+    /// The project's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// Operators (`ann`) and tokens (`ann/ci`).
@@ -126,39 +126,39 @@ pub struct Project {
 /// A limit on the calls that match all of its filters. An empty filter matches every call.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Budget {
-    /// Its name.
+    /// The budget's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// An operator, a token, or [`EACH`].
+    /// Filter by caller: an operator, a token, or [`EACH`].
     #[prost(string, tag = "2")]
     pub principal: String,
-    /// A project.
+    /// Filter by project name.
     #[prost(string, tag = "3")]
     pub project: String,
-    /// A model.
+    /// Filter by model name.
     #[prost(string, tag = "4")]
     pub model: String,
-    /// The span after which counting begins anew.
+    /// The period after which the counts reset.
     #[prost(enumeration = "Window", tag = "5")]
     pub window: i32,
-    /// Tokens in a window.
+    /// The maximum number of tokens per window.
     #[prost(uint64, optional, tag = "6")]
     pub tokens: Option<u64>,
-    /// Calls in a window.
+    /// The maximum number of calls per window.
     #[prost(uint64, optional, tag = "7")]
     pub requests: Option<u64>,
-    /// The log index from which it counts; set by apply.
+    /// The log index from which the budget counts; set by apply.
     #[prost(uint64, tag = "8")]
     pub serial: u64,
 }
 
-/// What is counted against a budget.
+/// The usage counted against a budget.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Usage {
     /// The operator, in a budget for [`EACH`]; else empty.
     #[prost(string, tag = "1")]
     pub holder: String,
-    /// The civil time at which the window ends.
+    /// When the window ends, in cluster wall time.
     #[prost(uint64, tag = "2")]
     pub until: u64,
     /// Tokens of the calls that were settled in the window.
@@ -167,7 +167,7 @@ pub struct Usage {
     /// Calls that began in the window.
     #[prost(uint64, tag = "4")]
     pub requests: u64,
-    /// Tokens that open calls hold, also those of an earlier window.
+    /// The tokens reserved by open calls, including calls from an earlier window.
     #[prost(uint64, tag = "5")]
     pub reserved: u64,
 }
@@ -175,7 +175,7 @@ pub struct Usage {
 /// A budget that a call counts against.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Charge {
-    /// Its name.
+    /// The budget's name.
     #[prost(string, tag = "1")]
     pub budget: String,
     /// [`Budget::serial`].
@@ -186,60 +186,60 @@ pub struct Charge {
     pub holder: String,
 }
 
-/// A call that is not settled.
+/// A model call that is in progress and not settled yet.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Call {
-    /// Its id.
+    /// The call's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// Who calls: `ann` or `ann/ci`.
+    /// The caller: `ann` or `ann/ci`.
     #[prost(string, tag = "2")]
     pub principal: String,
-    /// May be empty.
+    /// The project that the call counts for; may be empty.
     #[prost(string, tag = "3")]
     pub project: String,
-    /// As the client named it.
+    /// The model name that the client requested.
     #[prost(string, tag = "4")]
     pub model: String,
-    /// Tokens that it holds.
+    /// The number of tokens reserved for the call.
     #[prost(uint32, tag = "5")]
     pub reserved: u32,
-    /// Where it holds them.
+    /// The budgets that the reservation counts against.
     #[prost(message, repeated, tag = "6")]
     pub charges: Vec<Charge>,
-    /// The log's time at which it is charged as reserved.
+    /// When an unsettled call is charged its full reservation, by the log's clock.
     #[prost(uint64, tag = "7")]
     pub deadline_at: u64,
 }
 
-/// Makes or replaces a provider. Actor: admin. Reply: `Done`.
+/// Creates or replaces a provider. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetProvider {
-    /// The provider.
+    /// The provider's new definition.
     #[prost(message, required, tag = "1")]
     pub provider: Provider,
 }
 
-/// Makes or replaces a project. Actor: admin. Reply: `Done`.
+/// Creates or replaces a project. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetProject {
-    /// The project.
+    /// The project's new definition.
     #[prost(message, required, tag = "1")]
     pub project: Project,
 }
 
-/// Makes or replaces a budget. It keeps its counts if only limits change. Actor: admin. Reply: `Done`.
+/// Creates or replaces a budget, keeping its counts if only the limits change. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetBudget {
-    /// The budget.
+    /// The budget's new definition.
     #[prost(message, required, tag = "1")]
     pub budget: Budget,
-    /// Whether spent tokens and requests begin at zero.
+    /// Whether to reset the spent tokens and requests to zero.
     #[prost(bool, tag = "2")]
     pub reset: bool,
 }
 
-/// What [`Remove`] deletes.
+/// The kind of record that [`Remove`] deletes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -258,64 +258,64 @@ named!(Kind);
 /// Deletes a provider, project or budget. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Remove {
-    /// Which of them.
+    /// The kind of record to delete.
     #[prost(enumeration = "Kind", tag = "1")]
     pub kind: i32,
-    /// Its name.
+    /// The name of the record to delete.
     #[prost(string, tag = "2")]
     pub name: String,
 }
 
-/// Opens a call. Actor: operator, or a project's member. Reply: `Counted`, the tokens that it holds.
+/// Opens a call and reserves tokens. Actor: operator, or a project's member. Reply: `Counted`, the reserved tokens.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reserve {
-    /// The call. A repetition changes nothing.
+    /// The call's id. Repeating the command with the same id changes nothing.
     #[prost(message, required, tag = "1")]
     pub call_id: Id,
-    /// The model.
+    /// The requested model.
     #[prost(string, tag = "2")]
     pub model: String,
     /// The project that the caller named; may be empty.
     #[prost(string, tag = "3")]
     pub project: String,
-    /// Tokens without which it cannot begin.
+    /// The minimum number of tokens that the call needs to start.
     #[prost(uint32, tag = "4")]
     pub least: u32,
-    /// Tokens that it gets, unless the budget has less left.
+    /// The number of tokens to reserve, if the budgets have that many left.
     #[prost(uint32, tag = "5")]
     pub wanted: u32,
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "6")]
     pub wall_ms: u64,
-    /// The task whose owner calls; the actor is then a replica.
+    /// The task that makes the call for its owner, if any. The actor is then a replica.
     #[prost(message, optional, tag = "7")]
     pub task_id: Option<Id>,
 }
 
-/// Raises a reservation as far as there is room, and moves its deadline. Actor: replica. Reply: `Counted`.
+/// Raises a reservation as far as the budgets allow, and extends its deadline. Actor: replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Extend {
-    /// The call.
+    /// The call's id.
     #[prost(message, required, tag = "1")]
     pub call_id: Id,
-    /// Tokens in all, so that a repetition changes nothing.
+    /// The desired total reservation. A total, not an increment, makes the command idempotent.
     #[prost(uint32, tag = "2")]
     pub wanted: u32,
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "3")]
     pub wall_ms: u64,
 }
 
-/// Closes a call with what it has used. Actor: replica. Reply: `Done`.
+/// Closes a call and charges its actual usage. Actor: replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Settle {
-    /// The call. One that is closed stays as it is.
+    /// The call's id. A call that is already closed is not changed.
     #[prost(message, required, tag = "1")]
     pub call_id: Id,
-    /// Tokens of prompt and answer.
+    /// The number of prompt and response tokens used.
     #[prost(uint32, tag = "2")]
     pub tokens: u32,
-    /// Whether the provider reported no usage.
+    /// Whether `tokens` is an estimate because the provider reported no usage.
     #[prost(bool, tag = "3")]
     pub is_estimate: bool,
     /// The provider that was asked last.
@@ -324,21 +324,21 @@ pub struct Settle {
     /// `answered`, `cut`, `abandoned` or `failed`.
     #[prost(string, tag = "5")]
     pub outcome: String,
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "6")]
     pub wall_ms: u64,
 }
 
-/// Charges the calls past their deadline as reserved. Actor: replica. Reply: `Counted`.
+/// Closes the calls past their deadline, and charges their full reservation. Actor: replica. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Expire {
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "1")]
     pub wall_ms: u64,
 }
 
 impl Usage {
-    /// The usage in the window of this civil time.
+    /// The usage in the window that contains `wall_ms`, with the counts reset if a new window has begun.
     #[must_use]
     pub fn at(self, window: Window, wall_ms: u64) -> Usage {
         if wall_ms < self.until {
@@ -379,7 +379,7 @@ pub fn usages(r: &dyn Read, budget: &str) -> Vec<Usage> {
     BUDGET_USAGE.list(r, Text(budget), usize::MAX)
 }
 
-/// The earliest deadline of a call.
+/// The earliest deadline of any open call.
 #[must_use]
 pub fn next_deadline(r: &dyn Read) -> Option<u64> {
     MODEL_CALLS_DUE.next_due(r)

@@ -1,8 +1,10 @@
-//! Schedules: jobs and runs that start by civil time.
+//! Schedules: a [`Schedule`] starts a job or run at each occurrence, by cluster wall time (the median of the voters'
+//! clocks).
 //!
-//! What never lives here: cron and time zones. A replica computes slots, and apply compares integers. Invariants: a
-//! slot is taken only while the record names it, and slots only rise, unless an operator rewinds them; every slot that
-//! was due has started, waits, or was skipped with a reason; a schedule has at most one job or run under way.
+//! Replicas evaluate cron expressions and time zones; apply only compares integers. Invariants: an occurrence is
+//! consumed only while the record still expects it, and occurrences only advance unless an operator rewinds them; every
+//! due occurrence has started, is waiting, or was skipped with a reason; a schedule has at most one job or run in
+//! progress.
 
 mod fire;
 mod health;
@@ -26,24 +28,24 @@ use crate::limits;
 use crate::policy::PolicyDecision;
 use crate::runs::StartRun;
 
-/// What becomes of a slot while earlier work is under way.
+/// What happens to an occurrence while the schedule's earlier work is still in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Overlap {
-    /// It is skipped.
+    /// The occurrence is skipped.
     Forbid = 0,
-    /// It cancels that work, and starts when that has ended.
+    /// The earlier work is cancelled, and the occurrence starts when it has stopped.
     Replace = 1,
-    /// It waits, unless another does.
+    /// The occurrence waits, unless another is already waiting.
     #[strum(serialize = "queue-one")]
     QueueOne = 2,
 }
 
 named!(Overlap);
 
-/// The work of a slot, without its id.
+/// The template of the job or run that each occurrence starts, without its id.
 #[derive(Clone, PartialEq, prost::Oneof)]
 #[allow(clippy::large_enum_variant, reason = "one is in memory at a time")]
 pub enum Target {
@@ -65,7 +67,7 @@ impl Target {
         }
     }
 
-    /// The place for the access policy's verdict.
+    /// The field that holds the access policy's decision.
     pub fn policy_decision(&mut self) -> &mut Option<Box<PolicyDecision>> {
         match self {
             Target::Job(job) => &mut job.policy_decision,
@@ -74,25 +76,25 @@ impl Target {
     }
 }
 
-/// What runs, and when. An approval covers all of it.
+/// What a schedule runs, and when. An approval covers the whole spec.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Spec {
-    /// A cron expression or an interval.
+    /// The schedule expression: a cron expression or an interval.
     #[prost(string, tag = "1")]
     pub rhythm: String,
-    /// Its time zone.
+    /// The time zone of the schedule expression.
     #[prost(string, tag = "2")]
     pub zone: String,
     /// See [`Overlap`].
     #[prost(enumeration = "Overlap", tag = "3")]
     pub overlap: i32,
-    /// How many milliseconds late a slot may be.
+    /// How many milliseconds late an occurrence may still start.
     #[prost(uint64, tag = "4")]
     pub start_within: u64,
-    /// Failures in a row that pause it; 0: none do.
+    /// The number of consecutive failures that pause the schedule; 0 means never.
     #[prost(uint32, tag = "5")]
     pub pause_after: u32,
-    /// The work.
+    /// The job or run to start.
     #[prost(oneof = "Target", tags = "6, 7")]
     pub target: Option<Target>,
 }
@@ -109,118 +111,118 @@ impl Spec {
     }
 }
 
-/// What became of a slot.
+/// The history record of one occurrence.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Occurrence {
-    /// Its civil time.
+    /// When the occurrence was due, in cluster wall time.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// Its job or run; none when it was skipped.
+    /// The id of the job or run; `None` if the occurrence was skipped.
     #[prost(message, optional, tag = "2")]
     pub work: Option<Id>,
-    /// How that ended, or why it was skipped; empty while it is under way.
+    /// The work's final state, or why the occurrence was skipped; empty while in progress.
     #[prost(string, tag = "3")]
     pub outcome: String,
 }
 
-/// A span in which no slot has started, with both ends.
+/// A time range, inclusive at both ends, in which no occurrence started.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Gap {
-    /// Its first moment.
+    /// The start of the range.
     #[prost(uint64, tag = "1")]
     pub from: u64,
-    /// Its last.
+    /// The end of the range, inclusive.
     #[prost(uint64, tag = "2")]
     pub to: u64,
 }
 
-/// A slot that waits for earlier work.
+/// An occurrence that is waiting for earlier work to finish.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Waiting {
-    /// Its civil time.
+    /// When the occurrence was due, in cluster wall time.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// Whether an operator asked for it. No later slot takes its place then.
+    /// Whether an operator requested the occurrence. If so, a later occurrence never replaces it.
     #[prost(bool, tag = "2")]
     pub by_hand: bool,
-    /// The span that a backfill may fill if the slot is skipped; none for work outside of the rhythm.
+    /// The range that a backfill may fill if the occurrence is skipped; `None` for a manual trigger.
     #[prost(message, optional, tag = "3")]
     pub gap: Option<Gap>,
 }
 
-/// A schedule.
+/// A recurring job or run, with its progress and recent history.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Schedule {
-    /// Its name.
+    /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// What runs, and when.
+    /// What the schedule runs, and when.
     #[prost(message, required, tag = "2")]
     pub spec: Spec,
-    /// Log index of the entry that set the spec, or rewound the slots.
+    /// The log index of the entry that last set the spec or rewound the schedule.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// The operator that it acts as.
+    /// The operator that the schedule acts as.
     #[prost(string, tag = "4")]
     pub owner: String,
-    /// The token that set it, whose rights and life are its own.
+    /// The token that set the schedule, which limits its rights and lifetime.
     #[prost(message, optional, tag = "5")]
     pub token: Option<Fingerprint>,
-    /// When it was set, in the log's time.
+    /// When the schedule was set, by the log's clock.
     #[prost(uint64, tag = "6")]
     pub set_at: u64,
-    /// The approval of its runs.
+    /// The approval that covers the schedule's runs.
     #[prost(message, optional, tag = "7")]
     pub approval_id: Option<Id>,
-    /// No slot up to this civil time is due any more.
+    /// All occurrences up to this cluster wall time have been handled.
     #[prost(uint64, tag = "8")]
     pub settled_at: u64,
-    /// The first slot after that.
+    /// The first occurrence after `settled_at`.
     #[prost(uint64, tag = "9")]
     pub next_at: u64,
-    /// Why it is paused; empty while it is not.
+    /// Why the schedule is paused; empty if it is not.
     #[prost(string, tag = "10")]
     pub paused: String,
-    /// The job or run under way.
+    /// The job or run in progress.
     #[prost(message, optional, tag = "11")]
     pub current: Option<Id>,
-    /// Slots that start after it, in this order.
+    /// The occurrences that start after `current`, in this order.
     #[prost(message, repeated, tag = "12")]
     pub waiting: Vec<Waiting>,
-    /// The newest spans that a backfill may fill, rising and apart.
+    /// The most recent ranges that a backfill may fill, ascending and disjoint.
     #[prost(message, repeated, tag = "13")]
     pub gaps: Vec<Gap>,
-    /// The last slots, oldest first.
+    /// The most recent occurrences, oldest first.
     #[prost(message, repeated, tag = "14")]
     pub history: Vec<Occurrence>,
-    /// Slots that were due or asked for.
+    /// The number of occurrences that were due or requested.
     #[prost(uint64, tag = "15")]
     pub due: u64,
-    /// Those that started.
+    /// The number of occurrences that started.
     #[prost(uint64, tag = "16")]
     pub started: u64,
-    /// Those that were skipped.
+    /// The number of occurrences that were skipped.
     #[prost(uint64, tag = "17")]
     pub skipped: u64,
     /// Failures since the last success.
     #[prost(uint32, tag = "18")]
     pub failures: u32,
-    /// Whether an operator asked for `current`. No slot cancels it then.
+    /// Whether an operator requested `current`. If so, a later occurrence never cancels it.
     #[prost(bool, tag = "19")]
     pub current_by_hand: bool,
-    /// A lost cluster may have started the slots up to this civil time; see [`Schedule::is_just_restored`].
+    /// A lost cluster may have started occurrences up to this wall time; see [`Schedule::is_just_restored`].
     #[prost(uint64, tag = "20")]
     pub restored_at: u64,
-    /// The latest civil time at which its approval is known to have been undecided.
+    /// The latest cluster wall time at which the approval is known to have been pending.
     #[prost(uint64, tag = "21")]
     pub undecided_at: u64,
-    /// Firings in a row that a stale verdict has undone.
+    /// The number of consecutive firings that were rolled back because of a stale policy decision.
     #[prost(uint32, tag = "22")]
     pub deferrals: u32,
 }
 
 impl Schedule {
-    /// The actor of its work. It shows no certificate, because a schedule outlives each.
+    /// The actor of the schedule's work. It has no real certificate, because a schedule outlives certificates.
     #[must_use]
     pub fn actor(&self) -> Actor {
         Actor::Operator {
@@ -229,19 +231,19 @@ impl Schedule {
         }
     }
 
-    /// Whether `restored_at` waits for the next firing's civil time, because a restore knows only the log's time.
+    /// Whether the next firing must still set `restored_at`. A restore knows only the log's clock, not the wall time.
     #[must_use]
     pub fn is_just_restored(&self) -> bool {
         self.restored_at == u64::MAX
     }
 
-    /// Whether it has used up slots of the future, as happens while most clocks are ahead.
+    /// Whether the schedule has consumed future occurrences, as happens while most clocks are ahead.
     #[must_use]
     pub fn is_ahead(&self, wall_ms: u64) -> bool {
         self.settled_at >= wall_ms.saturating_add(limits::OCCURRENCE_OVERDUE)
     }
 
-    /// When the leader has to look at it: 0 after a restore, and when a waiting slot can start.
+    /// When the leader must next fire the schedule; 0 (at once) after a restore or when a waiting occurrence can start.
     pub(crate) fn due_at(&self) -> Option<u64> {
         if self.is_just_restored() || (self.current.is_none() && !self.waiting.is_empty()) {
             return Some(0);
@@ -250,118 +252,118 @@ impl Schedule {
     }
 }
 
-/// The number of schedules; there is one such record.
+/// The cluster-wide counter of schedules.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Totals {
-    /// Paused ones too.
+    /// The number of schedules, including paused ones.
     #[prost(uint64, tag = "1")]
     pub schedules: u64,
 }
 
-/// Makes or changes a schedule. Actor: operator. Reply: `Done`.
+/// Creates or changes a schedule. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Set {
-    /// Its name.
+    /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its spec, with a verdict while an access policy is in force.
+    /// The schedule's spec, with a policy decision if an access policy is in force.
     #[prost(message, required, tag = "2")]
     pub spec: Spec,
-    /// Whether one of this name may exist.
+    /// Overwrite an existing schedule of this name.
     #[prost(bool, tag = "3")]
     pub replace: bool,
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "4")]
     pub wall_ms: u64,
-    /// The first slot after it.
+    /// The first occurrence after `wall_ms`.
     #[prost(uint64, tag = "5")]
     pub next_at: u64,
-    /// [`Schedule::next_at`] of the schedule that it replaces, as the replica saw it.
+    /// [`Schedule::next_at`] of the replaced schedule, as the proposing replica saw it.
     #[prost(uint64, tag = "6")]
     pub old_next_at: u64,
-    /// How many slots of the old rhythm were due after that one.
+    /// The number of the replaced schedule's occurrences that were due after `old_next_at`.
     #[prost(uint64, tag = "7")]
     pub old_missed: u64,
 }
 
-/// Stops a schedule's slots. Actor: any operator, or the system. Reply: `Done`.
+/// Pauses a schedule. Actor: any operator, or the system. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Pause {
-    /// Its name.
+    /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Why; may be empty.
+    /// The reason for pausing; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Ends a pause. Actor: the owner or an admin. Reply: `Done`.
+/// Resumes a paused schedule. Actor: the owner or an admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Resume {
-    /// Its name.
+    /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Why; may be empty.
+    /// The reason for resuming; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "3")]
     pub wall_ms: u64,
-    /// The first slot after it.
+    /// The first occurrence after `wall_ms`.
     #[prost(uint64, tag = "4")]
     pub next_at: u64,
-    /// [`Schedule::revision`] of the rhythm that this was computed from.
+    /// The [`Schedule::revision`] that `next_at` was computed from.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
-    /// Whether a schedule that is ahead goes back to the civil time.
+    /// Whether to rewind a schedule that is ahead of the current wall time.
     #[prost(bool, tag = "6")]
     pub rewind: bool,
-    /// The access policy's verdict on the caller, while one is in force; from feature level 5.
+    /// The policy decision for the caller, if an access policy is in force. From feature level 5.
     #[prost(message, optional, boxed, tag = "7")]
     pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
-/// Asks for the work outside of the rhythm. Actor: the owner or an admin. Reply: `Done`.
+/// Starts a schedule's work now, outside its expression. Actor: the owner or an admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Trigger {
-    /// Its name.
+    /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Why; may be empty.
+    /// The reason for the manual start; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "3")]
     pub wall_ms: u64,
-    /// The access policy's verdict on the caller, while one is in force; from feature level 5.
+    /// The policy decision for the caller, if an access policy is in force. From feature level 5.
     #[prost(message, optional, boxed, tag = "4")]
     pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
-/// Asks for slots that did not start. Actor: the owner or an admin. Reply: `Done`.
+/// Queues past occurrences that did not start. Actor: the owner or an admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Backfill {
-    /// Its name.
+    /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// All slots of its gaps from the first of these to the last, rising.
+    /// The occurrences to start, ascending. Must include every occurrence in the gaps between the first and the last.
     #[prost(uint64, repeated, tag = "2")]
     pub occurrences: Vec<u64>,
-    /// [`Schedule::revision`] of the rhythm that this was computed from.
+    /// The [`Schedule::revision`] that `occurrences` was computed from.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "4")]
     pub wall_ms: u64,
-    /// Whether slots from before a restore may be among them.
+    /// Whether to allow occurrences from before a restore, which may already have run.
     #[prost(bool, tag = "5")]
     pub include_restored: bool,
-    /// The access policy's verdict on the caller, while one is in force; from feature level 5.
+    /// The policy decision for the caller, if an access policy is in force. From feature level 5.
     #[prost(message, optional, boxed, tag = "6")]
     pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
-/// Whether a command carries a verdict on its caller, which a replica below feature level 5 would ignore.
+/// Whether a command carries a policy decision for its caller, which a replica below feature level 5 would ignore.
 pub(crate) fn has_caller_decision(command: &crate::Command) -> bool {
     let crate::Command::Schedules(Command { action: Some(action) }) = command else {
         return false;
@@ -377,29 +379,29 @@ pub(crate) fn has_caller_decision(command: &crate::Command) -> bool {
 /// Deletes a schedule. Actor: the owner or an admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Remove {
-    /// Its name.
+    /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Why; may be empty.
+    /// The reason for the removal; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Uses up slots and starts their work. A firing that is out of date does nothing. Actor: system. Reply: `Counted`.
+/// Consumes due occurrences and starts their work. An outdated firing is ignored. Actor: system. Reply: `Counted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Fire {
-    /// The civil time.
+    /// The current cluster wall time.
     #[prost(uint64, tag = "1")]
     pub wall_ms: u64,
-    /// At most `limits::FIRE_BATCH`.
+    /// One firing per due schedule, at most `limits::FIRE_BATCH`.
     #[prost(message, repeated, tag = "2")]
     pub firings: Vec<Firing>,
 }
 
-/// What the leader has computed for one schedule.
+/// The occurrences that the leader has computed for one schedule.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Firing {
-    /// Its name.
+    /// The schedule's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// [`Schedule::revision`] as the leader saw it.
@@ -408,19 +410,19 @@ pub struct Firing {
     /// [`Schedule::settled_at`] as the leader saw it.
     #[prost(uint64, tag = "3")]
     pub settled_at: u64,
-    /// The newest slot that is due; 0 when none is.
+    /// The latest due occurrence; 0 if none is due.
     #[prost(uint64, tag = "4")]
     pub occurrence: u64,
-    /// How many due slots lie before it.
+    /// The number of due occurrences before `occurrence`.
     #[prost(uint64, tag = "5")]
     pub missed: u64,
-    /// The next slot, which new zone data may move although none is due.
+    /// The next occurrence. New time zone data may move it even if nothing is due.
     #[prost(uint64, tag = "6")]
     pub next_at: u64,
-    /// The access policy's verdict, while one is in force.
+    /// The access policy's decision, if a policy is in force.
     #[prost(message, optional, boxed, tag = "7")]
     pub policy_decision: Option<Box<PolicyDecision>>,
-    /// Why the rhythm yields no slot, which pauses the schedule; empty when it does.
+    /// Why the schedule expression yields no occurrence, which pauses the schedule; normally empty.
     #[prost(string, tag = "8")]
     pub unreadable: String,
 }

@@ -1,7 +1,7 @@
-//! Tasks: a model works towards a prompt with the tools that it was given, and a tape records each step.
+//! Tasks: in a [`Task`], a language model works on a prompt with the given tools, and a tape records each step.
 //!
-//! What never lives here: the choice of the next step, which the driving replica makes from the tape. Invariants: a
-//! step's job, grant or run begins in the entry that records it; a tape takes entries from one epoch, each place once.
+//! The driving replica, not apply, chooses the next step from the tape. Invariants: a step's job, grant or run starts
+//! in the log entry that records the step; a tape accepts entries only from the current epoch, and each position once.
 
 pub(super) mod hooks;
 mod invariants;
@@ -21,23 +21,23 @@ use crate::schedules::Target;
 use crate::tables::{TASK_SPECS, TASKS, TASKS_OPEN};
 use crate::{access, limits};
 
-/// Where a task stands.
+/// The state of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum State {
-    /// No replica drives it yet.
+    /// No replica is driving the task yet.
     Accepted = 0,
-    /// A replica drives it.
+    /// A replica is driving the task.
     Running = 1,
     /// The model has given its answer.
     Succeeded = 2,
-    /// It could not go on.
+    /// The task could not continue.
     Failed = 3,
-    /// It was taken back.
+    /// The task was cancelled.
     Cancelled = 4,
-    /// Its deadline came first.
+    /// The deadline passed before the task finished.
     TimedOut = 5,
 }
 
@@ -49,10 +49,10 @@ pub struct Tool {
     /// The name that the model sees.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// What it does, for the model.
+    /// The description shown to the model.
     #[prost(string, tag = "2")]
     pub description: String,
-    /// A JSON Schema of its arguments; empty: any object.
+    /// The JSON Schema of the tool's arguments; if empty, any object is allowed.
     #[prost(string, tag = "3")]
     pub schema: String,
     /// The job or run that gets the arguments as its input.
@@ -60,16 +60,16 @@ pub struct Tool {
     pub target: Option<Target>,
 }
 
-/// What a task may use.
+/// The project, tools and turn limit of a task.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Spec {
-    /// The project that its model calls count for.
+    /// The project that the task's model calls count for.
     #[prost(string, tag = "1")]
     pub project: String,
-    /// Its tools.
+    /// The tools that the model may call.
     #[prost(message, repeated, tag = "2")]
     pub tools: Vec<Tool>,
-    /// The most calls of the model.
+    /// The maximum number of model calls.
     #[prost(uint32, tag = "3")]
     pub max_turns: u32,
 }
@@ -77,60 +77,60 @@ pub struct Spec {
 /// A task, without its spec and tape.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Task {
-    /// Its id.
+    /// The task's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// Where it stands.
+    /// The task's state.
     #[prost(enumeration = "State", tag = "2")]
     pub state: i32,
-    /// Its model.
+    /// The name of the task's model.
     #[prost(string, tag = "3")]
     pub model: String,
-    /// The operator that it acts as.
+    /// The operator that the task acts as.
     #[prost(string, tag = "4")]
     pub owner: String,
-    /// The token that started it, whose rights and life are its own.
+    /// The token that started the task, which limits its rights and lifetime.
     #[prost(message, optional, tag = "5")]
     pub token: Option<Fingerprint>,
-    /// When it was accepted.
+    /// When the task was accepted.
     #[prost(uint64, tag = "6")]
     pub created_at: u64,
-    /// First moment at which it is too late.
+    /// When the task times out (exclusive).
     #[prost(uint64, tag = "7")]
     pub deadline_at: u64,
-    /// When it ended; 0: it is open.
+    /// When the task finished; 0 while it is open.
     #[prost(uint64, tag = "8")]
     pub ended_at: u64,
-    /// The replica that drives it.
+    /// The replica that drives the task.
     #[prost(uint64, tag = "9")]
     pub driver: u64,
-    /// The log index at which that replica claimed it.
+    /// The log index at which the driver claimed the task.
     #[prost(uint64, tag = "10")]
     pub epoch: u64,
-    /// Length of its tape.
+    /// The number of entries on the task's tape.
     #[prost(uint32, tag = "11")]
     pub entries: u32,
-    /// Size of its spec and tape.
+    /// The size of the task's spec and tape in bytes.
     #[prost(uint64, tag = "12")]
     pub bytes: u64,
     /// Hash of the tape's last entry.
     #[prost(message, required, tag = "13")]
     pub head: Digest,
-    /// Kind of the last entry that is no claim.
+    /// The kind of the last tape entry, ignoring claims.
     #[prost(enumeration = "Kind", tag = "14")]
     pub step: i32,
-    /// The job or run of the step under way, which may wait for its approval.
+    /// The job or run of the current step, which may be waiting for approval.
     #[prost(message, optional, tag = "15")]
     pub work: Option<Id>,
 }
 
-/// What all tasks take.
+/// Cluster-wide counters of tasks.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Totals {
-    /// Their number.
+    /// The number of stored tasks.
     #[prost(uint64, tag = "1")]
     pub tasks: u64,
-    /// Size of their specs and tapes.
+    /// The total bytes of all specs and tapes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
 }
@@ -138,88 +138,89 @@ pub struct Totals {
 /// Accepts a task. Actor: operator. Reply: `TaskStarted`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Start {
-    /// Its id.
+    /// The new task's id.
     #[prost(message, required, tag = "1")]
     pub task_id: Id,
-    /// Its model.
+    /// The name of the model to use.
     #[prost(string, tag = "2")]
     pub model: String,
-    /// What it may use.
+    /// The task's project, tools and turn limit.
     #[prost(message, required, tag = "3")]
     pub spec: Spec,
     /// The system message; may be empty.
     #[prost(string, tag = "4")]
     pub instructions: String,
-    /// What is asked.
+    /// The user's prompt.
     #[prost(string, tag = "5")]
     pub prompt: String,
-    /// Its deadline, from now.
+    /// The task's timeout in milliseconds from now.
     #[prost(uint64, tag = "6")]
     pub timeout_ms: u64,
-    /// The replica that is to claim it.
+    /// The replica that should claim the task.
     #[prost(uint64, tag = "7")]
     pub driver: u64,
 }
 
-/// Makes a replica the driver under a new epoch, or ends a task that has lapsed. Actor: replica. Reply: `Done`.
+/// Makes a replica the task's driver in a new epoch, or finishes a task that cannot continue. Actor: replica. Reply:
+/// `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Claim {
-    /// The task.
+    /// The task's id.
     #[prost(message, required, tag = "1")]
     pub task_id: Id,
     /// The epoch that the replica has seen.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// The replica.
+    /// The replica that becomes the driver.
     #[prost(uint64, tag = "3")]
     pub driver: u64,
 }
 
-/// Records a step, and begins its work. Actor: replica. Reply: `Done`.
+/// Appends a step to a task's tape and starts its work. Actor: replica. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Append {
-    /// The task.
+    /// The task's id.
     #[prost(message, required, tag = "1")]
     pub task_id: Id,
     /// The driver's epoch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// The entry's place.
+    /// The entry's position on the tape.
     #[prost(uint32, tag = "3")]
     pub number: u32,
-    /// What it records.
+    /// The kind of entry.
     #[prost(enumeration = "Kind", tag = "4")]
     pub kind: i32,
     /// The tool that the model has called.
     #[prost(string, tag = "5")]
     pub tool: String,
-    /// See [`Kind`].
+    /// The entry's content, whose meaning depends on its [`Kind`].
     #[prost(string, tag = "6")]
     pub text: String,
-    /// The access policy's verdict on a job or run.
+    /// The access policy's decision about the step's job or run.
     #[prost(message, optional, tag = "7")]
     pub policy_decision: Option<Box<PolicyDecision>>,
 }
 
-/// Ends a task and the step under way. Actor: operator. Reply: `Done`.
+/// Cancels a task and its current step. Actor: operator. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Cancel {
-    /// The task.
+    /// The task to cancel.
     #[prost(message, required, tag = "1")]
     pub task_id: Id,
-    /// Why; may be empty.
+    /// The reason for the cancellation; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
 impl Task {
-    /// Whether it has not ended.
+    /// Whether the task is unfinished.
     #[must_use]
     pub fn is_open(&self) -> bool {
         matches!(self.state(), State::Accepted | State::Running)
     }
 
-    /// The actor of its steps.
+    /// The actor that the task's steps run as.
     #[must_use]
     pub fn actor(&self) -> Actor {
         Actor::Operator {
@@ -235,7 +236,7 @@ impl Task {
         })
     }
 
-    /// The last entry of a task that may take no further step.
+    /// The kind and cause of the final tape entry, if the task may not take another step.
     #[must_use]
     pub fn lapse(&self, r: &dyn Read, now: u64) -> Option<(Kind, &'static str)> {
         if now >= self.deadline_at {
@@ -244,7 +245,7 @@ impl Task {
         let is_full = self.entries + 1 >= limits::TAPE_ENTRIES
             || self.bytes + 2 * limits::TAPE_TEXT as u64 > limits::TAPE_BYTES;
         let cause = access::owner::loss_of_rights(r, &self.owner, self.token, self.created_at, now);
-        // A revocation ends the task in its own entry. Expiry lets the job or run under way finish first.
+        // A revocation stops the task in the revoking entry. A token's expiry lets the current job or run finish first.
         let waits = || crate::cluster::has_level_5(r) && self.has_open_work(r);
         cause
             .filter(|cause| *cause != access::owner::TOKEN_ENDED || !waits())

@@ -1,4 +1,4 @@
-//! Rules about approvals and grants, and the indexes that follow them.
+//! Invariant checks for approvals, grants and their indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::{limits, meta, tables};
 /// Keys that an index should have.
 type Keys = BTreeSet<Vec<u8>>;
 
-/// The bytes of a key behind its table's tag.
+/// The encoded key, without a table's tag.
 fn bytes(key: &impl Key) -> Vec<u8> {
     let mut out = Vec::new();
     key.write(&mut out);
@@ -84,7 +84,7 @@ fn check_grant(r: &dyn Read, it: &Grant, findings: &mut Findings) {
         findings.expect("a pending grant waits for its approval", waits, shown);
         return;
     }
-    // What the clock has ended may outlive its approval until somebody writes it down.
+    // An expired grant may outlive its approval until the sweeper records the expiry.
     if meta::clock(r) >= it.expires_at {
         return;
     }
@@ -182,7 +182,7 @@ fn counts(r: &dyn Read, asked: &[Approval], given: &[Grant], findings: &mut Find
         grants: given.len() as u64,
     };
     findings.equal("approvals are counted", "totals", approvals::totals(r), expected);
-    // Pairing requests are never turned away for the sake of grants.
+    // Pairing requests have extra room, so that grants can never crowd them out.
     let beside = limits::REQUESTS_PENDING;
     let bounded = expected.pending <= limits::APPROVALS_PENDING + beside
         && expected.approvals <= limits::APPROVALS + beside
@@ -226,7 +226,7 @@ fn pairings(r: &dyn Read, asked: &[Approval], findings: &mut Findings) {
     );
 }
 
-/// What one entry may do to approvals and grants.
+/// Checks the changes that one entry made to approvals and grants.
 pub(super) fn check_step(before: &dyn Read, after: &dyn Read, envelope: &Envelope, findings: &mut Findings) {
     let four_eyes = approvals::policy(before).four_eyes;
     for old in all(before, &tables::APPROVALS) {

@@ -1,4 +1,4 @@
-//! Rules about roots and authorities.
+//! Invariant checks for root and intermediate CAs.
 
 use std::collections::BTreeSet;
 

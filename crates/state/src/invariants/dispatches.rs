@@ -1,4 +1,4 @@
-//! Rules about dispatches, their queues, and their indexes.
+//! Invariant checks for dispatches, their queues and their indexes.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +69,7 @@ pub(super) fn check(r: &dyn Read, findings: &mut Findings) {
     );
 }
 
-/// Every counter of slots and queues is what the records say, and no free slot is kept from what waits for it.
+/// Checks that slot and queue counters match the records, and that no dispatch waits while it could have a slot.
 fn slots_are_counted(r: &dyn Read, expected: &Expected, findings: &mut Findings) {
     let queues = all(r, &tables::QUEUE_LENGTHS).len();
     findings.equal("queues are counted", "queues", queues, expected.lengths.len());
@@ -128,7 +128,7 @@ fn check_one(r: &dyn Read, found: &Dispatch, findings: &mut Findings) {
     let once = found.effect() != Effect::Once || found.attempt <= 1;
     findings.expect("once work is delivered at most once", once, name);
     if !ended && found.state() != State::Queued {
-        // It stays bound to the newest session, live or lost, until the next attach moves it.
+        // A dispatch stays assigned to the latest session, live or lost, until the next attach moves it.
         let newest = nodes::node(r, found.device_id).map(|node| node.last_epoch);
         findings.equal(
             "an open dispatch is bound to the newest session",

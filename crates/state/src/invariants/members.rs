@@ -1,4 +1,4 @@
-//! Rules about the cluster, its replicas, and its operators.
+//! Invariant checks for the cluster, its replicas and its operators.
 
 use std::collections::BTreeSet;
 
@@ -97,7 +97,7 @@ fn operators(r: &dyn Read, findings: &mut Findings) {
             0,
         );
     }
-    // From level 5 on, recovered admins come on top of the operators with certificates.
+    // From level 5, recovered admins may exceed the limit on certificate operators, so only company users are checked.
     let count = if crate::cluster::has_level_5(r) {
         access::places(r).people
     } else {

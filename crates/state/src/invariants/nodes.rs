@@ -1,4 +1,4 @@
-//! Rules about nodes: sessions, statuses, what they rest on, and their indexes.
+//! Invariant checks for nodes: sessions, statuses, conditions and indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Rules about the origins of records: no work outlives the right that it was made with.
+//! Invariant checks for the origins of records: no work outlives the right that it was created with.
 
 use super::{Findings, all, keys};
 use crate::access::{self, Action};

@@ -1,4 +1,4 @@
-//! Rules about runs, leases, their files, and their indexes.
+//! Invariant checks for runs, leases, their files and their indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -167,7 +167,7 @@ fn leases_are_indexed(r: &dyn Read, leases: &[Lease], findings: &mut Findings) {
     indexed(r, &tables::LEASES_ENDED, &ended, findings);
 }
 
-/// One live lease of each slot, fences that differ, and as many slots taken as the worker counts.
+/// Checks that each slot has at most one lease, fencing tokens are unique, and workers count their slots correctly.
 fn slots_are_exclusive(r: &dyn Read, leases: &[Lease], findings: &mut Findings) {
     let mut slots: BTreeMap<(Id, u32), &Lease> = BTreeMap::new();
     let mut used: BTreeMap<Id, u32> = BTreeMap::new();
@@ -208,7 +208,7 @@ fn slots_are_exclusive(r: &dyn Read, leases: &[Lease], findings: &mut Findings) 
     }
 }
 
-/// The bytes of files are what their pieces have; a complete one has its digest.
+/// Checks that each file's size matches its chunks, and that a complete file matches its digest.
 fn files_are_counted(r: &dyn Read, runs: &[Run], findings: &mut Findings) {
     let mut pieces = keys(r, &tables::ARTIFACT_CHUNKS).len();
     let mut files = keys(r, &tables::ARTIFACTS).len();
@@ -274,7 +274,7 @@ fn everything_is_counted(r: &dyn Read, runs: &[Run], leases: &[Lease], findings:
     });
 }
 
-/// Whoever may be given work has none that waits which it could take.
+/// Checks that no run is queued while a free worker could take it.
 fn no_slot_is_kept_back(r: &dyn Read, runs: &[Run], findings: &mut Findings) {
     if runs.iter().all(|run| run.state() != RunState::Queued) {
         return;
@@ -288,8 +288,8 @@ fn no_slot_is_kept_back(r: &dyn Read, runs: &[Run], findings: &mut Findings) {
     }
 }
 
-/// What an entry may do to leases: none ends before its deadline but by a word of its worker, of an operator,
-/// or of the ledger; what has begun to end does not come back; fences rise.
+/// Checks the changes that one entry made to leases: a lease is closed before its deadline only by a cleanup report or
+/// reconciliation; an ending lease never becomes live again; fencing tokens increase.
 pub(super) fn check_step(
     before: &dyn Read,
     after: &dyn Read,
@@ -352,8 +352,7 @@ fn is_renewal(envelope: &Envelope) -> bool {
     matches!(&envelope.command, Command::Runs(command) if matches!(command.action, Some(Action::Renew(_))))
 }
 
-/// Whether its worker says that nothing of a lease is left, or operators vouch for it.
-/// The worker's, or that of an operator who vouches.
+/// Whether the command can report a lease as clean, either from its worker or from an operator who vouches for it.
 fn is_word_of_cleanup(envelope: &Envelope) -> bool {
     match &envelope.command {
         Command::Runs(command) => {
@@ -366,7 +365,7 @@ fn is_word_of_cleanup(envelope: &Envelope) -> bool {
     }
 }
 
-/// What an accepted command says under a fence is of a lease that was live under it.
+/// Checks that a command accepted with a fencing token referred to a live lease with that token.
 fn results_come_under_their_fence(
     before: &dyn Read,
     envelope: &Envelope,

@@ -1,4 +1,4 @@
-//! Rules about the operators' shares of pools, and about forgotten people.
+//! Invariant checks for the operators' shares of pools, and for forgotten people.
 
 use super::{Findings, all, keys};
 use crate::read::Read;

@@ -1,4 +1,4 @@
-//! Rules about a step: what an entry may do to the state before it.
+//! Invariant checks for a single log entry, which compare the state before and after it.
 
 use super::{Findings, Violation, all};
 use crate::actor::Actor;
@@ -12,10 +12,10 @@ use crate::nodes::NodeStatus;
 use crate::read::Read;
 use crate::{access, cluster, dispatch, meta, nodes, tables};
 
-/// Keys with a tag up to this one are bookkeeping and journal; the others are what the domains hold.
+/// Tables with a tag up to this value hold bookkeeping and the journal; the others hold domain data.
 const BOOKKEEPING: u8 = 0x0F;
 
-/// Checks one entry: the state before it, the state after it, and what it said. Empty when all holds.
+/// Checks one entry, given the state before and after it and its result. Returns the violations.
 #[must_use]
 pub fn check_step(
     before: &dyn Read,
@@ -75,7 +75,7 @@ fn actor_was_valid(before: &dyn Read, envelope: &Envelope, applied: &Applied, fi
     );
 }
 
-/// Whoever had an effect did so under a certificate that is in use from then on.
+/// Checks that the certificate of an actor whose command had an effect is marked as in use afterwards.
 fn a_used_certificate_is_alone(
     after: &dyn Read,
     envelope: &Envelope,
@@ -121,8 +121,8 @@ fn results_come_from_their_epoch(
     });
 }
 
-/// More is with a node after an entry than before it only within the limits that hold then; a node that lowers its
-/// limits keeps what it has.
+/// Checks that an entry assigns dispatches only within the current slot limits. A node that lowers its limits keeps the
+/// dispatches that it has.
 fn slots_are_kept(before: &dyn Read, after: &dyn Read, findings: &mut Findings) {
     for node in all(after, &tables::NODES) {
         let id = node.device_id;
@@ -177,7 +177,7 @@ fn ends_are_final(before: &dyn Read, after: &dyn Read, findings: &mut Findings) 
     for old in all(before, &tables::DISPATCHES) {
         let new = dispatch::dispatch(after, old.id);
         let kept = match &new {
-            // A late result is noted once, and nothing else of it changes.
+            // Recording one late result is the only allowed change to a finished dispatch.
             Some(new) => {
                 let known = dispatch::Dispatch {
                     late: new.late.clone(),
@@ -190,7 +190,7 @@ fn ends_are_final(before: &dyn Read, after: &dyn Read, findings: &mut Findings) 
         findings.expect("a dispatch ends exactly once", kept, || {
             format!("{old:?} {new:?}")
         });
-        // What waits for its next attempt is bound to none.
+        // A dispatch that is queued for a retry has no session.
         let bound = new.filter(|new| new.state() != dispatch::State::Queued);
         let epoch = bound.map_or(old.epoch, |new| new.epoch);
         findings.expect("tokens strictly increase", epoch >= old.epoch, || {
@@ -245,7 +245,7 @@ fn ends_are_final(before: &dyn Read, after: &dyn Read, findings: &mut Findings) 
     pairings_are_final(before, after, findings);
 }
 
-/// A ban goes only by being purged, in an entry that says so.
+/// Checks that a ban disappears only in an entry that journals its purge.
 fn bans_are_final(before: &dyn Read, after: &dyn Read, applied: &Applied, findings: &mut Findings) {
     for old in all(before, &tables::BANS) {
         let name = old.id.to_string();
@@ -258,8 +258,7 @@ fn bans_are_final(before: &dyn Read, after: &dyn Read, applied: &Applied, findin
     }
 }
 
-/// Nobody is given up before it is late: by time from suspect to offline and from offline to gone, or because it
-/// left, was revoked, or was paired anew.
+/// Checks that a node becomes offline or gone only when that is due, or because it left, was revoked or paired again.
 fn nodes_are_waited_for(before: &dyn Read, after: &dyn Read, findings: &mut Findings) {
     let clock = meta::clock(after);
     for old in all(before, &tables::NODES) {
@@ -271,7 +270,7 @@ fn nodes_are_waited_for(before: &dyn Read, after: &dyn Read, findings: &mut Find
             continue;
         }
         let was_due = old.due_at != 0 && old.due_at <= clock;
-        // Revoked or paired anew: it does not come back with what it had.
+        // The node was revoked or paired again, so it is not expected to reconnect.
         let closed = new.due_at == 0;
         let holds = match (from, to) {
             (_, NodeStatus::Online) => new.session.is_some(),
@@ -289,7 +288,7 @@ fn nodes_are_waited_for(before: &dyn Read, after: &dyn Read, findings: &mut Find
 fn pairings_are_final(before: &dyn Read, after: &dyn Read, findings: &mut Findings) {
     use crate::pairing::{Code, CodeStatus, RequestStatus, code, request};
     for old in all(before, &tables::CODES) {
-        // A rekey seals its blob anew.
+        // Ignore the sealed blob, which a rekey replaces.
         let new = code(after, old.id).map(|new| Code {
             sealed: old.sealed.clone(),
             ..new

@@ -1,4 +1,4 @@
-//! Rules about devices, certificates, pairing, and sessions.
+//! Invariant checks for devices, certificates, pairing and sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +73,7 @@ fn names(r: &dyn Read, devices: &[Device], findings: &mut Findings) {
     });
 }
 
-/// What a removed device was known by is refused, and nothing else of it is left.
+/// Checks that a removed device's id and keys are banned, and that its other records are deleted.
 fn bans(r: &dyn Read, findings: &mut Findings) {
     const RULE: &str = "removed devices stay refused";
     let bans = all(r, &tables::BANS);
@@ -106,7 +106,7 @@ fn bans(r: &dyn Read, findings: &mut Findings) {
     });
 }
 
-/// The certificate in use, and what was issued and not used: nothing older than the former works.
+/// Checks that no certificate older than a holder's active one is still valid.
 fn certificates_are_in_order(r: &dyn Read, findings: &mut Findings) {
     const RULE: &str = "nothing older than the certificate in use works";
     let all = all(r, &tables::CERTIFICATES);
@@ -250,7 +250,7 @@ fn requests(r: &dyn Read, findings: &mut Findings) {
             approved == request.certificate.is_some(),
             name,
         );
-        // The record may be forgotten since; when it is there, it must be the one of this approval.
+        // The certificate may have been pruned. If it is stored, it must match this request.
         if let Some(certificate) = request
             .certificate
             .and_then(|known| certificate_by_fingerprint(r, known))

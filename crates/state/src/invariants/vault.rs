@@ -1,4 +1,4 @@
-//! What holds of secrets: values, data keys and the index agree with the records.
+//! Invariant checks for secrets: values, data keys and the tool index agree with the records.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Rules about workers: lifecycles, what their indexes and counters say, and what ends a quarantine.
+//! Invariant checks for workers: lifecycles, indexes, counters and the lifting of quarantines.
 
 use std::collections::BTreeSet;
 
@@ -75,7 +75,7 @@ fn check_one(r: &dyn Read, worker: &Worker, findings: &mut Findings) {
     let (clock, policy) = (meta::clock(r), workers::policy(r));
     let version = policy.as_ref().map_or(0, |policy| policy.version);
     let (state, _) = lifecycle::of(worker, clock, version);
-    // Time and a new policy change what a record comes to without writing it: then it waits for `Lapse` or
+    // Time or a new policy can change the derived state without a write. The record is then due for `Lapse` or
     // `Recheck`.
     let is_due = worker.due_at != 0 && worker.due_at <= clock;
     let waits = is_due || (checked(worker) != 0 && checked(worker) < version);
@@ -156,13 +156,13 @@ impl Expected {
     }
 }
 
-/// A lifecycle changes as the table has it, with a row that says so; a quarantine ends by an accepted
-/// statement that somebody asked for; a nonce that was open is closed or stays.
+/// Checks one entry's changes to workers: transitions are allowed and journaled; only a requested, accepted attestation
+/// lifts a quarantine; an open nonce is either closed or kept.
 pub(super) fn check_step(before: &dyn Read, after: &dyn Read, applied: &Applied, findings: &mut Findings) {
     for old in all(before, &tables::WORKERS) {
         let Some(new) = workers::worker(after, old.id) else {
             let barred = identity::device(after, old.id).is_none();
-            // Leases of a device that was removed run out by themselves.
+            // The leases of a removed device simply expire.
             let forgettable = barred || (old.slots_used == 0 && old.lifecycle() == Lifecycle::Offline);
             findings.expect("what holds a worker is not forgotten", forgettable, || {
                 format!("{old:?}")
@@ -187,7 +187,7 @@ pub(super) fn check_step(before: &dyn Read, after: &dyn Read, applied: &Applied,
     }
 }
 
-/// The rows of an entry lead from the old lifecycle to the new one, each step of which may be.
+/// Checks that the entry's journal rows lead from the old lifecycle state to the new one by allowed transitions.
 fn check_rows(old: &Worker, new: &Worker, applied: &Applied, findings: &mut Findings) {
     const RULE: &str = "a lifecycle changes as the table has it, and says so";
     let id = old.id.to_string();

@@ -1,46 +1,45 @@
-//! Who asks for a command: the identity that the edge has verified, carried in the log with the command.
+//! [`Actor`]: the authenticated sender of a command, stored in the log with the command.
 //!
-//! The edge decides who the actor is (by certificate); `apply` decides, at the entry's place in the log,
-//! whether that actor is still valid and may do this. Text forms are stable: the journal and the
-//! deduplication keys hold them.
+//! The serving replica authenticates the actor. `apply` then decides, at the entry's position in the log, whether the
+//! actor is still valid and authorised. The text forms are stable, because the journal and deduplication keys use them.
 
 use std::fmt;
 
 use crate::ids::{Digest, Fingerprint, Id};
 
-/// Who asks.
+/// The authenticated sender of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Actor {
-    /// The leader's own reconcilers, and genesis.
+    /// The leader's reconcilers, and cluster bootstrap.
     System,
-    /// A replica, for what it does in its own name: serving a pairing, detaching a node, joining others.
+    /// A replica acting for itself, such as when it serves a pairing, detaches a node or admits another replica.
     Replica {
         /// Replica id.
         id: u64,
     },
-    /// A human or a tool with an operator's certificate.
+    /// A person or program with an operator's certificate or token.
     Operator {
         /// Name of the operator.
         name: String,
-        /// Fingerprint of the certificate that was shown.
+        /// The fingerprint of the presented certificate, or the key of the presented token.
         fingerprint: Fingerprint,
     },
     /// A paired node, by its certificate.
     Node {
         /// Device id, as in the certificate.
         device_id: Id,
-        /// Fingerprint of the certificate that was shown.
+        /// The fingerprint of the presented certificate.
         fingerprint: Fingerprint,
     },
-    /// Unauthenticated traffic of the enrol listener: it may begin, prove and fail pairing attempts only.
+    /// An unauthenticated client of the enrol listener. It may only begin, prove and fail pairing attempts.
     Anonymous {
-        /// Address that it came from.
+        /// The client's address.
         source: String,
     },
 }
 
 impl Actor {
-    /// The certificate or token that an operator has shown; zero for other actors.
+    /// The certificate or token that an operator presented; zero for other actors.
     #[must_use]
     pub fn credential(&self) -> Fingerprint {
         match self {
@@ -52,9 +51,9 @@ impl Actor {
     /// The key under which requests of this actor are deduplicated. A renewed certificate does not change it.
     pub(crate) fn dedup_key(&self) -> Id {
         let name = match self {
-            // One key for all of them: otherwise strangers could fill the table with addresses.
+            // All anonymous callers share one key, or they could fill the table by varying their address.
             Actor::Anonymous { .. } => "anonymous".to_owned(),
-            // A token could otherwise raise the floor of its operator, who then could not even revoke it.
+            // Keep tokens separate, or one could raise its operator's request id floor and so block its own revocation.
             Actor::Operator { fingerprint, .. } if crate::access::is_token_key(*fingerprint) => {
                 format!("{self}/token")
             }
@@ -80,7 +79,7 @@ impl fmt::Display for Actor {
     }
 }
 
-/// [`Actor`] as it is encoded.
+/// The protobuf encoding of [`Actor`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct WireActor {
     #[prost(oneof = "Who", tags = "1, 2, 3, 4, 5")]

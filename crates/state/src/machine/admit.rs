@@ -1,4 +1,4 @@
-//! Who may ask for what. Decided at the entry's place in the log, so that a revocation before it always wins.
+//! Authorisation of commands. It is decided at the entry's position in the log, so an earlier revocation always wins.
 
 use crate::access::{self, Role};
 use crate::actor::Actor;
@@ -8,7 +8,7 @@ use crate::ids::{Fingerprint, Id};
 use crate::read::Read;
 use crate::reject::{Code, Reject};
 
-/// Which actors a command is for.
+/// Which actors may issue a command.
 pub(crate) enum Need {
     /// Only the system.
     System,
@@ -18,30 +18,30 @@ pub(crate) enum Need {
     ReplicaOr(Role),
     /// An operator with this role.
     Role(Role),
-    /// An admin with a certificate, or with a token that may issue credentials: the result outlives a token.
+    /// An admin with a certificate, or with a token that may issue credentials. For results that outlive a token.
     Issuer,
     /// An operator with this role, unless its token or session may not decide approvals.
     Approver(Role),
-    /// This node.
+    /// Only the node with this device id.
     Node(Id),
     /// This node, the system, or a replica.
     NodeOrReplica(Id),
-    /// Some node; the domain checks that the thing is its own.
+    /// Any node. The domain checks that the record belongs to that node.
     AnyNode,
-    /// A replica, for a stranger at its enrol listener.
+    /// A replica, or an anonymous client of its enrol listener.
     Enrol,
-    /// This operator, or an admin, with a certificate and no token.
+    /// The named operator or an admin, using a certificate and not a token.
     Certificate(String),
 }
 
-/// Whether the actor is valid now, and may ask for this; answers whether its certificate was never used before.
+/// Checks that the actor is valid and authorised for the command. Returns whether this is its certificate's first use.
 pub(crate) fn admit(r: &dyn Read, now: u64, envelope: &Envelope) -> Result<bool, Reject> {
     let first_use = identity::is_valid(r, &envelope.actor, now)?;
     may(r, envelope)?;
     Ok(first_use)
 }
 
-/// Whether a valid actor may ask for this.
+/// Checks that an authenticated actor is authorised for the command.
 fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
     let actor = &envelope.actor;
     let refused = || Err(Reject::new(Code::NotAllowed, [actor, &envelope.command.name()]));
@@ -67,7 +67,7 @@ fn may(r: &dyn Read, envelope: &Envelope) -> Result<(), Reject> {
                 None => Ok(()),
             }
         }
-        // A token that could have a certificate signed would outlive its own end, and its role.
+        // A token that could obtain a certificate would escape its own expiry and role.
         (Need::Certificate(_), Actor::Operator { fingerprint, .. }) if access::is_token_key(*fingerprint) => {
             refused()
         }

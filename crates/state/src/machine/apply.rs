@@ -1,7 +1,8 @@
-//! Apply: one entry of the log becomes one change of the state. Synchronous, infallible, deterministic.
+//! [`apply()`] turns one log entry into one state change. It is synchronous, infallible and deterministic.
 //!
-//! Order: clock, deduplication, is the actor still valid, the domain, journal rows, running hash. A refusal
-//! keeps clock, deduplication and hash, and nothing else.
+//! It advances the clock, deduplicates the request, checks the actor, runs the domain's handler, appends journal rows
+//! and updates the state hash, in that order. A rejected command changes only the clock, deduplication records and
+//! hash.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -17,10 +18,10 @@ use crate::reply::Reply;
 use crate::txn::Txn;
 use crate::{admit, cluster, dispatch, identity, journal, runs, tables};
 
-/// Bytes that an entry of the usual size brings into the running hash.
+/// The typical size in bytes of an entry's hash input, used to preallocate the buffer.
 const HASHED: usize = 4 * 1024;
 
-/// Place of an entry in the log.
+/// The position of an entry in the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     /// Raft term.
@@ -29,22 +30,22 @@ pub struct Position {
     pub index: u64,
 }
 
-/// What an entry came to.
+/// The result of applying an entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
-    /// The answer to who asked.
+    /// The reply or rejection for the caller.
     pub reply: Result<Reply, Reject>,
-    /// What happened; already among `writes`.
+    /// The entry's journal rows, which are also included in `writes`.
     pub rows: Vec<Row>,
-    /// What to write, atomically with the position.
+    /// The changes to store, atomically with the log position.
     pub writes: Writes,
-    /// The request was decided before: this is the answer of that time.
+    /// Whether the request was a retry, in which case `reply` is the original one.
     pub duplicate: bool,
 }
 
 /// Applies one entry.
 ///
-/// `at_ms` is the leader's clock when it proposed; `encoded` the envelope's bytes as they lie in the log.
+/// `at_ms` is the leader's clock at proposal time. `encoded` is the envelope's bytes as stored in the log.
 pub fn apply(base: &dyn Read, pos: Position, at_ms: u64, envelope: &Envelope, encoded: &[u8]) -> Applied {
     let mut meta = meta(base);
     meta.clock = meta.clock.max(at_ms);
@@ -63,7 +64,7 @@ pub fn apply(base: &dyn Read, pos: Position, at_ms: u64, envelope: &Envelope, en
     }
 }
 
-/// The answer, and whether it is an old one.
+/// Decides the command. Returns the result, and whether it is the stored result of an earlier attempt.
 fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Reply, Reject>, bool) {
     let requester = dedup::requester(envelope);
     match dedup::look_up(txn, envelope, requester) {
@@ -74,7 +75,7 @@ fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Re
     if !tables::CLUSTER.has(txn, ()) && envelope.command.name() != "cluster.genesis" {
         return (Err(Reject::new(Code::NoCluster, [])), false);
     }
-    // Not remembered: an actor that is shut out must cost nothing, and must not push others' answers out.
+    // Do not store this rejection: an unauthorised actor must not evict other actors' stored replies.
     let first_use = match admit::admit(txn, txn.now, envelope) {
         Ok(first_use) => first_use,
         Err(reject) => return (Err(reject), false),
@@ -93,7 +94,7 @@ fn decide(txn: &mut Txn<'_>, meta: &mut Meta, envelope: &Envelope) -> (Result<Re
     (answer, false)
 }
 
-/// The running hash: over the hash before (it is in `meta`), the entry's bytes, and all writes in key order.
+/// The new state hash: of the previous hash (in `meta`), the entry's bytes, and all writes in key order.
 pub(crate) fn state_hash(meta: &Meta, writes: &Writes, encoded: &[u8]) -> Checksum {
     let mut all = Vec::with_capacity(HASHED);
     let mut field = |bytes: &[u8]| {

@@ -1,11 +1,11 @@
-//! Checks of fields that more than one domain uses.
+//! Field validation shared by several domains.
 
 use std::fmt;
 
 use crate::limits;
 use crate::reject::{Code, Reject};
 
-/// A text of at most `max` bytes without control characters.
+/// Checks that a text has at most `max` bytes and no control characters.
 pub(crate) fn text(field: &str, value: &str, max: usize) -> Result<(), Reject> {
     if value.len() > max {
         return Err(invalid(
@@ -19,7 +19,7 @@ pub(crate) fn text(field: &str, value: &str, max: usize) -> Result<(), Reject> {
     Ok(())
 }
 
-/// A text that must not be empty.
+/// Like [`text`], but also rejects an empty text.
 pub(crate) fn filled(field: &str, value: &str, max: usize) -> Result<(), Reject> {
     if value.is_empty() {
         return Err(invalid(field, &"it is empty"));
@@ -27,7 +27,7 @@ pub(crate) fn filled(field: &str, value: &str, max: usize) -> Result<(), Reject>
     text(field, value, max)
 }
 
-/// Bytes that must not be empty.
+/// Checks that a byte string is not empty and has at most `max` bytes.
 pub(crate) fn bytes(field: &str, value: &[u8], max: usize) -> Result<(), Reject> {
     if value.is_empty() {
         return Err(invalid(field, &"it is empty"));
@@ -41,7 +41,7 @@ pub(crate) fn bytes(field: &str, value: &[u8], max: usize) -> Result<(), Reject>
     Ok(())
 }
 
-/// An id that must be one.
+/// Checks that an id is not zero.
 pub(crate) fn id(field: &str, value: crate::Id) -> Result<(), Reject> {
     if value.is_zero() {
         Err(invalid(field, &"it is empty"))
@@ -50,7 +50,7 @@ pub(crate) fn id(field: &str, value: crate::Id) -> Result<(), Reject> {
     }
 }
 
-/// A list of at most `max` entries.
+/// Checks that a list has at most `max` entries.
 pub(crate) fn count(field: &str, entries: usize, max: usize) -> Result<(), Reject> {
     if entries > max {
         Err(Reject::new(Code::TooMany, [&field, &entries, &max]))
@@ -59,7 +59,7 @@ pub(crate) fn count(field: &str, entries: usize, max: usize) -> Result<(), Rejec
     }
 }
 
-/// `[a-z0-9][a-z0-9._-]{0,62}`: what may stand in a certificate's name or a command line.
+/// Whether a name matches `[a-z0-9][a-z0-9._-]{0,62}`, which is safe in certificates and on command lines.
 pub(crate) fn is_short_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let mut bytes = name.bytes();
@@ -68,7 +68,7 @@ pub(crate) fn is_short_name(name: &str) -> bool {
         && bytes.all(|byte| plain(byte) || matches!(byte, b'.' | b'_' | b'-'))
 }
 
-/// Cuts a text to at most `max` bytes, at a character's border.
+/// Truncates a text to at most `max` bytes, at a character boundary.
 pub(crate) fn cut(mut text: String, max: usize) -> String {
     if text.len() > max {
         let end = (0..=max).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
@@ -77,8 +77,8 @@ pub(crate) fn cut(mut text: String, max: usize) -> String {
     text
 }
 
-/// A refused name as a refusal shows it. Not `{:?}`: what that escapes differs between versions of Rust, and
-/// refusals are remembered.
+/// Quotes an invalid name for a rejection message. Avoids `{:?}`, whose escaping differs between Rust versions, because
+/// rejections are stored in the state.
 pub(crate) fn quoted(name: &str) -> String {
     let shown: String = name.chars().take(limits::SHORT_NAME_MAX + 1).collect();
     format!("\"{}\"", shown.escape_default())
@@ -93,14 +93,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_cut_at_a_characters_border() {
+    fn cut_truncates_at_character_boundary() {
         assert_eq!(cut("grün".to_owned(), 3), "gr");
         assert_eq!(cut("grün".to_owned(), 4), "grü");
         assert_eq!(cut("grün".to_owned(), 9), "grün");
     }
 
     #[test]
-    fn a_refused_name_is_shown_in_ascii_and_not_in_full() {
+    fn quoted_name_is_ascii_escaped_and_truncated() {
         assert_eq!(quoted("Bob"), "\"Bob\"");
         assert_eq!(quoted("ü\n\u{1b}"), r#""\u{fc}\n\u{1b}""#);
         assert_eq!(quoted(&"x".repeat(1_000)).len(), limits::SHORT_NAME_MAX + 3);

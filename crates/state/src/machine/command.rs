@@ -1,7 +1,6 @@
-//! Envelope and command: what travels in the log, encoded once at the edge.
+//! [`Envelope`]: a command with its actor and request id, encoded once by the serving replica and stored in the log.
 //!
-//! An entry that this binary does not understand is an error and halts the replica; it is never skipped, for
-//! the others may understand it.
+//! An entry that this binary cannot decode halts the replica. It is never skipped, because other replicas may apply it.
 
 use std::fmt;
 
@@ -13,19 +12,19 @@ use crate::commands::WireEnvelope;
 use crate::ids::Id;
 use crate::{access, approvals, backup, limits, models, policy};
 
-/// A request: who asks for what, under which request id.
+/// A command together with its actor and request id: the payload of a log entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Envelope {
-    /// A ULID by the asking side; the same for every retry.
+    /// A ULID chosen by the caller, and the same for every retry.
     pub request_id: Id,
-    /// Who asks, verified by the edge.
+    /// The sender, as authenticated by the serving replica.
     pub actor: Actor,
-    /// What is asked.
+    /// The requested change.
     pub command: Command,
 }
 
 impl Envelope {
-    /// A request.
+    /// Creates an envelope.
     #[must_use]
     pub fn new(request_id: Id, actor: Actor, command: impl Into<Command>) -> Envelope {
         Envelope {
@@ -35,7 +34,7 @@ impl Envelope {
         }
     }
 
-    /// The bytes for the log. Encode once and carry these: `apply` hashes nothing else.
+    /// Encodes the envelope for the log. Encode once and pass these bytes on, because `apply` hashes exactly them.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let head = WireEnvelope {
@@ -43,7 +42,7 @@ impl Envelope {
             actor: WireActor::from(&self.actor),
             command: None,
         };
-        // The command's field is the message's last, and is written without a copy of what is in it.
+        // The command is the message's last field, so it can be appended without being cloned.
         let mut bytes = Vec::with_capacity(head.encoded_len() + self.command.encoded_len());
         bytes.extend(head.encode_to_vec());
         self.command.encode(&mut bytes);
@@ -51,10 +50,10 @@ impl Envelope {
     }
 }
 
-/// Why bytes are no envelope that this binary understands.
+/// Why this binary cannot decode a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undecodable {
-    /// No protobuf, or cut short.
+    /// The bytes are not valid protobuf, or are truncated.
     Malformed(String),
     /// Over `limits::ENVELOPE_MAX` bytes.
     TooLarge(usize),
@@ -87,7 +86,7 @@ impl fmt::Display for Undecodable {
 
 impl std::error::Error for Undecodable {}
 
-/// Reads an entry.
+/// Decodes a log entry.
 ///
 /// # Errors
 /// [`Undecodable`], on which a replica must halt: it needs a newer binary, or its log is damaged.
@@ -115,8 +114,8 @@ impl Command {
         self.row().map_or("unknown", |row| row.name)
     }
 
-    /// The feature level that a cluster must have before this may be proposed: the one of the version that
-    /// brought the command.
+    /// The feature level that the cluster must have before this command may be proposed: the level that introduced the
+    /// command or any field that it sets.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         if crate::schedules::has_caller_decision(self)

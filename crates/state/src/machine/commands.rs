@@ -1,8 +1,8 @@
-//! Every command, one row each: its tag in the log, its name, the feature level that brought it, whether its answer is
-//! remembered, who may ask for it, and the check that this version knows every enum value in it.
+//! The table of all commands. Each row gives the command's tag in the log, its name, its feature level, whether it is
+//! deduplicated, who may issue it, and the check that this version knows all its enum values.
 //!
-//! What never lives here: what a command does, which its domain's `rules` say, and its fields, which stand with the
-//! domain. Invariants: tags, names and levels never change, because the log and older replicas hold them.
+//! A command's fields and behaviour are in its domain. Invariant: tags, names and levels never change, because the log
+//! and older replicas depend on them.
 
 use crate::access::Role;
 use crate::actor::WireActor;
@@ -12,18 +12,18 @@ use crate::reject::{Code, Reject};
 use crate::reply::Reply;
 use crate::txn::Txn;
 
-/// Whether a request that is sent again gets the answer of the first time.
+/// Whether a command's reply is stored, so that a retry gets the original reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Remembered {
-    /// It does.
+    /// The reply is always stored.
     Always,
-    /// Doing it again does nothing, or there are too many of them.
+    /// The reply is not stored, because the command is idempotent or too frequent.
     Never,
-    /// An operator's is, and a replica's, which does it again by itself, is not. Below level 4 both are.
+    /// Stored for operators, but not for a replica's periodic sweeps. Below feature level 4, stored for both.
     Asked,
 }
 
-/// What is fixed for a command.
+/// The fixed properties of a command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -39,7 +39,7 @@ macro_rules! commands {
     ($($domain_tag:tt $variant:ident $domain:ident {
         $($tag:tt $action:ident $command:tt $name:literal $level:literal $remembered:ident, $need:expr, $known:expr;)*
     })*) => {
-        /// What is asked, by domain.
+        /// A requested state change, grouped by domain.
         #[derive(Clone, PartialEq, prost::Oneof)]
         #[allow(clippy::large_enum_variant, reason = "one is in memory at a time")]
         pub enum Command {
@@ -64,12 +64,12 @@ macro_rules! commands {
             /// A command of this domain.
             #[derive(Clone, PartialEq, prost::Message)]
             pub struct Command {
-                /// The one thing that is asked.
+                /// The requested operation.
                 #[prost(oneof = "Action", tags($($tag),*))]
                 pub action: Option<Action>,
             }
 
-            /// One thing to ask of this domain.
+            /// The operations of this domain.
             #[derive(Clone, PartialEq, prost::Oneof)]
             #[allow(clippy::large_enum_variant, reason = "one is in memory at a time")]
             pub enum Action {
@@ -93,7 +93,7 @@ macro_rules! commands {
             /// The names of all commands.
             pub const ALL: &'static [&'static str] = &[$($($name),*),*];
 
-            /// Nothing for a command without an action, which [`crate::decode`] refuses.
+            /// The command's table row; `None` for a command without an action, which [`crate::decode`] rejects.
             pub(crate) fn row(&self) -> Option<Row> {
                 Some(match self {
                     $($(
@@ -108,7 +108,7 @@ macro_rules! commands {
                 })
             }
 
-            /// Has the command's domain decide it.
+            /// Passes the command to its domain's handler.
             pub(crate) fn apply(&self, txn: &mut Txn<'_>) -> Result<Reply, Reject> {
                 let empty = || Reject::new(Code::FieldInvalid, [&"the command", &"it is empty"]);
                 match self {
@@ -129,7 +129,7 @@ macro_rules! commands {
                 }
             }
 
-            /// Who may ask.
+            /// Which actors may issue the command.
             #[allow(unused_variables, reason = "a row may bind its command for another column")]
             pub(crate) fn need(&self) -> Need {
                 match self {
@@ -164,12 +164,12 @@ commands! {
         1 AddOperator(command) "access.add_operator" 3 Always, Need::Issuer, Role::is_valid(command.role);
         2 RemoveOperator(_) "access.remove_operator" 3 Always, Need::Role(Role::Admin), NO_ENUMS;
         3 SetRole(command) "access.set_role" 3 Always, Need::Issuer, Role::is_valid(command.role);
-        // The replica vouches for who asked: root, or its own user.
+        // The replica has checked that the local caller is root or the replica's own user.
         4 RecoverAdmin(_) "access.recover_admin" 4 Always, Need::Replica, NO_ENUMS;
         5 CreateToken(command) "access.create_token" 4 Always, Need::Role(Role::Viewer), Role::is_valid(command.role);
         6 RevokeToken(_) "access.revoke_token" 4 Always, Need::Role(Role::Viewer), NO_ENUMS;
         10 OpenSession(_) "access.open_session" 4 Always, Need::Replica, NO_ENUMS;
-        // The replica vouches for the provider's signature.
+        // The replica has verified the identity provider's signature.
         11 CompanySignIn(command) "access.company_sign_in" 4 Always, Need::Replica,
             command.role.is_none_or(Role::is_valid);
         12 RestoreOperator(_) "access.restore_operator" 4 Always, Need::Issuer, NO_ENUMS;
@@ -269,12 +269,12 @@ commands! {
     }
     19 Runs runs {
         1 StartRun(command) "leases.start_run" 3 Always, Need::Role(Role::Operator), command.is_known();
-        // An operator's files go in, a worker's come out.
+        // Operators upload inputs, and workers upload outputs.
         2 PutArtifact(command) "leases.put_artifact" 3 Always,
             if command.lease_id.is_none() { Need::Role(Role::Operator) } else { Need::AnyNode }, NO_ENUMS;
         3 CancelRun(_) "leases.cancel_run" 3 Always, Need::Role(Role::Operator), NO_ENUMS;
         4 Accept(_) "leases.accept" 3 Always, Need::AnyNode, NO_ENUMS;
-        // One that is done again moves a deadline that its worker does not count on.
+        // A repeated renewal is harmless: it only extends the deadline beyond what the worker relies on.
         5 Renew(_) "leases.renew" 3 Never, Need::Replica, NO_ENUMS;
         6 Finish(command) "leases.finish" 3 Always, Need::AnyNode, crate::runs::Outcome::is_valid(command.outcome);
         7 Cleaned(_) "leases.cleaned" 3 Always, Need::AnyNode, NO_ENUMS;
@@ -310,7 +310,7 @@ commands! {
         6 UseSecret(command) "egress.use_secret" 4 Never, Need::Node(command.claim.proxy_id), NO_ENUMS;
     }
     23 Backup backup {
-        // A schedule outlives a token, and has replicas write where it says.
+        // Needs an issuer, because a backup schedule outlives a token and tells replicas where to write.
         1 SetSchedule(_) "backup.set_schedule" 4 Always, Need::Issuer, NO_ENUMS;
         2 Export(_) "backup.export" 4 Always, Need::Role(Role::Admin), NO_ENUMS;
         3 Record(command) "backup.record" 4 Always, Need::ReplicaOr(Role::Admin),

@@ -1,13 +1,14 @@
-//! Remembered requests: a retry of a request that was decided gets the same answer and has no second effect.
+//! Request deduplication: a retry of a decided request gets the same reply and has no second effect.
 //!
-//! A request is known by (actor, request id). Requests are forgotten in the order of their age, and what is
-//! not above something forgotten is refused, never applied again: forgetting cannot make a request run twice.
-//! The age is the time of the decision, so that a client whose clock is behind is answered as well, or the
-//! time in the id where that is later, so that one whose clock was ahead is not shut out by its own ids. The
-//! floor is kept per actor, so that nobody's ids can shut others out, and it comes from what was forgotten
-//! rather than from the clock, so that a replica whose clock ran ahead cannot either.
+//! A request is identified by (actor, request id). Stored replies are evicted oldest first. Each actor has a *floor*,
+//! its highest evicted id, and unknown ids up to the floor are rejected, so eviction cannot make a request run twice.
 //!
-//! An idempotency key ([`Id::from_key`]) has no order and so no floor: a key that was forgotten names a new request.
+//! A request's age is the time of the decision, which protects a client whose clock is behind, or the time in its id if
+//! that is later, so a client whose clock was ahead is not locked out by its own ids. The floor is per actor, so
+//! nobody's ids can lock others out. It comes from evicted ids and not from the clock, so a fast replica clock cannot
+//! either.
+//!
+//! An idempotency key ([`Id::from_key`]) has no order and so no floor: after eviction, it counts as a new request.
 
 use std::ops::ControlFlow;
 
@@ -23,61 +24,61 @@ use crate::tables::{REQUEST_KEYS, REQUESTERS, REQUESTS_BY_AGE, REQUESTS_SEEN};
 use crate::txn::Txn;
 use crate::{cluster, limits};
 
-/// From this feature level on a replica's sweeps push no operator's answers out.
+/// The feature level from which replicas' sweeps are not stored, so they cannot evict operators' replies.
 const ASKED: u32 = 4;
-/// From this feature level on a request id may be an idempotency key.
+/// The feature level from which a request id may be an idempotency key.
 const KEYS: u32 = 4;
 
-/// What was answered to a request.
+/// The stored outcome of a request.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Seen {
     /// Name of the command.
     #[prost(string, tag = "1")]
     pub command: String,
-    /// Log index of the entry that decided it.
+    /// The log index of the entry that decided the request.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// The answer.
+    /// The reply or rejection.
     #[prost(oneof = "Answer", tags = "3, 4")]
     pub answer: Option<Answer>,
-    /// Time of the state when it was decided, or the time in its id when that is later.
+    /// The eviction order: the time of the decision, or the time in the request id if that is later.
     #[prost(uint64, tag = "5")]
     pub age: u64,
 }
 
-/// Reply or refusal.
+/// A stored reply or rejection.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Answer {
-    /// It was refused.
+    /// The request was rejected.
     #[prost(message, tag = "3")]
     Reject(Reject),
-    /// It was accepted.
+    /// The request was accepted.
     #[prost(message, tag = "4")]
     Reply(Accepted),
 }
 
-/// What is remembered of one actor's requests.
+/// The deduplication state of one actor.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Requester {
-    /// How many are remembered.
+    /// The number of the actor's stored requests.
     #[prost(uint64, tag = "1")]
     pub remembered: u64,
-    /// The largest id that was forgotten; what is not above it is refused.
+    /// The highest evicted request id. Unknown ids up to this one are rejected.
     #[prost(message, required, tag = "2")]
     pub floor: Id,
 }
 
-/// What is known about a request before it is decided.
+/// The result of looking up a request id.
 pub(crate) enum Lookup {
-    /// Nothing: decide it.
+    /// The request is new and must be applied.
     New,
-    /// It was decided.
+    /// The request was already decided, with this result.
     Decided(Result<Reply, Reject>),
-    /// Its id cannot be used.
+    /// The request id cannot be used.
     Unusable(Reject),
 }
 
-/// Whether the answer to this request is remembered.
+/// Whether this request's reply is stored for deduplication.
 fn remembers(r: &dyn Read, envelope: &Envelope) -> bool {
     match envelope.command.row().map(|row| row.remembered) {
         Some(Remembered::Never) => false,
@@ -88,9 +89,8 @@ fn remembers(r: &dyn Read, envelope: &Envelope) -> bool {
     }
 }
 
-/// Whether a refusal is remembered. A report from an ended session is not: the node attaches again and sends
-/// it anew, under the same id, from its new session.
-/// Nor is a stale verdict: the replica evaluates again. Nor is an exceeded rate: the client retries later.
+/// Whether a result is stored for retries. Transient rejections are not, because the same id is sent again: by a node
+/// from its new session, by a replica with a fresh policy decision, or by a client after a rate limit.
 fn is_final(answer: &Result<Reply, Reject>) -> bool {
     !matches!(
         answer.as_ref().map_err(Reject::kind),
@@ -98,7 +98,7 @@ fn is_final(answer: &Result<Reply, Reject>) -> bool {
     )
 }
 
-/// The account that a request is remembered in. An actor's keys have their own, so they never raise its floor.
+/// The account that stores a request. Idempotency keys have a separate one, so they never raise the actor's floor.
 pub(crate) fn requester(envelope: &Envelope) -> Id {
     let actor = envelope.actor.dedup_key();
     if envelope.request_id.is_key() {
@@ -114,7 +114,7 @@ pub(crate) fn look_up(txn: &Txn<'_>, envelope: &Envelope, requester: Id) -> Look
     if !remembers(txn, envelope) {
         return Lookup::New;
     }
-    // Planted: a retry is another request.
+    // Mutant: a retry is treated as a new request.
     if palyra_fault::planted("retry-applied-again") {
         return Lookup::New;
     }
@@ -147,7 +147,7 @@ impl Seen {
     }
 }
 
-/// Remembers an answer, and forgets a few old ones first.
+/// Stores a request's result, after evicting a few old ones.
 pub(crate) fn remember(
     txn: &mut Txn<'_>,
     meta: &mut Meta,
@@ -183,11 +183,11 @@ pub(crate) fn remember(
     record.remembered += 1;
     txn.put(&REQUESTERS, requester, &record);
     meta.requests_seen += 1;
-    // Lower than what was forgotten when ids from far ahead had filled the table.
+    // The new age can be lower than evicted ones if ids from the far future had filled the table.
     meta.requests_oldest = meta.requests_oldest.min(age);
 }
 
-/// Forgets a few requests when there are too many or too old ones; answers what is remembered of `requester` then.
+/// Evicts a few requests if there are too many or they are too old. Returns the updated record of `requester`.
 fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id) -> Requester {
     let before = txn.now.saturating_sub(limits::DEDUP_WINDOW);
     if meta.requests_seen >= limits::DEDUP_MAX || meta.requests_oldest < before {
@@ -209,8 +209,8 @@ fn forget_old(txn: &mut Txn<'_>, meta: &mut Meta, requester: Id) -> Requester {
     REQUESTERS.get(txn, requester).unwrap_or_default()
 }
 
-/// Forgets up to [`limits::DEDUP_EVICT`] requests, the oldest first: all of these when the table is full, so that it
-/// need not be looked through at each entry; otherwise those from before `before`.
+/// Evicts up to [`limits::DEDUP_EVICT`] requests, oldest first. A full table evicts all of them, so that not every
+/// entry has to scan; otherwise only those older than `before` go.
 fn forget_oldest(txn: &mut Txn<'_>, meta: &mut Meta, before: u64) {
     let full = meta.requests_seen >= limits::DEDUP_MAX;
     let mut oldest = Vec::new();

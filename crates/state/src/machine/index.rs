@@ -1,4 +1,4 @@
-//! What domains do alike with their indexes: find what is due, and move a row when its record changes.
+//! Index helpers shared by the domains: finding due entries, and moving an entry when its record changes.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +9,7 @@ use crate::txn::Txn;
 
 /// Queries of an index whose keys are (time, id).
 impl Table<Present> {
-    /// The ids whose time has come at `now`, earliest first, at most `limit`.
+    /// Up to `limit` ids whose time is at or before `now`, earliest first.
     pub(crate) fn due(&self, r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
         self.due_keys(r, now, limit)
             .into_iter()
@@ -17,7 +17,7 @@ impl Table<Present> {
             .collect()
     }
 
-    /// [`Table::due`], with the time of each.
+    /// Like [`Table::due`], but returns each id with its time.
     pub(crate) fn due_keys(&self, r: &dyn Read, now: u64, limit: usize) -> Vec<(u64, Id)> {
         let mut found = Vec::new();
         self.visit(r, (), None, &mut |key, _| match time_of(key) {
@@ -30,7 +30,7 @@ impl Table<Present> {
         found
     }
 
-    /// The earliest time: when a sweeper has to look next.
+    /// The earliest time in the index, which is when a sweeper must run next.
     pub(crate) fn next_due(&self, r: &dyn Read) -> Option<u64> {
         let mut first = None;
         self.visit(r, (), None, &mut |key, _| {
@@ -46,7 +46,7 @@ fn time_of(key: &[u8]) -> Option<u64> {
 }
 
 impl Txn<'_> {
-    /// Moves a record's row in an index; `None` stands for no row. A key that stays is not written.
+    /// Moves a record's index entry; `None` means no entry. An unchanged key is not written.
     pub(crate) fn reindex<K: Key + PartialEq>(
         &mut self,
         table: &Table<Present>,

@@ -1,14 +1,14 @@
-//! Bookkeeping of the state machine, one record, rewritten by every entry.
+//! [`Meta`]: the state machine's bookkeeping record, which every log entry rewrites.
 
 use crate::ids::{Checksum, Digest};
 use crate::journal::Cursor;
 use crate::read::Read;
 use crate::tables;
 
-/// Clock, position, hash and the journal's ends.
+/// The state machine's clock, log position and hash, and the bounds of the journal.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Meta {
-    /// Time of the state: the largest that any entry brought.
+    /// The state machine's clock: the highest timestamp of any entry so far.
     #[prost(uint64, tag = "1")]
     pub clock: u64,
     /// Log index of the last entry.
@@ -20,13 +20,13 @@ pub struct Meta {
     /// Running checksum over all entries and everything that they wrote.
     #[prost(message, required, tag = "4")]
     pub state_hash: Checksum,
-    /// Rows that the journal holds.
+    /// The number of stored journal rows.
     #[prost(uint64, tag = "5")]
     pub journal_rows: u64,
-    /// The first row that it holds; zero when it holds none.
+    /// The cursor of the oldest stored row; zero if there is none.
     #[prost(message, required, tag = "6")]
     pub journal_first: Cursor,
-    /// The newest row; zero when there was none.
+    /// The cursor of the newest row; zero if there has been none.
     #[prost(message, required, tag = "7")]
     pub journal_last: Cursor,
     /// Hash of the newest row.
@@ -35,14 +35,14 @@ pub struct Meta {
     /// The newest row that was trimmed; zero when none was.
     #[prost(message, required, tag = "10")]
     pub journal_trimmed: Cursor,
-    /// Hash of that row: what the row after it chains to.
+    /// The hash of the newest trimmed row, which the next row chains to.
     #[prost(message, required, tag = "11")]
     pub journal_trimmed_hash: Digest,
-    /// Remembered requests.
+    /// The number of requests stored for deduplication.
     #[prost(uint64, tag = "9")]
     pub requests_seen: u64,
-    /// No remembered request has a lower age: where forgetting looks for the oldest. Without it, it would step
-    /// over everything that was forgotten and is not compacted away yet.
+    /// A lower bound on the age of stored requests, where eviction starts its scan. This avoids stepping over deleted
+    /// keys that are not compacted yet.
     #[prost(uint64, tag = "12")]
     pub requests_oldest: u64,
 }
@@ -53,7 +53,7 @@ pub fn meta(r: &dyn Read) -> Meta {
     tables::META.get(r, ()).unwrap_or_default()
 }
 
-/// Time of the state in milliseconds since the Unix epoch: compare expiries against this, or a later clock.
+/// The state machine's clock, in milliseconds since the Unix epoch. Compare expiries with this or a later clock.
 #[must_use]
 pub fn clock(r: &dyn Read) -> u64 {
     meta(r).clock

@@ -1,26 +1,25 @@
-//! What the state machine reads from, and a map in memory that serves tests and simulation.
+//! [`Read`], the state machine's view of storage, and [`MemRead`], an in-memory version for tests and simulation.
 //!
-//! Reads do not fail here: a disk error ends the replica below this trait, so that no entry is ever half
-//! applied.
+//! Reads are infallible. A disk error halts the replica below this trait, so that no entry is ever half applied.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-/// What an entry changes: a value to put, or `None` to delete, by key, in key order.
+/// An entry's changes in key order: a value to store, or `None` to delete the key.
 pub type Writes = BTreeMap<Vec<u8>, Option<Bytes>>;
 
-/// A callback over keys and values in order; it says whether to go on.
+/// A callback that receives keys and values in order, and returns whether to continue.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// An ordered view of the state.
 pub trait Read {
     /// The value under `key`.
     fn get(&self, key: &[u8]) -> Option<Bytes>;
-    /// Visits keys in `from..to`, ascending, until told to stop.
+    /// Visits the keys in `from..to` in ascending order, until the callback breaks.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>);
-    /// Visits keys in `from..to`, descending, until told to stop.
+    /// Visits the keys in `from..to` in descending order, until the callback breaks.
     fn scan_rev(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>);
 }
 
@@ -37,7 +36,7 @@ impl MemRead {
         MemRead::default()
     }
 
-    /// Takes in what an entry changed.
+    /// Applies an entry's writes.
     pub fn absorb(&mut self, writes: &Writes) {
         for (key, value) in writes {
             match value {
@@ -54,13 +53,13 @@ impl MemRead {
             .map(|(key, value)| (key.as_slice(), value.as_ref()))
     }
 
-    /// How many keys there are.
+    /// The number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.map.len()
     }
 
-    /// Whether there is none.
+    /// Whether the state has no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.map.is_empty()
@@ -68,7 +67,7 @@ impl MemRead {
 }
 
 impl FromIterator<(Vec<u8>, Bytes)> for MemRead {
-    /// The state that has these keys and values.
+    /// Builds a state from key-value pairs.
     fn from_iter<T: IntoIterator<Item = (Vec<u8>, Bytes)>>(pairs: T) -> MemRead {
         MemRead {
             map: pairs.into_iter().collect(),

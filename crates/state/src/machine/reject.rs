@@ -1,8 +1,7 @@
-//! Refusals: a closed list of stable codes, each with a class, a message and the next step.
+//! [`Reject`]: the refusal of a command. Each has a stable [`Code`] with a [`Class`], a message and a next step.
 //!
-//! A refusal is kept with its request id as code and arguments, never as text: two versions that word a
-//! message differently must still write the same bytes. `docs/errors/` has a page for each code, and a test
-//! compares both.
+//! A refusal is stored for retries as a code and arguments, never as text, so two versions that word a message
+//! differently still write the same bytes. `docs/errors/` has a page for each code, and a test compares them.
 
 mod access;
 mod ca;
@@ -50,36 +49,36 @@ pub struct Reject {
     /// The number of the code. The default, [`Code::NoCluster`], is not encoded.
     #[prost(int32, tag = "1", default = "101")]
     number: i32,
-    /// What the message names, in order.
+    /// The values for the message's placeholders, in order.
     #[prost(string, repeated, tag = "2")]
     pub args: Vec<String>,
 }
 
-/// What kind of refusal it is: the edges map this to gRPC statuses and exit codes.
+/// The category of a refusal, which servers and the CLI map to gRPC statuses and exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Class {
-    /// There is no such thing.
+    /// The object does not exist.
     NotFound,
-    /// Somebody else was first, or it exists already.
+    /// The object already exists, or a concurrent change came first.
     Conflict,
-    /// Something else must be done or true first.
+    /// The state does not allow the command yet.
     Precondition,
-    /// This actor may not.
+    /// The actor is not permitted to do this.
     Denied,
-    /// The request itself is wrong.
+    /// The request is malformed.
     Invalid,
     /// A limit is reached.
     Exhausted,
-    /// Its time has passed.
+    /// The object or request has expired.
     Expired,
 }
 
 named!(Class);
 
 impl Reject {
-    /// A refusal that names `args`, each in at most `limits::REJECT_ARG` bytes and without control characters:
-    /// what is refused for its length or its contents is remembered and printed nevertheless.
+    /// Creates a refusal. Each argument is truncated to `limits::REJECT_ARG` bytes and has its control characters
+    /// replaced, because even invalid input is stored and printed.
     #[must_use]
     pub fn new<const N: usize>(code: Code, args: [&dyn fmt::Display; N]) -> Reject {
         debug_assert_eq!(N, code.arguments(), "{code:?}");
@@ -89,26 +88,26 @@ impl Reject {
         }
     }
 
-    /// What was refused; [`Code::NoCluster`] when it is a code of a later version, which a leader that was updated
-    /// first may answer.
+    /// The refusal's code. A code from a later version, which an upgraded leader may return, maps to
+    /// [`Code::NoCluster`].
     #[must_use]
     pub fn kind(&self) -> Code {
         Code::from_number(self.number).unwrap_or(Code::NoCluster)
     }
 
-    /// Stable code, `E0403`, also of a later version.
+    /// The stable code as text, such as `E0403`, even if it is from a later version.
     #[must_use]
     pub fn code(&self) -> String {
         format!("E{:04}", self.number)
     }
 
-    /// What kind of refusal it is.
+    /// The refusal's category.
     #[must_use]
     pub fn class(&self) -> Class {
         self.text().0
     }
 
-    /// The thing and the cause.
+    /// The message for people, which names the object and the cause.
     #[must_use]
     pub fn message(&self) -> String {
         self.fill(self.displayed().map_or(self.text().1, |[message, _]| message))
@@ -123,14 +122,14 @@ impl Reject {
         code::find(self.number)?.displayed
     }
 
-    /// What to do now, often a command.
+    /// The suggested next step, often a command to run.
     #[must_use]
     pub fn next(&self) -> String {
         self.fill(self.displayed().map_or(self.text().2, |[_, next]| next))
     }
 
-    /// All of it, as the state keeps what it holds against a worker: word for word as the first release writes it,
-    /// for replicas of that may serve beside this one, and have the same state.
+    /// The code, message and next step as stored in a worker's record. The text must match the first release exactly,
+    /// because replicas of that release may hold the same state.
     pub(crate) fn noted(&self) -> String {
         let (message, next) = (self.stored_message(), self.fill(self.text().2));
         format!("{}: {message}; {next}", self.code()).replace("policy set -f FILE", "policy set")
@@ -181,8 +180,8 @@ impl Reject {
 
     fn fill(&self, template: &str) -> String {
         let mut text = String::with_capacity(template.len());
-        // Braces stand around numbers only, followed by `@` for a time or `~` for a duration. One pass, because an
-        // argument may hold braces too.
+        // A placeholder is a number in braces, with `@` for a time or `~` for a duration. Substitute in one pass,
+        // because an argument may contain braces too.
         for (at, piece) in template.split(['{', '}']).enumerate() {
             let number = piece.trim_end_matches(['@', '~']);
             let arg = number
@@ -201,7 +200,7 @@ impl Reject {
     }
 }
 
-/// Milliseconds since the Unix epoch, for people.
+/// Formats milliseconds since the Unix epoch as a UTC date and time.
 fn date(ms: &str) -> String {
     let form = format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
     let seconds = ms.parse::<i64>().map(|ms| ms / 1_000);
@@ -212,7 +211,7 @@ fn date(ms: &str) -> String {
     date.unwrap_or_else(|| ms.to_owned())
 }
 
-/// Milliseconds in the largest unit that is exact, as people type them: `90s`, `48h`, `30d`.
+/// Formats milliseconds in the largest exact unit, as people type them: `90s`, `48h`, `30d`.
 #[must_use]
 pub fn duration(ms: u64) -> String {
     // One or two days are more often typed in hours.
@@ -281,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_state_keeps_stays_word_for_word() {
+    fn stored_worker_refusal_texts_never_change() {
         for line in include_str!("../../tests/golden/noted.txt").lines() {
             let code = Code::all().find(|code| line.starts_with(&code.to_string()));
             let kept = Reject {

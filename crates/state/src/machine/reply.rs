@@ -1,15 +1,15 @@
-//! What an accepted command produced. Stored with the request id, so that a retry gets the same answer; hence
-//! no secrets here, and nothing that a retry could not use.
+//! [`Reply`]: the result of an accepted command. It is stored with the request id so that a retry gets the same reply,
+//! and therefore holds no secrets and nothing that a retry could not use.
 
 use crate::ids::{Fingerprint, Id};
 use crate::reject::Reject;
 use crate::{approvals, dispatch, pairing, runs, workers};
 
-/// Declares [`Reply`] and the stored form of it from one list. A tag that the stored form lacked would make a retry
-/// return `Done` in place of the original reply.
+/// Declares [`Reply`] and its stored form from one list. If the stored form lacked a tag, a retry would return `Done`
+/// instead of the original reply.
 macro_rules! replies {
     ($($(#[$doc:meta])* $variant:ident($message:ty) = $tag:tt,)*) => {
-        /// What an accepted command produced.
+        /// The result of an accepted command.
         #[derive(Clone, PartialEq, prost::Oneof)]
         pub enum Reply {
             $($(#[$doc])* #[prost(message, tag = $tag)] $variant($message),)*
@@ -18,7 +18,7 @@ macro_rules! replies {
         /// An accepted request's reply, as it is stored with the request id.
         #[derive(Clone, PartialEq, prost::Message)]
         pub struct Accepted {
-            /// The reply.
+            /// The stored reply.
             #[prost(oneof = "Reply", tags($($tag),*))]
             pub reply: Option<Reply>,
         }
@@ -26,15 +26,15 @@ macro_rules! replies {
 }
 
 replies! {
-    /// Nothing but the fact.
+    /// The command succeeded and has nothing to return.
     Done(Done) = 1,
-    /// A join token.
+    /// A join token was created.
     TokenMinted(TokenMinted) = 2,
-    /// A replica id.
+    /// A replica id was allocated.
     ReplicaAllocated(ReplicaAllocated) = 3,
-    /// A pairing code.
+    /// A pairing code was created.
     CodeMinted(CodeMinted) = 4,
-    /// An attempt was counted.
+    /// A pairing attempt was counted.
     Attempt(AttemptCounted) = 5,
     /// A pairing request waits for an operator.
     Proved(Proved) = 6,
@@ -48,102 +48,102 @@ replies! {
     Attached(Attached) = 10,
     /// A dispatch was accepted.
     Submitted(Submitted) = 11,
-    /// A batch was worked off.
+    /// A batch was processed.
     Counted(Counted) = 12,
-    /// What became of a renewal or recovery.
+    /// The outcome of a certificate renewal or recovery.
     Renewed(Renewed) = 13,
     /// A device is asked to change its certificate.
     RotationRequested(RotationRequested) = 14,
-    /// A result came after the end of its dispatch, and was noted.
+    /// A result arrived after its dispatch had finished, and was recorded as late.
     Late(Late) = 19,
-    /// The fleet's policy or the access policy was replaced.
+    /// The worker, access or egress policy was replaced.
     PolicySet(PolicySet) = 25,
-    /// A challenge is open.
+    /// An attestation challenge was opened.
     Challenged(Challenged) = 26,
-    /// What became of a statement.
+    /// The outcome of an attestation.
     Attestation(Attestation) = 27,
     /// A run was accepted.
     RunStarted(RunStarted) = 30,
-    /// A piece of a file arrived.
+    /// A chunk of a file was received.
     ArtifactReceived(ArtifactReceived) = 31,
-    /// What became of renewals.
+    /// The outcomes of a batch of lease renewals.
     LeasesRenewed(LeasesRenewed) = 32,
-    /// What a worker has and what the ledger has were compared.
+    /// A worker's leases were reconciled with the cluster's records.
     Reconciled(Reconciled) = 33,
-    /// A grant was asked for.
+    /// A grant was created.
     GrantCreated(GrantCreated) = 35,
     /// A secret has a new version.
     SecretSet(SecretSet) = 40,
     /// A task was accepted.
     TaskStarted(TaskStarted) = 41,
-    /// A right has ended, and records have stopped with it. Without such records the reply is `Done`.
+    /// A right was lost, and these records were stopped. If none were, the reply is `Done`.
     Stopped(crate::rights::Stopped) = 45,
 }
 
 impl Reply {
-    /// [`Reply::Done`].
+    /// Creates a [`Reply::Done`].
     #[must_use]
     pub fn done() -> Reply {
         Reply::Done(Done {})
     }
 }
 
-/// Nothing but the fact.
+/// The reply of a command that succeeded and has nothing to return.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Done {}
 
-/// A join token.
+/// The reply to creating a join token.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct TokenMinted {
-    /// Its id.
+    /// The token's id.
     #[prost(message, required, tag = "1")]
     pub token_id: Id,
-    /// First moment at which it is not good any more.
+    /// When the token expires (exclusive).
     #[prost(uint64, tag = "2")]
     pub expires_at: u64,
 }
 
-/// A replica id.
+/// The reply to allocating a replica id.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ReplicaAllocated {
-    /// The id.
+    /// The new replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
 }
 
-/// A pairing code.
+/// The reply to creating a pairing code.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct CodeMinted {
-    /// Its id.
+    /// The code's id.
     #[prost(message, required, tag = "1")]
     pub code_id: Id,
-    /// Its number.
+    /// The code's display number.
     #[prost(uint32, tag = "2")]
     pub number: u32,
-    /// First moment at which it is not good any more.
+    /// When the code expires (exclusive).
     #[prost(uint64, tag = "3")]
     pub expires_at: u64,
 }
 
-/// What became of an attempt.
+/// The outcome of a pairing attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum AttemptOutcome {
-    /// Refused: the code is burned.
+    /// The attempt was rejected because the code has had too many failed attempts.
     Burned = 0,
-    /// Counted; the exchange may go on.
+    /// The attempt was counted, and the exchange may continue.
     Granted = 1,
-    /// Its proof was wrong; the code is still open.
+    /// The proof was wrong, but the code is still open.
     Failed = 2,
 }
 
-/// An attempt was counted.
+/// The reply to counting or failing a pairing attempt.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct AttemptCounted {
-    /// What became of it.
+    /// The attempt's outcome.
     #[prost(enumeration = "AttemptOutcome", tag = "1")]
     pub outcome: i32,
-    /// The code that it is for.
+    /// The id of the attempted code.
     #[prost(message, required, tag = "2")]
     pub code_id: Id,
     /// The code's number.
@@ -155,51 +155,51 @@ pub struct AttemptCounted {
     /// Attempts left after this one.
     #[prost(uint32, tag = "5")]
     pub tries_left: u32,
-    /// The attempt, as it was first named.
+    /// The attempt's id, from the original request if this is a retry.
     #[prost(message, required, tag = "6")]
     pub attempt_id: Id,
 }
 
-/// A pairing request waits for an operator.
+/// The reply to proving a pairing code. The request now waits for an operator.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Proved {
-    /// The request.
+    /// The pairing request's id.
     #[prost(message, required, tag = "1")]
     pub pairing_id: Id,
-    /// First moment at which it can be decided no more.
+    /// The deadline for a decision (exclusive).
     #[prost(uint64, tag = "2")]
     pub expires_at: u64,
 }
 
-/// A certificate was issued.
+/// The reply to approving a pairing request.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Approved {
-    /// The device.
+    /// The paired device's id.
     #[prost(message, required, tag = "1")]
     pub device_id: Id,
-    /// Its certificate.
+    /// The fingerprint of the device's new certificate.
     #[prost(message, required, tag = "2")]
     pub fingerprint: Fingerprint,
 }
 
-/// A device is revoked.
+/// The reply to revoking or removing a device.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Revoked {
-    /// Log index of the entry that did it, now or earlier.
+    /// The log index of the revocation, which may be an earlier entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// It was revoked before.
+    /// Whether the device was already revoked.
     #[prost(bool, tag = "2")]
     pub already: bool,
-    /// How many dispatches this ended.
+    /// The number of dispatches that the revocation cancelled.
     #[prost(uint32, tag = "3")]
     pub cancelled: u32,
 }
 
-/// A node is registered.
+/// The reply to a node's registration.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Registered {
-    /// Its generation.
+    /// The generation of the node's registration.
     #[prost(uint64, tag = "1")]
     pub generation: u64,
     /// Whether anything changed.
@@ -207,78 +207,78 @@ pub struct Registered {
     pub changed: bool,
 }
 
-/// A session began.
+/// The reply to opening a node session.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Attached {
-    /// Its epoch.
+    /// The session's epoch.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// Dispatches to deliver in it.
+    /// The number of dispatches newly assigned to the session.
     #[prost(uint32, tag = "2")]
     pub assigned: u32,
-    /// Dispatches that the node holds and may finish in it.
+    /// The number of dispatches that the node still holds and may finish in this session.
     #[prost(uint32, tag = "3")]
     pub rebound: u32,
-    /// Dispatches that ended because the node does not hold them.
+    /// The number of dispatches that were finished because they had timed out or the node does not hold them.
     #[prost(uint32, tag = "4")]
     pub lost: u32,
 }
 
-/// A dispatch was accepted.
+/// The reply to submitting a dispatch.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Submitted {
-    /// Its id, as it was first named.
+    /// The dispatch's id, from the original request if this is a retry.
     #[prost(message, required, tag = "1")]
     pub dispatch_id: Id,
     /// `queued` or `dispatched`.
     #[prost(enumeration = "dispatch::State", tag = "2")]
     pub state: i32,
-    /// Session that it is bound to; 0 when it is queued.
+    /// The epoch of the assigned session; 0 if the dispatch is queued.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
-    /// Replica that holds that session; 0 when it is queued.
+    /// The replica that holds the assigned session; 0 if the dispatch is queued.
     #[prost(uint64, tag = "4")]
     pub replica_id: u64,
-    /// First moment at which it is too late.
+    /// When the dispatch times out (exclusive).
     #[prost(uint64, tag = "5")]
     pub deadline_at: u64,
 }
 
-/// A result came after the end of its dispatch, and was noted.
+/// The reply to a result that arrived after its dispatch had finished.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Late {
-    /// How the dispatch had ended.
+    /// The dispatch's final state.
     #[prost(enumeration = "dispatch::State", tag = "1")]
     pub state: i32,
 }
 
-/// A batch was worked off.
+/// The reply to a batch command.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Counted {
-    /// How many were changed.
+    /// The number of records that were changed.
     #[prost(uint32, tag = "1")]
     pub count: u32,
 }
 
-/// What became of a renewal or recovery.
+/// The outcome of a certificate renewal or recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 pub enum RenewalOutcome {
     /// A certificate was recorded.
     Issued = 0,
-    /// The same request as before: this is the certificate of that time.
+    /// The request repeated an earlier one, so the earlier certificate is returned.
     Repeated = 1,
     /// Refused: the counter was used before, with another key.
     CloneSuspected = 2,
 }
 
-/// What became of a renewal or recovery.
+/// The reply to a certificate renewal or recovery.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Renewed {
-    /// What became of it.
+    /// Whether a certificate was issued, repeated or refused.
     #[prost(enumeration = "RenewalOutcome", tag = "1")]
     pub outcome: i32,
-    /// The certificate; zero when it was refused.
+    /// The certificate's fingerprint; zero if the request was refused.
     #[prost(message, required, tag = "2")]
     pub fingerprint: Fingerprint,
     /// The device's counter from now on.
@@ -286,169 +286,169 @@ pub struct Renewed {
     pub counter: u64,
 }
 
-/// A device is asked to change its certificate.
+/// The reply to requesting a device's certificate rotation.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RotationRequested {
-    /// Log index of the entry that asked, now or earlier.
+    /// The log index of the rotation request, which may be an earlier entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
     /// An earlier request is open: this one changed nothing.
     #[prost(bool, tag = "2")]
     pub already: bool,
-    /// After which it is overdue.
+    /// When the rotation becomes overdue.
     #[prost(uint64, tag = "3")]
     pub deadline_at: u64,
 }
 
-/// The fleet's policy was replaced.
+/// The reply to replacing the worker, access or egress policy.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct PolicySet {
-    /// Its version.
+    /// The policy's version.
     #[prost(uint64, tag = "1")]
     pub version: u64,
 }
 
-/// A challenge is open.
+/// The reply to opening an attestation challenge.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Challenged {
-    /// The nonce, as it was first proposed.
+    /// The nonce, from the original request if this is a retry.
     #[prost(message, required, tag = "1")]
     pub nonce: Fingerprint,
-    /// First moment at which it is not good any more.
+    /// When the challenge expires (exclusive).
     #[prost(uint64, tag = "2")]
     pub expires_at: u64,
-    /// The state's time.
+    /// The state machine's clock.
     #[prost(uint64, tag = "3")]
     pub now: u64,
 }
 
-/// What became of a statement.
+/// The reply to an attestation statement.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Attestation {
-    /// Why it was refused; absent when it was accepted.
+    /// Why the statement was rejected; `None` if it was accepted.
     #[prost(message, optional, tag = "1")]
     pub refusal: Option<Reject>,
-    /// How bad the refusal is.
+    /// The severity of the rejection.
     #[prost(enumeration = "workers::Severity", tag = "2")]
     pub severity: i32,
-    /// What it proved.
+    /// The evidence level that the statement proved.
     #[prost(enumeration = "workers::Evidence", tag = "3")]
     pub evidence: i32,
-    /// First moment at which it is not good any more.
+    /// When the attestation expires (exclusive).
     #[prost(uint64, tag = "4")]
     pub expires_at: u64,
-    /// The worker was quarantined for it.
+    /// Whether the worker was quarantined because of this statement.
     #[prost(bool, tag = "5")]
     pub quarantined: bool,
-    /// The state's time.
+    /// The state machine's clock.
     #[prost(uint64, tag = "6")]
     pub now: u64,
 }
 
-/// A run was accepted.
+/// The reply to starting a run.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RunStarted {
-    /// The run.
+    /// The run's id.
     #[prost(message, required, tag = "1")]
     pub run_id: Id,
     /// `awaiting_input`, `queued` or `leased`.
     #[prost(enumeration = "runs::RunState", tag = "2")]
     pub state: i32,
-    /// First moment at which it is too late.
+    /// When the run times out (exclusive).
     #[prost(uint64, tag = "3")]
     pub deadline_at: u64,
 }
 
-/// A piece of a file arrived.
+/// The reply to uploading a chunk of a file.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ArtifactReceived {
     /// Bytes of the file that have arrived.
     #[prost(uint64, tag = "1")]
     pub received: u64,
-    /// All of it, with the right digest.
+    /// Whether the whole file has arrived and matches its digest.
     #[prost(bool, tag = "2")]
     pub complete: bool,
-    /// All of it has arrived and has another digest: it was dropped.
+    /// Set if the complete file did not match its digest and was deleted.
     #[prost(message, optional, tag = "3")]
     pub refusal: Option<Reject>,
 }
 
-/// What became of one renewal.
+/// The outcome of one lease renewal.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Renewal {
-    /// The lease.
+    /// The lease's id.
     #[prost(message, required, tag = "1")]
     pub lease_id: Id,
-    /// Its new deadline; 0: it was not renewed.
+    /// The lease's new deadline; 0 if it was not renewed.
     #[prost(uint64, tag = "2")]
     pub deadline_at: u64,
-    /// Why not.
+    /// Why the lease was not renewed.
     #[prost(message, optional, tag = "3")]
     pub refusal: Option<Reject>,
 }
 
-/// What became of renewals, in the order of the command.
+/// The reply to a batch of lease renewals.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LeasesRenewed {
-    /// One for each.
+    /// One outcome per lease, in the order of the command.
     #[prost(message, repeated, tag = "1")]
     pub renewals: Vec<Renewal>,
 }
 
-/// A lease that a worker must end.
+/// A lease whose run the worker must stop and clean up.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct MustEnd {
-    /// The lease.
+    /// The lease's id.
     #[prost(message, required, tag = "1")]
     pub lease_id: Id,
-    /// The fence that the worker has.
+    /// The fencing token that the worker holds.
     #[prost(uint64, tag = "2")]
     pub fence: u64,
-    /// Why.
+    /// Why the worker must stop the lease.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
 
-/// What a worker has and what the ledger has were compared.
+/// The reply to reconciling a worker's leases with the cluster's records.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Reconciled {
-    /// Leases that are live and the worker's own.
+    /// The worker's live leases, which continue.
     #[prost(message, repeated, tag = "1")]
     pub keep: Vec<Id>,
-    /// Leases that it must end.
+    /// The leases that the worker must stop.
     #[prost(message, repeated, tag = "2")]
     pub end: Vec<MustEnd>,
 }
 
-/// A grant was asked for.
+/// The reply to requesting a grant.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct GrantCreated {
-    /// The grant, as it was first named.
+    /// The grant's id, from the original request if this is a retry.
     #[prost(message, required, tag = "1")]
     pub grant_id: Id,
     /// `pending` or `active`.
     #[prost(enumeration = "approvals::GrantState", tag = "2")]
     pub state: i32,
-    /// The approval that it rests on.
+    /// The approval that the grant depends on.
     #[prost(message, required, tag = "3")]
     pub approval_id: Id,
-    /// First moment at which it starts nothing any more.
+    /// When the grant expires (exclusive).
     #[prost(uint64, tag = "4")]
     pub expires_at: u64,
 }
 
-/// A secret has a new version.
+/// The reply to setting a secret.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SecretSet {
-    /// Its number.
+    /// The number of the new version.
     #[prost(uint64, tag = "1")]
     pub version: u64,
 }
 
-/// A task was accepted.
+/// The reply to starting a task.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct TaskStarted {
-    /// Its id, as it was first named.
+    /// The task's id, from the original request if this is a retry.
     #[prost(message, required, tag = "1")]
     pub task_id: Id,
 }

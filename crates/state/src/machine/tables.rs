@@ -1,8 +1,6 @@
-//! The registry of tables: each has a tag that is its keys' first byte and is never reused, even when a table
-//! goes.
+//! The registry of all [`Table`]s. A table's tag is the first byte of its keys, and is never reused.
 //!
-//! Keys are big endian, so that tables are ordered by number and by time. Nothing else in the crate makes
-//! keys.
+//! Keys are big endian, so rows sort by number and by time. No other module builds keys.
 
 mod key;
 
@@ -32,17 +30,17 @@ macro_rules! tables {
 tables! {
     /// Bookkeeping of the state machine: clock, position, hash, journal head.
     0x01 META "meta": meta::Meta;
-    /// Remembered requests by (actor, request id).
+    /// The stored replies of deduplicated requests, by (actor, request id).
     0x02 REQUESTS_SEEN "requests_seen": dedup::Seen;
-    /// Remembered requests by (age, request id, actor): the order in which they are forgotten.
+    /// Deduplicated requests in eviction order: by (age, request id, actor).
     0x03 REQUESTS_BY_AGE "requests_by_age": Present;
-    /// What is remembered of each actor's requests.
+    /// The deduplication state of each actor.
     0x04 REQUESTERS "requesters": dedup::Requester;
     /// Journal rows by cursor.
     0x05 JOURNAL "journal": journal::Row;
-    /// Remembered idempotency keys by (account, log index, request id): the order in which one actor's are forgotten.
+    /// Idempotency keys in each account's eviction order: by (account, log index, request id).
     0x0A REQUEST_KEYS "request_keys": Present;
-    /// The cluster.
+    /// The cluster's identity.
     0x10 CLUSTER "cluster": cluster::Cluster;
     /// Replicas by id.
     0x11 REPLICAS "replicas": cluster::Replica;
@@ -62,13 +60,13 @@ tables! {
     0x22 CERTIFICATES_OF "certificates_of": Present;
     /// Device ids by public key, revoked ones included.
     0x23 DEVICE_KEYS "device_keys": identity::KeyOwner;
-    /// What the whole cluster holds certificates to.
+    /// The cluster-wide certificate policy.
     0x24 CERTIFICATE_POLICY "certificate_policy": identity::CertificatePolicy;
     /// Devices that have a name, by (name, id).
     0x25 DEVICES_BY_NAME "devices_by_name": Present;
     /// Removed devices by id.
     0x26 BANS "bans": identity::Ban;
-    /// Removed devices whose certificates have not been forgotten, by (when they have expired, device id).
+    /// Removed devices whose certificates are still stored, by (last certificate expiry, device id).
     0x27 BANS_DUE "bans_due": Present;
     /// Pairing codes by id.
     0x28 CODES "codes": pairing::Code;
@@ -84,9 +82,9 @@ tables! {
     0x30 NODES "nodes": nodes::Node;
     /// Device ids of live sessions by replica.
     0x31 SESSIONS_OF "sessions_of": Present;
-    /// Counters of the registry.
+    /// Counters of nodes and devices.
     0x32 NODE_TOTALS "node_totals": nodes::Totals;
-    /// Device ids by (time, device id) of nodes whose status time alone changes then.
+    /// Nodes whose status will change with time, by (time of the change, device id).
     0x33 NODES_DUE "nodes_due": Present;
     /// Device ids by (status, device id).
     0x34 NODES_BY_STATUS "nodes_by_status": Present;
@@ -108,48 +106,47 @@ tables! {
     0x3E DISPATCHES_BY_STATE "dispatches_by_state": Present;
     /// All dispatches by (device id, dispatch id).
     0x3F DISPATCHES_OF "dispatches_of": Present;
-    /// Ended dispatches by (end, dispatch id): the order in which they are forgotten.
+    /// Finished dispatches in pruning order: by (finish time, dispatch id).
     0x40 FINISHED "finished": Present;
     /// Counters of dispatches.
     0x41 DISPATCH_TOTALS "dispatch_totals": dispatch::Totals;
     /// Dispatches that wait for a slot, in dispatch order: by (device id, capability, rank, order, dispatch id).
     0x42 WAITING "waiting": Present;
-    /// Dispatches that wait for their next attempt, by (first moment for it, dispatch id).
+    /// Dispatches in retry backoff, by (earliest time of the next attempt, dispatch id).
     0x43 DELAYED "delayed": Present;
-    /// How many dispatches are with a node, and how many wait, by (device id, capability).
+    /// The numbers of assigned and waiting dispatches, by (device id, capability).
     0x44 LOADS "loads": dispatch::Load;
-    /// Last lines of programs by dispatch id.
+    /// The last output lines of programs, by dispatch id.
     0x45 LOG_TAILS "log_tails": Blob;
-    /// Where the authorities stand.
+    /// The state of the root CAs and their rotation.
     0x48 CA "ca": ca::Ca;
-    /// Roots by number, retired ones too.
+    /// Root CAs by number, including retired ones.
     0x49 ROOTS "roots": ca::Root;
-    /// Authorities by (replica, number).
+    /// Intermediate CAs by (replica, number).
     0x4A AUTHORITIES "authorities": ca::Authority;
-    /// What devices acknowledged, by id.
+    /// The trust bundle acknowledgements of devices, by device id.
     0x4B DEVICE_ACKS "device_acks": ca::Ack;
-    /// What operators and replicas acknowledged, by (kind, name).
+    /// The acknowledgements of operators and replicas, by (kind, name).
     0x4C MEMBER_ACKS "member_acks": ca::Ack;
     /// Published lists of revoked certificates by (replica or 0 for a root, number).
     0x4D CRLS "crls": ca::Crl;
-    /// Certificates that were issued by ((replica, number, end), fingerprint), until some time after they expired.
+    /// Issued certificates by ((replica, CA number, expiry), fingerprint), kept until some time after expiry.
     0x4E ISSUED "issued": Present;
-    /// Certificates that were revoked by ((replica, number, end), fingerprint), until some time after they expired.
+    /// Revoked certificates by ((replica, CA number, expiry), fingerprint), kept until some time after expiry.
     0x4F REVOKED "revoked": ca::RevokedCertificate;
-    /// What workers are held to.
+    /// The worker policy.
     0x50 FLEET_POLICY "fleet_policy": workers::Policy;
     /// Workers by id.
     0x51 WORKERS "workers": workers::Worker;
     /// Workers by (lifecycle, id).
     0x52 WORKERS_BY_LIFECYCLE "workers_by_lifecycle": Present;
-    /// Workers by (when time alone changes something of them, id).
+    /// Workers by (next deadline, id).
     0x53 WORKERS_DUE "workers_due": Present;
-    /// Workers that may be given a tool now, by (tool, 255 - evidence, slots used, newest fence, id): the order in
-    /// which they are asked.
+    /// Available workers in scheduling order: by (tool, 255 - evidence, slots used, latest fencing token, id).
     0x54 WORKERS_READY "workers_ready": Present;
-    /// Counters of the fleet.
+    /// Counters of workers.
     0x55 FLEET_TOTALS "fleet_totals": workers::Totals;
-    /// Workers by (version of the policy that they were last checked against, id), of those with an accepted statement.
+    /// Admitted workers by (policy version that they were last checked against, id).
     0x56 WORKERS_CHECKED "workers_checked": Present;
     /// Runs by id.
     0x58 RUNS "runs": runs::Run;
@@ -157,21 +154,21 @@ tables! {
     0x59 RUN_PARAMS "run_params": Blob;
     /// Results by run id.
     0x5A RUN_RESULTS "run_results": Blob;
-    /// Last lines of programs by run id.
+    /// The last output lines of programs, by run id.
     0x5B RUN_LOG_TAILS "run_log_tails": Blob;
-    /// Runs that wait for a worker, by (tool, what they ask of a worker, order, id).
+    /// Queued runs by (tool, hash of the worker requirements, order, id).
     0x5C RUNS_QUEUED "runs_queued": Present;
     /// All runs by (state, id).
     0x5D RUNS_BY_STATE "runs_by_state": Present;
-    /// Runs that have not ended by (deadline, id).
+    /// Unfinished runs by (deadline, id).
     0x5E RUNS_DUE "runs_due": Present;
-    /// Ended runs by (end, id): the order in which they are forgotten.
+    /// Finished runs in pruning order: by (finish time, id).
     0x5F RUNS_ENDED "runs_ended": Present;
     /// Leases by id.
     0x60 LEASES "leases": runs::Lease;
-    /// Leases that have not ended by (deadline, id).
+    /// Unended leases by (deadline, id).
     0x61 LEASES_DUE "leases_due": Present;
-    /// Leases that have not ended by (worker, slot).
+    /// Unended leases by (worker, slot).
     0x62 SLOTS "slots": runs::LeaseRef;
     /// All leases by (run, id).
     0x63 LEASES_OF "leases_of": Present;
@@ -179,7 +176,7 @@ tables! {
     0x64 LEASES_ENDED "leases_ended": Present;
     /// Counters of runs and leases.
     0x65 LEASE_TOTALS "lease_totals": runs::Totals;
-    /// Pieces of files by (run, digest, number).
+    /// File chunks by (run, digest, chunk number).
     0x66 ARTIFACT_CHUNKS "artifact_chunks": Blob;
     /// Files by (run, digest).
     0x67 ARTIFACTS "artifacts": runs::Artifact;
@@ -187,25 +184,24 @@ tables! {
     0x68 APPROVALS "approvals": approvals::Approval;
     /// All approvals by (state, id).
     0x69 APPROVALS_BY_STATE "approvals_by_state": Present;
-    /// Approvals of grants that wait or stand, by (when that ends, id).
+    /// Pending and standing approvals of grants, by (expiry, id).
     0x6A APPROVALS_DUE "approvals_due": Present;
-    /// Decisions that cover more than what was asked, by (operator, tool, session or nothing, risk,
-    /// u64::MAX - end, id): those that last are first.
+    /// Standing decisions by (operator, tool, session or empty, risk, u64::MAX - expiry, id), so the latest expiry is
+    /// first.
     0x6B APPROVALS_STANDING "approvals_standing": Present;
     /// Grants by id.
     0x6C GRANTS "grants": approvals::Grant;
     /// Ids of grants by run.
     0x6D GRANTS_OF_RUNS "grants_of_runs": approvals::GrantOfRun;
-    /// Grants that are pending or active by (end, id).
+    /// Pending and active grants by (expiry, id).
     0x6E GRANTS_DUE "grants_due": Present;
-    /// What approvals are held to.
+    /// The approval policy.
     0x6F APPROVAL_POLICY "approval_policy": approvals::Policy;
     /// Counters of approvals and grants.
     0x70 APPROVAL_TOTALS "approval_totals": approvals::Totals;
-    /// Approvals that were decided or ended, by (when nothing can rest on them any more, id): the order in which they
-    /// are forgotten.
+    /// Closed approvals in pruning order: by (time from which no grant can depend on them, id).
     0x71 APPROVALS_ENDED "approvals_ended": Present;
-    /// Grants that were used or ended, by (when, id): the order in which they are forgotten.
+    /// Used and closed grants in pruning order: by (closing time, id).
     0x72 GRANTS_ENDED "grants_ended": Present;
     /// Grants that are pending or active by (operator, id).
     0x73 GRANTS_LIVE_OF "grants_live_of": Present;
@@ -229,17 +225,17 @@ tables! {
     0x89 EGRESS_POLICY "egress_policy": egress::Policy;
     /// Proxies by device id.
     0x8A EGRESS_PROXIES "egress_proxies": egress::Proxy;
-    /// What the cluster knows of its backups.
+    /// The backup schedule and status.
     0x90 BACKUPS "backups": backup::Backups;
     /// The last restore.
     0x91 RESTORATION "restoration": backup::Restoration;
     /// Schedules by name.
     0x98 SCHEDULES "schedules": schedules::Schedule;
-    /// Schedules by (the civil time at which they have something to start, name).
+    /// Schedules by (wall time at which they next have work to start, name).
     0x99 SCHEDULES_DUE "schedules_due": Present;
     /// The number of schedules.
     0x9A SCHEDULE_TOTALS "schedule_totals": schedules::Totals;
-    /// Schedules that are not paused by (the civil time up to which their slots are used up, name).
+    /// Unpaused schedules by (wall time up to which their occurrences are handled, name).
     0x9B SCHEDULES_SETTLED "schedules_settled": Present;
     /// Providers of models by name.
     0xA0 PROVIDERS "providers": models::Provider;
@@ -255,7 +251,7 @@ tables! {
     0xA5 MODEL_CALLS_DUE "model_calls_due": Present;
     /// Tasks by id.
     0xA8 TASKS "tasks": tasks::Task;
-    /// Their specs by id.
+    /// Task specs by task id.
     0xA9 TASK_SPECS "task_specs": tasks::Spec;
     /// Entries of tapes by (task, number).
     0xAA TAPES "tapes": tasks::Entry;
@@ -267,43 +263,43 @@ tables! {
     0xAD TASK_TOTALS "task_totals": tasks::Totals;
     /// The operator and credential that made each open record, by (kind, id).
     0xB0 ORIGINS "origins": crate::rights::Origin;
-    /// The same records by (operator, kind, id).
+    /// The records in [`ORIGINS`], by (operator, kind, id).
     0xB1 ORIGINS_OF "origins_of": Present;
     /// The run that an approval is about, by approval id.
     0xB8 APPROVAL_RUNS "approval_runs": runs::StartRun;
-    /// Sizes of the large runs among them, by (requester, approval id).
+    /// The sizes of the large runs in [`APPROVAL_RUNS`], by (requester, approval id).
     0xB9 APPROVAL_RUNS_LARGE "approval_runs_large": approvals::RunSize;
-    /// How long, and how many, journal rows are kept.
+    /// The journal's retention settings.
     0xBC JOURNAL_RETENTION "journal_retention": journal::Retention;
     /// The ledger of each class of journal rows, by the number of the class.
     0xBD JOURNAL_LEDGERS "journal_ledgers": journal::Ledger;
-    /// What each operator holds of a pool, by (pool, operator).
+    /// The amount of each pool that each operator holds, by (pool, operator).
     0xC4 SHARES "shares": shares::Holding;
     /// The limits that an admin has set.
     0xC5 LIMITS "limits": shares::Limits;
     /// Token buckets of the rate of jobs by (principal of the limit, principal that is counted).
     0xC6 RATE_USAGE "rate_usage": shares::RateUsage;
-    /// Removed people whose place was freed, by name.
+    /// Removed company users who do not count towards the operator limit, by name.
     0xC7 FORGOTTEN "forgotten": access::Operator;
-    /// Their names by the hash of issuer and subject.
+    /// The names in [`FORGOTTEN`], by the hash of issuer and subject.
     0xC8 LOCKOUTS "lockouts": access::Lockout;
-    /// Their number.
+    /// The number of rows in [`FORGOTTEN`].
     0xC9 FORGOTTEN_TOTAL "forgotten_total": u64;
 }
 
-/// Tags of tables that have few keys by their limits, such as [`crate::limits::DEDUP_MAX`], and that entries look into
-/// for what comes first: what was deleted lies before it in an engine, more of it with each entry. Whoever applies may
-/// keep them in memory whole. Remembered requests; codes and pairing requests; approvals and grants that have ended.
+/// The tags of small, bounded tables that the apply cache may keep entirely in memory: deduplicated requests, pairing
+/// codes and requests, and closed approvals and grants. Entries often scan them from the start, which is slow in the
+/// storage engine because deleted keys pile up there.
 pub const HOT: [u8; 8] = [0x02, 0x03, 0x28, 0x29, 0x2A, 0x2B, 0x71, 0x72];
 
-/// Tags of the tables that say which nodes are let in: devices and certificates. While nothing of them changes, nor
-/// does that, but for certificates whose time is over.
+/// The tags of the device and certificate tables. A node's access changes only when these tables do, or when a
+/// certificate expires.
 pub const TRUST: [u8; 2] = [0x20, 0x21];
 
-/// Tags of the tables that lists of nodes and devices are made of. Their keys are device ids.
+/// The tags of the tables that node and device lists are built from. Their keys are device ids.
 pub const BY_DEVICE: [u8; 3] = [DEVICES.tag, BANS.tag, NODES.tag];
 
-// Tags rise strictly: no two tables share one.
+// Check that tags strictly increase, so that no two tables share one.
 const _: () = {
     let mut at = 1;
     while at < ALL.len() {
@@ -312,14 +308,14 @@ const _: () = {
     }
 };
 
-/// A value that says nothing but that its key is there.
+/// The empty value of an index entry, where only the key matters.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Present {}
 
-/// Bytes beside a record.
+/// Bulk data, such as a payload, that is stored separately from its record.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Blob {
-    /// The bytes.
+    /// The stored data.
     #[prost(bytes = "bytes", tag = "1")]
     pub bytes: Bytes,
 }
@@ -341,7 +337,7 @@ fn end_of(prefix: &[u8]) -> Vec<u8> {
             return end;
         }
     }
-    // Only bytes 0xFF, and no tag is 0xFF.
+    // The prefix consists only of 0xFF bytes, and no table has the tag 0xFF.
     vec![u8::MAX; prefix.len() + 1]
 }
 
@@ -359,13 +355,13 @@ impl<V: prost::Message + Default> Table<V> {
         (self.tag, self.name)
     }
 
-    /// Its name, for people.
+    /// The table's name, for display.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         self.name
     }
 
-    /// The full key of a row, or the common beginning of several.
+    /// The full key of a row, or a key prefix, including the table's tag.
     pub fn key(&self, key: impl Key) -> Vec<u8> {
         let mut out = Vec::with_capacity(48);
         out.push(self.tag);
@@ -373,8 +369,7 @@ impl<V: prost::Message + Default> Table<V> {
         out
     }
 
-    /// A stored value. One that does not decode ends the replica: going on would let it differ from the
-    /// others.
+    /// Decodes a stored value. Panics on corrupt data, because continuing would let the replica diverge.
     pub fn decode(&self, bytes: &[u8]) -> V {
         match V::decode(bytes) {
             Ok(value) => value,
@@ -387,13 +382,13 @@ impl<V: prost::Message + Default> Table<V> {
         r.get(&self.key(key)).map(|bytes| self.decode(&bytes))
     }
 
-    /// What `P` declares of the row under `key`: some of its fields, with their tags and types. The others are passed
-    /// over, which costs less than to read them.
+    /// Reads only the fields of the row that `P` declares, with the same tags and types. Skipping the other fields is
+    /// cheaper than decoding them.
     pub(crate) fn part<P: prost::Message + Default>(&self, r: &dyn Read, key: impl Key) -> Option<P> {
         self.parts::<P>().get(r, key)
     }
 
-    /// The same table for those who want what `P` declares of each row and no more.
+    /// A view of this table that decodes only the fields that `P` declares.
     pub(crate) const fn parts<P: prost::Message + Default>(&self) -> Table<P> {
         Table::new(self.tag, self.name)
     }
@@ -403,14 +398,14 @@ impl<V: prost::Message + Default> Table<V> {
         r.get(&self.key(key)).is_some()
     }
 
-    /// Visits rows whose key begins with `prefix` and is above `after`; the callback gets the key behind the
+    /// Visits the rows whose key starts with `prefix`, resuming after `after`. The callback gets the key without the
     /// prefix.
     pub fn visit(&self, r: &dyn Read, prefix: impl Key, after: Option<&[u8]>, visit: &mut Visit<'_>) {
         let prefix = self.key(prefix);
         let mut from = prefix.clone();
         if let Some(after) = after {
             from.extend_from_slice(after);
-            from.push(0); // the key right behind `after`
+            from.push(0); // the smallest key above `after`
         }
         r.scan(&from, &end_of(&prefix), &mut |key, value| {
             visit(&key[prefix.len()..], value)
@@ -422,7 +417,7 @@ impl<V: prost::Message + Default> Table<V> {
         self.page(r, prefix, None::<()>, limit)
     }
 
-    /// Rows whose key begins with `prefix`, from the one after `after` on, at most `limit`.
+    /// Up to `limit` rows whose key starts with `prefix`, starting after `after`.
     pub fn page(&self, r: &dyn Read, prefix: impl Key, after: Option<impl Key>, limit: usize) -> Vec<V> {
         let after = after.map(|after| bytes_of(&after));
         let mut rows = Vec::new();
@@ -454,7 +449,7 @@ impl<V: prost::Message + Default> Table<V> {
         Id::prefix_range(prefix).map_or_else(Vec::new, |(first, last)| self.between(r, first, last, limit))
     }
 
-    /// What follows `prefix` in the keys that begin with it, at most `limit`.
+    /// Up to `limit` keys that start with `prefix`, with the prefix removed.
     pub fn suffixes(&self, r: &dyn Read, prefix: impl Key, limit: usize) -> Vec<Vec<u8>> {
         let mut found = Vec::new();
         self.visit(r, prefix, None, &mut |key, _| {
@@ -467,7 +462,7 @@ impl<V: prost::Message + Default> Table<V> {
         found
     }
 
-    /// The ids that follow `prefix` in the keys, from the one after `after` on, at most `limit`.
+    /// Up to `limit` ids that follow `prefix` in the keys, starting after `after`.
     pub fn ids(&self, r: &dyn Read, prefix: impl Key, after: Option<Id>, limit: usize) -> Vec<Id> {
         let after = after.map(Id::to_bytes);
         let mut found = Vec::new();

@@ -1,7 +1,6 @@
-//! One entry's view of the state: what lies below, with what the entry has written so far on top.
+//! [`Txn`]: the transaction of one log entry, which overlays the entry's writes on the stored state.
 //!
-//! Domains read and write through it and say what happened with [`Txn::emit`]. Nothing leaves it when the
-//! entry is refused.
+//! Domains read and write through it, and record events with [`Txn::emit`]. A rejection discards both.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -16,7 +15,7 @@ use crate::limits;
 use crate::read::{Read, Visit, Writes};
 use crate::tables::{Key, Present, Table};
 
-/// What happened, before it gets its place in the journal.
+/// An emitted event that has not been given its position in the journal yet.
 #[derive(Debug)]
 pub(crate) struct Draft {
     /// The actor of a nested transaction, where it is not the entry's.
@@ -26,18 +25,18 @@ pub(crate) struct Draft {
     pub(crate) detail: BTreeMap<String, String>,
 }
 
-/// One entry's view of the state.
+/// The transaction of one log entry.
 pub(crate) struct Txn<'a> {
     base: &'a dyn Read,
     writes: Writes,
     drafts: Vec<Draft>,
-    /// Time of the state at this entry.
+    /// The state machine's clock at this entry.
     pub(crate) now: u64,
     /// Log index of this entry.
     pub(crate) index: u64,
-    /// Who asks.
+    /// The sender of the command.
     pub(crate) actor: &'a Actor,
-    /// The request.
+    /// The id of the request being applied.
     pub(crate) request_id: Id,
     /// The origin that new records inherit; see [`crate::rights::act_for`].
     pub(crate) origin: Option<crate::rights::Origin>,
@@ -71,7 +70,7 @@ impl<'a> Txn<'a> {
         self.put(table, key, &Present {});
     }
 
-    /// Says what happened; becomes a journal row if the entry is accepted.
+    /// Records an event, which becomes a journal row if the entry is accepted.
     pub(crate) fn emit<const N: usize>(
         &mut self,
         action: &'static str,
@@ -92,7 +91,7 @@ impl<'a> Txn<'a> {
         });
     }
 
-    /// Runs `body` as `actor`, and keeps what it wrote and said only if it succeeds.
+    /// Runs `body` as `actor`, and keeps its writes and events only if it succeeds.
     pub(crate) fn nested<T, E>(
         &mut self,
         actor: &Actor,
@@ -110,7 +109,7 @@ impl<'a> Txn<'a> {
         Ok(done)
     }
 
-    /// An id for the `what` that this entry makes, the same on every replica.
+    /// A deterministic id for a record that this entry creates. `what` distinguishes the ids of one entry.
     pub(crate) fn new_id(&self, what: &str) -> Id {
         let digest = Digest::of(format!("{what} {} {}", self.index, self.request_id).as_bytes());
         let mut bytes = [0; 16];
@@ -119,12 +118,12 @@ impl<'a> Txn<'a> {
         Id::from_bytes(bytes)
     }
 
-    /// Whether anything happened so far.
+    /// Whether any event has been emitted so far.
     pub(crate) fn has_news(&self) -> bool {
         !self.drafts.is_empty()
     }
 
-    /// Forgets everything that was written and said.
+    /// Discards all writes and events.
     pub(crate) fn roll_back(&mut self) {
         self.writes.clear();
         self.drafts.clear();
@@ -161,7 +160,7 @@ impl Read for Txn<'_> {
             .peekable();
         let mut stopped = false;
         self.base.scan(from, to, &mut |key, value| {
-            // What the entry wrote in front of this key comes first.
+            // First visit the entry's own writes that sort before this key.
             while let Some((own, written)) = over.next_if(|(own, _)| own.as_slice() < key) {
                 if written.as_ref().is_some_and(|bytes| visit(own, bytes).is_break()) {
                     stopped = true;
@@ -254,9 +253,9 @@ mod tests {
     }
 
     proptest! {
-        /// An entry reads what lies below with its own writes on top, as if they were absorbed already.
+        /// A transaction reads the stored state with its own writes on top, as if they were already applied.
         #[test]
-        fn a_view_reads_like_the_state_after_it(
+        fn transaction_reads_its_own_writes(
             below in prop::collection::btree_map(key(), any::<u8>(), 0..12),
             own in prop::collection::btree_map(key(), any::<Option<u8>>(), 0..12),
             (from, to, limit, reverse) in (key(), key(), 1usize..9, any::<bool>()),

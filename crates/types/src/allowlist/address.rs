@@ -1,7 +1,7 @@
-//! Address ranges, and the scope of an address by the IANA special-purpose registries.
+//! Address ranges, and the classification of an address by the IANA special-purpose registries.
 //!
-//! Invariant: every block of the registries is refused, and so is IPv6 outside of 2000::/3. Two blocks stand for an
-//! IPv4 address and are judged by it: ::ffff:0:0/96 and 64:ff9b::/96.
+//! Invariant: every block in the registries is denied, and so is IPv6 outside 2000::/3. Two blocks embed an IPv4
+//! address and are classified by it: ::ffff:0:0/96 and 64:ff9b::/96.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// The ranges that `allow_private = true` stands for, in canonical order.
 pub const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"];
 
-/// The ranges that a policy can open. Overlay networks use the shared space, which opens only when it is named.
+/// The ranges that a policy can allow. The shared space (100.64.0.0/10), used by overlay networks, must be named.
 const PRIVATE: [Range; 5] = [
     v4([10, 0, 0, 0], 8),
     v4([100, 64, 0, 0], 10),
@@ -46,7 +46,7 @@ const SPECIAL: &[(Range, &str)] = &[
     (v6([0x3fff, 0, 0], 20), "documentation"),
     (v6([0xfe80, 0, 0], 10), "link-local"),
     (v6([0xff00, 0, 0], 8), "multicast"),
-    // These services hand out the credentials of the proxy's machine, and lie outside of the link-local block.
+    // These services hand out the proxy machine's credentials, and are outside the link-local block.
     (v4([100, 100, 100, 200], 32), "cloud metadata"),
     (v4([168, 63, 129, 16], 32), "cloud metadata"),
     (v6([0xfd00, 0xc1, 0], 64), "cloud metadata"),
@@ -105,7 +105,7 @@ const fn v6([a, b, c]: [u16; 3], prefix: u32) -> Range {
     }
 }
 
-/// The bits are aligned to the left, so that one prefix comparison serves both families.
+/// An address's bits, left-aligned so that one prefix comparison serves IPv4 and IPv6.
 fn bits(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
@@ -114,7 +114,7 @@ fn bits(address: IpAddr) -> u128 {
 }
 
 impl Range {
-    /// Reads `10.1.0.0/16`, or a single address.
+    /// Parses a range such as `10.1.0.0/16`, or a single address.
     pub(super) fn parse(text: &str) -> Result<Range, &'static str> {
         const FORM: &str = "a range is written like 10.1.0.0/16";
         let (first, prefix) = text

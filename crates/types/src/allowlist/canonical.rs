@@ -8,15 +8,15 @@ use prost::Message as _;
 
 use super::{Allowlist, Host, Range};
 
-/// Each request scans the lists.
+/// The maximum entries per list. Kept small because each request scans the lists.
 const ENTRIES_MAX: usize = 1024;
-/// An allowlist travels in one log entry.
+/// The maximum size of an allowlist, which must fit in one log entry.
 const BYTES_MAX: usize = 64 * 1024;
-/// A connection costs the proxy up to four file descriptors.
+/// The highest allowed `max_connections`. A connection costs the proxy up to four file descriptors.
 const CONNECTIONS_MAX: u32 = 16_384;
-/// One day.
+/// The longest allowed idle timeout: one day.
 const IDLE_MS_MAX: u64 = 86_400_000;
-/// A message quotes so many characters of an entry.
+/// The maximum number of characters of an entry that an error message quotes.
 const QUOTED_MAX: usize = 80;
 
 impl Allowlist {
@@ -56,7 +56,7 @@ impl Allowlist {
         }
     }
 
-    /// Sentences about lists and entries that allow nothing.
+    /// Warning messages about lists and entries that allow nothing.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -160,7 +160,7 @@ fn host(entry: &str) -> Result<Host, &'static str> {
     })
 }
 
-/// Squid and `NO_PROXY` write a domain with a leading dot.
+/// Parses a domain, accepting the leading dot that Squid and `NO_PROXY` use.
 fn domain(entry: &str) -> Result<Host, &'static str> {
     host(entry.strip_prefix('.').unwrap_or(entry))
 }

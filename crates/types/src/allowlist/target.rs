@@ -1,7 +1,7 @@
-//! The destination of a request, parsed strictly.
+//! The destination of a request ([`Target`]), parsed strictly.
 //!
-//! Invariants: a spelling that parsers read differently is refused, not interpreted; a message never quotes text that
-//! was refused, because it may hold a password and goes into the journal.
+//! Invariants: a spelling that parsers disagree on is rejected, not interpreted; an error message never quotes rejected
+//! text, because it may contain a password and goes into the journal.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,7 +11,7 @@ use super::Denial;
 /// The limits of DNS (RFC 1035, 2.3.4).
 const NAME_MAX: usize = 253;
 const LABEL_MAX: usize = 63;
-/// A refused scheme is quoted in the journal.
+/// The maximum length of a scheme, because a denied scheme is quoted in the journal.
 const SCHEME_MAX: usize = 32;
 
 /// A DNS name in lower case without the final dot, or an IP address in its shortest form.
@@ -22,10 +22,10 @@ pub struct Host {
 }
 
 impl Host {
-    /// Reads an ASCII name, a dotted-decimal IPv4 address, or an IPv6 address with or without brackets.
+    /// Parses an ASCII name, a dotted-decimal IPv4 address, or an IPv6 address with or without brackets.
     ///
     /// # Errors
-    /// The cause, as a sentence.
+    /// A message that explains why the host is invalid.
     pub fn parse(text: &str) -> Result<Host, &'static str> {
         let address = match text.strip_prefix('[') {
             Some(rest) => {
@@ -111,19 +111,19 @@ fn name(text: &str) -> Result<String, &'static str> {
 /// The origin that a request goes to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// In lower case.
+    /// The URL scheme, in lower case.
     pub scheme: String,
     /// The name or address.
     pub host: Host,
-    /// 0 when neither the URL nor its scheme gives one.
+    /// The port; 0 if the URL has none and its scheme has no default.
     pub port: u16,
 }
 
 impl Target {
-    /// Checks the parts of a destination. An absent port is the scheme's own.
+    /// Validates the parts of a destination. A missing port defaults to the scheme's port.
     ///
     /// # Errors
-    /// A denial of the rule `form`.
+    /// A denial with the rule `form`.
     pub fn new(scheme: &str, host: &str, port: Option<u16>) -> Result<Target, Denial> {
         let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
         if scheme.is_empty() || scheme.len() > SCHEME_MAX || !scheme.bytes().all(legal) {

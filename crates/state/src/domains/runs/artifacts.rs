@@ -259,7 +259,7 @@ pub(super) fn keep_outputs(txn: &mut Txn<'_>, run: &mut Run, list: Option<&Manif
     }
 }
 
-/// Drops all files of a run.
+/// Deletes all files of a run.
 pub(super) fn drop_all(txn: &mut Txn<'_>, run_id: Id) {
     for file in tables::ARTIFACTS.list(txn, run_id, usize::MAX) {
         drop_one(txn, run_id, file.digest);

@@ -1,10 +1,9 @@
-//! How leases end, and what becomes of their runs.
+//! How leases end, and what then happens to their runs.
 //!
-//! Two steps: [`begin`], after which nothing of the lease is accepted but the report of the cleanup, and
-//! [`close`], which frees the slot and lets the run go on. Between them lies the cleanup, or the rest of the
-//! time until the deadline: before that the worker may still run it. Invariants: a lease is closed when its
-//! worker says that it is clean or knows nothing of it, or when its deadline has passed; the run of a lease
-//! that was begun to end has ended, or is `fenced` or `cancelling` until it is closed.
+//! A lease ends in two steps. After [`begin`], only its cleanup report is accepted. [`close`] then frees the slot and
+//! lets the run be retried or finished. In between, the worker may still be running the tool. Invariants: a lease is
+//! closed when its worker reports it clean or does not hold it, or when its deadline passes; until then, the run of an
+//! ending lease is finished, `fenced` or `cancelling`.
 
 use super::store::{put_lease, put_run};
 use super::{
@@ -18,19 +17,19 @@ use crate::reply::{Counted, Reply};
 use crate::txn::Txn;
 use crate::{check, limits, workers};
 
-/// What is said of a run that no worker began.
+/// The error code of a run that no worker started.
 const NOT_BEGUN: &str = "not_begun";
 
-/// How a run ends.
+/// The final state and details of a run.
 #[derive(Default)]
 pub(super) struct Conclusion {
     pub(super) state: RunState,
-    /// Word for the journal.
+    /// The reason, as a stable word for the journal.
     pub(super) why: String,
     pub(super) error: Option<Failure>,
 }
 
-/// Ends a run. `run` has whatever else changed, `before` is what is stored.
+/// Finishes a run. `before` is the stored record, and `run` includes the caller's other changes.
 pub(super) fn end_run(txn: &mut Txn<'_>, before: &Run, mut run: Run, ended: Conclusion) {
     run.set_state(ended.state);
     run.ended_at = txn.now;
@@ -80,8 +79,7 @@ fn number(value: u64) -> String {
     }
 }
 
-/// Begins the end of a lease that has not begun to end. Its run is dealt with by the caller, or here with
-/// [`fence`].
+/// Moves a live lease to `ending`. The caller must update the run; [`fence`] does both.
 pub(super) fn begin(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Lease {
     let mut ending = found.clone();
     ending.set_state(LeaseState::Ending);
@@ -104,8 +102,8 @@ pub(super) fn begin(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Leas
     ending
 }
 
-/// Begins the end of a lease without a result: its run waits until the fence is past. One whose deadline has
-/// passed is closed at once.
+/// Moves a lease without a result to `ending`, and holds its run until the lease is closed. A lease past its deadline
+/// is closed at once.
 pub(super) fn fence(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Lease {
     let ending = begin(txn, found, reason);
     if let Some(before) = run(txn, found.run_id).filter(|run| !run.state().is_terminal()) {
@@ -134,7 +132,7 @@ pub(super) fn fence(txn: &mut Txn<'_>, found: &Lease, reason: EndReason) -> Leas
     ending
 }
 
-/// Notes an attempt that ended without ending its run.
+/// Records an attempt that ended without finishing its run.
 pub(super) fn note_attempt(now: u64, run: &mut Run, found: &Lease, why: &str) {
     run.attempts.push(Attempt {
         number: found.attempt,
@@ -149,8 +147,8 @@ pub(super) fn note_attempt(now: u64, run: &mut Run, found: &Lease, why: &str) {
 
 /// Whether a run whose lease ends without a result may be leased again.
 ///
-/// What was never taken ran nothing: it goes to another worker, whatever its effect, until offers have been
-/// made too often. What a worker began goes again only when it is idempotent and has attempts left.
+/// A lease that was never accepted ran nothing, so any run is offered again, up to `limits::RUN_ATTEMPTS_MAX` times. A
+/// run that a worker started is retried only if it is idempotent and has attempts left.
 fn goes_again(run: &Run, found: &Lease) -> bool {
     if run.attempt >= limits::RUN_ATTEMPTS_MAX {
         return false;
@@ -158,8 +156,8 @@ fn goes_again(run: &Run, found: &Lease) -> bool {
     found.accepted_at == 0 || (run.effect() == Effect::Idempotent && run.tried < run.max_attempts)
 }
 
-/// Frees the slot of a lease that is ending, and lets its run go on. Without a report that it is clean, its
-/// worker gets nothing until there is one.
+/// Frees the slot of an ending lease, and requeues or finishes its run. If the lease was not reported clean, the worker
+/// gets no work until it is.
 pub(super) fn close(txn: &mut Txn<'_>, found: &Lease) -> Lease {
     let clean = found.cleanup.as_ref().is_some_and(|cleanup| cleanup.ok);
     let mut over = found.clone();
@@ -185,7 +183,7 @@ pub(super) fn close(txn: &mut Txn<'_>, found: &Lease) -> Lease {
         workers::note_unclean(txn, over.worker_id, over.id);
     }
     workers::free_slot(txn, over.worker_id);
-    // The worker first: it takes the oldest that waits, which may be another one.
+    // Fill the worker first: it takes the oldest waiting run, which may not be this run.
     select::fill(txn, over.worker_id);
     if waits {
         select::place(txn, over.run_id);
@@ -193,7 +191,7 @@ pub(super) fn close(txn: &mut Txn<'_>, found: &Lease) -> Lease {
     over
 }
 
-/// What becomes of a run whose fence is past. Whether it waits for a worker.
+/// Requeues or finishes a run whose lease has closed. Returns whether the run was requeued.
 fn settle(txn: &mut Txn<'_>, over: &Lease) -> bool {
     let Some(before) = run(txn, over.run_id) else {
         return false;
@@ -206,7 +204,7 @@ fn settle(txn: &mut Txn<'_>, over: &Lease) -> bool {
         RunState::Fenced if txn.now >= before.deadline_at => {
             end_run(txn, &before, after, ended(RunState::TimedOut, None));
         }
-        // That a worker gave it back was weighed when it did.
+        // If the worker returned the run, the retry was already decided when it did.
         RunState::Fenced if over.end_reason() == EndReason::Finished || goes_again(&before, over) => {
             requeue(txn, &before, over);
             return true;
@@ -241,7 +239,7 @@ fn requeue(txn: &mut Txn<'_>, before: &Run, over: &Lease) {
     );
 }
 
-/// Begins the end of all leases of a worker that have not begun to end; says how many.
+/// Starts ending all live leases of a worker, and returns their number.
 pub(crate) fn end_all(txn: &mut Txn<'_>, worker_id: Id, reason: EndReason) -> u32 {
     let live = live_of(txn, worker_id);
     let mut count = 0;
@@ -252,7 +250,7 @@ pub(crate) fn end_all(txn: &mut Txn<'_>, worker_id: Id, reason: EndReason) -> u3
     count
 }
 
-/// Begins the end of a live lease for a violation, and fails its run without another attempt.
+/// Starts ending a live lease after a violation, and fails its run without a retry.
 pub(crate) fn fail(txn: &mut Txn<'_>, found: &Lease, run: &Run, error: Failure) {
     let reason = EndReason::Quarantined;
     begin(txn, found, reason);
@@ -264,7 +262,7 @@ pub(crate) fn fail(txn: &mut Txn<'_>, found: &Lease, run: &Run, error: Failure) 
     end_run(txn, run, run.clone(), ended);
 }
 
-/// Takes a run back that has not ended.
+/// Cancels an unfinished run.
 fn cancel_run(txn: &mut Txn<'_>, found: &Run, reason: &str) {
     let mut taken = found.clone();
     taken.reason = reason.to_owned();
@@ -289,7 +287,7 @@ fn cancel_run(txn: &mut Txn<'_>, found: &Run, reason: &str) {
             put_run(txn, Some(found), &taken);
             say_cancelling(txn, &taken);
         }
-        // It is asked for already, or over.
+        // The run is already cancelling or finished.
         _ => {}
     }
 }
@@ -324,7 +322,7 @@ pub(super) fn cancel(txn: &mut Txn<'_>, command: &CancelRun) -> Result<Reply, Re
     Ok(Reply::done())
 }
 
-/// Takes the run of a grant back, if it has not ended.
+/// Cancels the run with this id if it has not finished.
 pub(crate) fn cancel_by_grant(txn: &mut Txn<'_>, run_id: Id, reason: &str) {
     if let Some(found) = run(txn, run_id) {
         cancel_run(txn, &found, reason);
@@ -354,7 +352,7 @@ pub(super) fn revoke(txn: &mut Txn<'_>, command: &RevokeLease) -> Result<Reply, 
     Ok(Reply::done())
 }
 
-/// Ends a lease whose deadline has passed, whatever it was doing.
+/// Closes a lease whose deadline has passed, whether it is live or ending.
 pub(super) fn expire_lease(txn: &mut Txn<'_>, found: &Lease) {
     if found.is_live() {
         let reason = if txn.now >= found.run_deadline_at {
@@ -368,7 +366,7 @@ pub(super) fn expire_lease(txn: &mut Txn<'_>, found: &Lease) {
     }
 }
 
-/// Ends a run whose deadline has passed. Its lease's has, too, for it is never later.
+/// Times out a run whose deadline has passed. Its lease has expired too, since a lease's deadline is never later.
 fn expire_run(txn: &mut Txn<'_>, found: &Run) {
     match found.state() {
         RunState::AwaitingInput | RunState::Queued => {
@@ -392,7 +390,7 @@ pub(super) fn expire(txn: &mut Txn<'_>, command: &Expire) -> Result<Reply, Rejec
     check::count("the list of runs", command.runs.len(), limits::EXPIRE_BATCH)?;
     let mut count = 0;
     for id in &command.leases {
-        // Planted: what whoever sweeps names is ended, renewed meanwhile or not.
+        // Mutant: every lease that the sweeper lists expires, even if it was renewed in the meantime.
         let believed = palyra_fault::planted("sweeper-decides");
         let due = |lease: &Lease| !lease.is_over() && (believed || txn.now >= lease.deadline_at);
         if let Some(found) = lease(txn, *id).filter(due) {

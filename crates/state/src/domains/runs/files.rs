@@ -1,7 +1,7 @@
-//! Lists of files and scopes: what may stand in them.
+//! Validation of file manifests, workspace scopes and resource limits.
 //!
-//! Invariant: a path that passed here is relative, leads nowhere above where it begins, and is neither named
-//! twice nor below another that is a file.
+//! Invariant: a validated path is relative, cannot escape its base directory, is listed once, and does not have another
+//! listed file as its parent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,11 @@ use crate::ids::Digest;
 use crate::reject::{Code, Reject};
 use crate::{check, limits};
 
-/// The whole workspace, in a scope.
+/// The scope path that means the whole workspace.
 const EVERYTHING: &str = ".";
 
 impl Manifest {
-    /// The digests of files that are kept with the run, each once, with their sizes. Files without bytes are
-    /// not among them: there is nothing to keep.
+    /// The distinct digests and sizes of the files stored with the run. Empty files need no storage and are omitted.
     #[must_use]
     pub fn stored(&self) -> BTreeMap<Digest, u64> {
         let kept = |entry: &&ManifestEntry| entry.stored && entry.size > 0;
@@ -24,7 +23,7 @@ impl Manifest {
     }
 }
 
-/// A list of files, `input` or `output`.
+/// Validates a manifest. `kind` is `input` or `output`.
 pub(super) fn check_manifest(kind: &str, manifest: &Manifest) -> Result<(), Reject> {
     let wrong = |cause: String| Err(Reject::new(Code::BadManifest, [&kind, &cause]));
     if manifest.entries.len() > limits::MANIFEST {
@@ -113,7 +112,7 @@ pub(super) fn check_scope(scope: &Scope) -> Result<(), Reject> {
 }
 
 pub(super) fn check_limits(wanted: &Limits) -> Result<(), Reject> {
-    // More cores than any machine has are a slip of the keyboard.
+    // More cores than any machine has must be a typo.
     const CPU_MAX: u32 = 100 * 1_024;
     if wanted.cpu_percent > CPU_MAX {
         let cause = format_args!("it is {}; the limit is {CPU_MAX}", wanted.cpu_percent);
@@ -122,7 +121,7 @@ pub(super) fn check_limits(wanted: &Limits) -> Result<(), Reject> {
     Ok(())
 }
 
-/// What is wrong with a path.
+/// Why a path is invalid; `None` if it is valid.
 fn wrong_path(path: &str) -> Option<&'static str> {
     if path.is_empty() {
         return Some("is empty");
@@ -144,7 +143,7 @@ fn wrong_path(path: &str) -> Option<&'static str> {
     })
 }
 
-/// The folders that a path lies in.
+/// The parent directories of a path.
 fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(at, _)| &path[..at])
 }
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn files_lie_where_they_are_put_and_nowhere_else() {
+    fn manifest_rejects_absolute_escaping_and_malformed_paths() {
         let fine = vec![
             entry("a", b"1", true),
             entry("b/c", b"", true),
@@ -199,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_named_once_in_order_and_are_no_folders() {
+    fn manifest_rejects_duplicate_unsorted_and_nested_files() {
         assert!(cause(vec![entry("a", b"1", true), entry("a", b"2", true)]).contains("is not after"));
         assert!(cause(vec![entry("b", b"1", true), entry("a", b"2", true)]).contains("is not after"));
         let nested = vec![
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_digests_agree() {
+    fn manifest_rejects_inconsistent_or_excessive_sizes() {
         let mut lies = entry("a", b"1", true);
         lies.size = 0;
         assert!(cause(vec![lies.clone()]).contains("another digest"));
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_stays_in_its_workspace() {
+    fn scope_cannot_escape_workspace() {
         let scope = |root: &str, allowed: &[&str], read_only: &[&str]| Scope {
             root: root.to_owned(),
             allowed: allowed.iter().map(|path| (*path).to_owned()).collect(),

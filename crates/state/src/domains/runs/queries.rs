@@ -1,4 +1,4 @@
-//! What is asked about runs and leases. Nothing here writes.
+//! Read-only queries on runs and leases.
 
 use std::ops::ControlFlow;
 
@@ -16,7 +16,7 @@ pub fn run(r: &dyn Read, id: Id) -> Option<Run> {
     tables::RUNS.get(r, id)
 }
 
-/// Runs by id, from the one after `after` on, at most `limit`.
+/// Up to `limit` runs in id order, starting after `after`.
 #[must_use]
 pub fn runs(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Run> {
     tables::RUNS.page(r, (), after, limit)
@@ -28,7 +28,7 @@ pub fn runs_between(r: &dyn Read, first: Id, last: Id, limit: usize) -> Vec<Run>
     tables::RUNS.between(r, first, last, limit)
 }
 
-/// Runs in this state by id, from the one after `after` on, at most `limit`.
+/// Up to `limit` runs in this state, in id order, starting after `after`.
 #[must_use]
 pub fn runs_in_state(r: &dyn Read, state: RunState, after: Option<Id>, limit: usize) -> Vec<Run> {
     let ids = tables::RUNS_BY_STATE.ids(r, state as u32, after, limit);
@@ -41,13 +41,13 @@ pub fn params(r: &dyn Read, id: Id) -> Option<Bytes> {
     tables::RUN_PARAMS.get(r, id).map(|blob| blob.bytes)
 }
 
-/// The result of a run; nothing when there is none, or it is empty.
+/// The result of a run; `None` if it has none or it is empty.
 #[must_use]
 pub fn result(r: &dyn Read, id: Id) -> Option<Bytes> {
     tables::RUN_RESULTS.get(r, id).map(|blob| blob.bytes)
 }
 
-/// The last lines that the program of a run wrote; nothing when there are none.
+/// The last lines that a run's program wrote; `None` if there are none.
 #[must_use]
 pub fn log_tail(r: &dyn Read, id: Id) -> Option<Bytes> {
     tables::RUN_LOG_TAILS.get(r, id).map(|blob| blob.bytes)
@@ -59,7 +59,7 @@ pub fn artifact(r: &dyn Read, run_id: Id, digest: Digest) -> Option<Artifact> {
     tables::ARTIFACTS.get(r, (run_id, digest))
 }
 
-/// The piece of a file of a run that begins at `offset`, a multiple of `limits::ARTIFACT_CHUNK`.
+/// The chunk of a run's file that starts at `offset`, a multiple of `limits::ARTIFACT_CHUNK`.
 #[must_use]
 pub fn artifact_chunk(r: &dyn Read, run_id: Id, digest: Digest, offset: u64) -> Option<Bytes> {
     let chunk = limits::ARTIFACT_CHUNK as u64;
@@ -77,7 +77,7 @@ pub fn lease(r: &dyn Read, id: Id) -> Option<Lease> {
     tables::LEASES.get(r, id)
 }
 
-/// All leases by id, from the one after `after` on, at most `limit`.
+/// Up to `limit` leases in id order, starting after `after`.
 #[must_use]
 pub fn leases(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Lease> {
     tables::LEASES.page(r, (), after, limit)
@@ -89,21 +89,21 @@ pub fn leases_between(r: &dyn Read, first: Id, last: Id, limit: usize) -> Vec<Le
     tables::LEASES.between(r, first, last, limit)
 }
 
-/// Leases that have not ended, by (worker, slot), from the one after `after` on, at most `limit`.
+/// Up to `limit` unended leases in (worker, slot) order, starting after `after`.
 #[must_use]
 pub fn live(r: &dyn Read, after: Option<(Id, u32)>, limit: usize) -> Vec<Lease> {
     let held = tables::SLOTS.page(r, (), after, limit);
     held.iter().filter_map(|held| lease(r, held.lease_id)).collect()
 }
 
-/// Leases of a worker that have not ended, by slot.
+/// A worker's unended leases, in slot order.
 #[must_use]
 pub fn live_of(r: &dyn Read, worker_id: Id) -> Vec<Lease> {
     let held = tables::SLOTS.list(r, worker_id, limits::SLOTS_PER_WORKER as usize);
     held.iter().filter_map(|held| lease(r, held.lease_id)).collect()
 }
 
-/// Whether a slot of this worker is taken.
+/// Whether any slot of this worker is occupied.
 #[must_use]
 pub fn is_held(r: &dyn Read, worker_id: Id) -> bool {
     !tables::SLOTS.list(r, worker_id, 1).is_empty()
@@ -116,7 +116,7 @@ pub fn leases_of_run(r: &dyn Read, run_id: Id) -> Vec<Lease> {
     ids.into_iter().filter_map(|id| lease(r, id)).collect()
 }
 
-/// Ended leases of a worker, the first to end first, after (end, id), at most `limit`.
+/// Up to `limit` ended leases of a worker in (end time, id) order, starting after `after`.
 #[must_use]
 pub fn ended_of(r: &dyn Read, worker_id: Id, after: Option<(u64, Id)>, limit: usize) -> Vec<Lease> {
     let after = after.map(|(at, id)| [at.to_be_bytes().as_slice(), id.to_bytes().as_slice()].concat());
@@ -131,8 +131,7 @@ pub fn ended_of(r: &dyn Read, worker_id: Id, after: Option<(u64, Id)>, limit: us
     found.into_iter().filter_map(|id| lease(r, id)).collect()
 }
 
-/// Runs of which a worker has or had a lease, at most `limit`: what it has first, then what it had, the first
-/// to end first.
+/// Up to `limit` runs that a worker holds or held: current runs first, then past runs in the order they ended.
 #[must_use]
 pub fn runs_of_worker(r: &dyn Read, worker_id: Id, limit: usize) -> Vec<Run> {
     let mut ids: Vec<Id> = live_of(r, worker_id).iter().map(|lease| lease.run_id).collect();
@@ -144,8 +143,7 @@ pub fn runs_of_worker(r: &dyn Read, worker_id: Id, limit: usize) -> Vec<Run> {
     ids.into_iter().take(limit).filter_map(|id| run(r, id)).collect()
 }
 
-/// Leases and runs whose deadline has passed at `now`, at most `limits::EXPIRE_BATCH` of each: what an
-/// `Expire` should name.
+/// The `Expire` command for the leases and runs past their deadline at `now`, at most `limits::EXPIRE_BATCH` of each.
 #[must_use]
 pub fn due(r: &dyn Read, now: u64) -> super::Expire {
     super::Expire {
@@ -163,8 +161,7 @@ pub fn next_due(r: &dyn Read) -> Option<u64> {
         .min()
 }
 
-/// Leases that a worker is to be offered in the session with this epoch, by slot: granted in it, and not
-/// taken.
+/// The leases to offer to a worker, in slot order: those granted in this session and not accepted yet.
 #[must_use]
 pub fn offers(r: &dyn Read, worker_id: Id, epoch: u64) -> Vec<Lease> {
     let mut found = live_of(r, worker_id);
@@ -172,9 +169,8 @@ pub fn offers(r: &dyn Read, worker_id: Id, epoch: u64) -> Vec<Lease> {
     found
 }
 
-/// What a worker must end, and say that it is clean of: leases that are ending without a word of its cleanup,
-/// and those that ended without one. A session tells it when it begins, and whenever a row of the journal
-/// says that a lease of it ends.
+/// The leases that a worker must stop and report clean: ending or ended leases without a cleanup report. The session
+/// sends this list when it starts, and whenever the journal shows that one of the worker's leases is ending.
 #[must_use]
 pub fn to_end(r: &dyn Read, worker_id: Id) -> Vec<MustEnd> {
     let ending = live_of(r, worker_id).into_iter();
@@ -201,32 +197,30 @@ pub fn to_end(r: &dyn Read, worker_id: Id) -> Vec<MustEnd> {
     found
 }
 
-/// What a run waits for.
+/// The reason why a run is waiting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Waits {
-    /// Nothing: it is with a worker, or has ended.
+    /// The run is not waiting: it is on a worker or has finished.
     Nothing,
-    /// Files with these digests.
+    /// The run is waiting for the input files with these digests.
     Input(Vec<Digest>),
-    /// A worker. So many runs of its tool are before it, of at most 16 times `limits::SELECTION` that were
-    /// looked at.
+    /// The run is waiting for a worker.
     Worker {
-        /// Runs before it.
+        /// The number of older queued runs of the same tool, among at most 16 times `limits::SELECTION` examined.
         ahead: usize,
-        /// Workers that could be given its tool now, of at most `limits::SELECTION`: they are free and do not
-        /// fit.
+        /// The number of free workers that offer the tool but do not fit the run, up to `limits::SELECTION`.
         free: usize,
-        /// The policy trusts its tool.
+        /// Whether the worker policy trusts the run's tool.
         trusted: bool,
     },
-    /// The end of its present lease: so long may its worker still be running it.
+    /// The run is waiting for its current lease to end, because the worker may still be running it.
     Fence {
-        /// First moment at which it cannot.
+        /// The lease's deadline, after which the worker cannot be running the tool.
         until: u64,
     },
 }
 
-/// What a run waits for.
+/// Explains why a run is waiting.
 #[must_use]
 pub fn waits_for(r: &dyn Read, found: &Run) -> Waits {
     match found.state() {
@@ -246,7 +240,7 @@ pub fn waits_for(r: &dyn Read, found: &Run) -> Waits {
     }
 }
 
-/// How many runs of the same tool wait that are older, of those that were looked at.
+/// The number of older queued runs of the same tool, within a bounded scan.
 fn ahead(r: &dyn Read, found: &Run) -> usize {
     let mut count = 0;
     let mut seen = 0;

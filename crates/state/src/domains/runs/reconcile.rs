@@ -1,15 +1,15 @@
-//! The beginning of a worker's session: what it has of leases, and what the ledger has, become one.
+//! Reconciliation at the start of a worker session: compares the worker's leases with the cluster's records.
 //!
-//! | the ledger has | the worker runs it, or has a result | it is clean | something is left | it does not name it |
+//! | the cluster has | worker: running or finished | worker: clean | worker: unclean | worker: not listed |
 //! | - | - | - | - | - |
-//! | live, deadline ahead | goes on in this session | ended, clean | ending; the worker fails | ended: nothing runs |
-//! | ending | must end | ended, clean | ending; the worker fails | ended |
-//! | ended, or deadline past | must end | clean | the worker fails | - |
-//! | another worker's, or another fence | must end | - | the worker fails | - |
-//! | nothing | must end | clean | the worker fails | - |
+//! | live, before its deadline | continues in this session | ended, clean | ending; worker fails | ended |
+//! | ending | must stop | ended, clean | ending; worker fails | ended |
+//! | ended, or past its deadline | must stop | clean | worker fails | - |
+//! | another worker or fencing token | must stop | - | worker fails | - |
+//! | no record | must stop | clean | worker fails | - |
 //!
-//! What was ended without the worker's word that it is clean is named to it as `unclean`; it gets work when
-//! it has said so.
+//! The reply lists leases that ended without a cleanup report as `unclean`. The worker gets no work until it reports
+//! them clean.
 
 use std::collections::BTreeMap;
 
@@ -24,13 +24,13 @@ use crate::reply::{MustEnd, Reconciled, Reply};
 use crate::txn::Txn;
 use crate::{check, limits, nodes, workers};
 
-/// A lease that the ledger does not know.
+/// Stop reason: the cluster has no record of the lease.
 const UNKNOWN: &str = "unknown";
-/// Another worker's.
+/// Stop reason: the lease belongs to another worker.
 const FOREIGN: &str = "foreign";
-/// The worker has another fence.
+/// Stop reason: the worker has the wrong fencing token.
 const FENCE_STALE: &str = "fence_stale";
-/// It ended without the worker's word that it is clean.
+/// Stop reason: the lease ended without a cleanup report.
 pub(super) const UNCLEAN: &str = "unclean";
 
 pub(super) fn reconcile(txn: &mut Txn<'_>, command: &Reconcile) -> Result<Reply, Reject> {
@@ -55,7 +55,7 @@ pub(super) fn reconcile(txn: &mut Txn<'_>, command: &Reconcile) -> Result<Reply,
     }
     let held: BTreeMap<Id, &HeldLease> = command.held.iter().map(|held| (held.lease_id, held)).collect();
     let mut answer = Reconciled::default();
-    // First what is over anyway, so that it is not taken for live.
+    // Expire overdue leases first, so that they are not mistaken for live ones.
     for found in live_of(txn, worker_id) {
         if txn.now >= found.deadline_at {
             ends::expire_lease(txn, &found);
@@ -73,7 +73,7 @@ pub(super) fn reconcile(txn: &mut Txn<'_>, command: &Reconcile) -> Result<Reply,
         }
     }
     name_unclean(txn, worker_id, &mut answer);
-    // Said again in the same session it changes nothing but what has rows of its own.
+    // A repeat in the same session changes only individual leases, which write their own journal rows.
     let first = workers::worker(txn, worker_id)
         .is_none_or(|worker| worker.reconciled_epoch != command.epoch || worker.orphaned);
     if first {
@@ -94,7 +94,7 @@ pub(super) fn reconcile(txn: &mut Txn<'_>, command: &Reconcile) -> Result<Reply,
     Ok(Reply::Reconciled(answer))
 }
 
-/// One lease that the worker has something of.
+/// Reconciles one lease that the worker reported.
 fn compare(txn: &mut Txn<'_>, worker_id: Id, held: &HeldLease, answer: &mut Reconciled) {
     let runs = matches!(held.state(), HeldState::Running | HeldState::Finished);
     let mut must_end = |reason: &str| {
@@ -131,7 +131,7 @@ fn compare(txn: &mut Txn<'_>, worker_id: Id, held: &HeldLease, answer: &mut Reco
         (_, _) if held.state() == HeldState::Unclean => {
             tell_fleet(txn, worker_id, held.lease_id, false, &held.message);
         }
-        // Nobody waits for that word, unless the ledger has forgotten the lease and the fleet has not.
+        // A clean report matters only if the lease was pruned while the worker's record still lists it as unclean.
         (_, _) if is_unclean(txn, worker_id, held.lease_id) => {
             tell_fleet(txn, worker_id, held.lease_id, true, "");
         }
@@ -139,7 +139,7 @@ fn compare(txn: &mut Txn<'_>, worker_id: Id, held: &HeldLease, answer: &mut Reco
     }
 }
 
-/// It goes on in the new session, or ends in it.
+/// Moves a live or ending lease to the new session.
 fn rebind(txn: &mut Txn<'_>, found: &Lease, session: &nodes::Session) {
     if found.epoch == session.epoch {
         return;
@@ -161,8 +161,8 @@ fn rebind(txn: &mut Txn<'_>, found: &Lease, session: &nodes::Session) {
     );
 }
 
-/// The worker is here and says nothing of it: nothing of it runs, so that its deadline need not be waited
-/// for. One that it had taken may have left something; one that it had not has not.
+/// Closes a lease that the reconnected worker did not list. Nothing is running, so there is no need to wait for the
+/// deadline. The lease counts as clean only if it was never accepted.
 fn not_held(txn: &mut Txn<'_>, found: &Lease) {
     if found.end_reason() == EndReason::DeviceRevoked && txn.now < found.deadline_at {
         return anothers(txn, found);
@@ -186,8 +186,8 @@ fn not_held(txn: &mut Txn<'_>, found: &Lease) {
     }
 }
 
-/// The device was paired again: the machine before this one may run it until its deadline, and this one has nothing of
-/// it to clean.
+/// Marks as clean a lease from before the device was paired again. The previous machine may run it until its deadline,
+/// but this machine has nothing to clean up.
 fn anothers(txn: &mut Txn<'_>, found: &Lease) {
     if found.cleanup.is_some() {
         return;
@@ -203,7 +203,7 @@ fn anothers(txn: &mut Txn<'_>, found: &Lease) {
     put_lease(txn, Some(found), &noted);
 }
 
-/// Names what the fleet waits for, as far as it was not named already.
+/// Adds the worker's unclean leases to the reply's stop list, unless they are already in it.
 fn name_unclean(txn: &Txn<'_>, worker_id: Id, answer: &mut Reconciled) {
     let unclean = workers::worker(txn, worker_id)
         .map(|worker| worker.unclean)

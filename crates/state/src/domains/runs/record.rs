@@ -1,4 +1,4 @@
-//! The record of a run, and what belongs to it.
+//! The [`Run`] record and the types of its fields.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use crate::dispatch::{Effect, Failure};
 use crate::ids::{Digest, Id};
 use crate::workers::Evidence;
 
-/// Where a run stands.
+/// The state of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -16,32 +16,32 @@ pub enum RunState {
     AwaitingInput = 0,
     /// Waits for a worker.
     Queued = 1,
-    /// Leased; the worker has not begun.
+    /// Leased, but the worker has not started the run.
     Leased = 2,
-    /// The worker has begun.
+    /// The worker has started the run.
     Running = 3,
-    /// Its lease ended without a result; it waits until the fence is past.
+    /// The lease is ending without a result. The run waits until the worker cannot be running it.
     Fenced = 4,
-    /// Ended with a result.
+    /// Finished with a result.
     Succeeded = 5,
-    /// Ended with an error.
+    /// Finished with an error.
     Failed = 6,
-    /// The worker did not begin, and no other is tried.
+    /// The worker did not start the run, and no other worker will be tried.
     Refused = 7,
-    /// Taken back; its lease has not ended.
+    /// Cancellation was requested, but the lease has not ended.
     Cancelling = 8,
-    /// Taken back.
+    /// The run was cancelled.
     Cancelled = 9,
-    /// The deadline came first.
+    /// The deadline passed before the run finished.
     TimedOut = 10,
-    /// Its lease ended without a result, and it may not be run again: it is not known whether it ran.
+    /// The lease ended without a result and the run cannot be retried. It is unknown whether the tool ran.
     Lost = 11,
 }
 
 named!(RunState);
 
 impl RunState {
-    /// Whether it has ended.
+    /// Whether the run has finished.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         matches!(
@@ -59,110 +59,110 @@ impl RunState {
 /// Where a run may read and write, on the worker. Paths are relative, without `..`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Scope {
-    /// A workspace that the worker's configuration names; empty: a fresh folder.
+    /// The name of a workspace in the worker's configuration; empty means a fresh directory.
     #[prost(string, tag = "1")]
     pub root: String,
-    /// What it may read and write.
+    /// The paths that the run may read and write.
     #[prost(string, repeated, tag = "2")]
     pub allowed: Vec<String>,
-    /// What it may read only.
+    /// The paths that the run may only read.
     #[prost(string, repeated, tag = "3")]
     pub read_only: Vec<String>,
 }
 
-/// What a run may use.
+/// The resource limits of a run.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Limits {
-    /// Memory in bytes; 0: as the worker has it.
+    /// Memory in bytes; 0 uses the worker's setting.
     #[prost(uint64, tag = "1")]
     pub memory_bytes: u64,
-    /// Processes and threads.
+    /// The maximum number of processes and threads.
     #[prost(uint32, tag = "2")]
     pub processes: u32,
-    /// Bytes of everything that it writes.
+    /// The maximum total bytes that the run may write.
     #[prost(uint64, tag = "3")]
     pub disk_bytes: u64,
-    /// 100 is one core.
+    /// The CPU limit in percent; 100 is one core.
     #[prost(uint32, tag = "4")]
     pub cpu_percent: u32,
-    /// Open files of one process.
+    /// The maximum number of open files per process.
     #[prost(uint32, tag = "5")]
     pub open_files: u32,
-    /// Whether it may use the network.
+    /// Whether the run may use the network.
     #[prost(bool, tag = "6")]
     pub network: bool,
 }
 
-/// Files by path.
+/// A list of files, sorted by path.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Manifest {
-    /// At most `limits::MANIFEST`.
+    /// The files, at most `limits::MANIFEST`.
     #[prost(message, repeated, tag = "1")]
     pub entries: Vec<ManifestEntry>,
 }
 
-/// A file.
+/// One file in a manifest.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ManifestEntry {
-    /// Relative, without `..`.
+    /// The file's relative path, without `..`.
     #[prost(string, tag = "1")]
     pub path: String,
-    /// SHA-256.
+    /// The SHA-256 of the file's content.
     #[prost(message, required, tag = "2")]
     pub digest: Digest,
-    /// Bytes.
+    /// The file's size in bytes.
     #[prost(uint64, tag = "3")]
     pub size: u64,
-    /// Its bytes are kept with the run; an input that is not must lie in the workspace.
+    /// Whether the content is stored with the run. If not, an input file must already be in the workspace.
     #[prost(bool, tag = "4")]
     pub stored: bool,
-    /// It may be executed.
+    /// Whether the file is executable.
     #[prost(bool, tag = "5")]
     pub executable: bool,
 }
 
-/// What was said of a cleanup.
+/// A report of the cleanup after a lease.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Cleanup {
-    /// When.
+    /// When the cleanup was reported.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// Nothing is left.
+    /// Whether the cleanup removed everything.
     #[prost(bool, tag = "2")]
     pub ok: bool,
-    /// What is left, and why.
+    /// A description of what could not be removed, and why.
     #[prost(string, tag = "3")]
     pub message: String,
     /// How many files were removed.
     #[prost(uint64, tag = "4")]
     pub removed_files: u64,
-    /// Their bytes.
+    /// The total size of the removed files in bytes.
     #[prost(uint64, tag = "5")]
     pub removed_bytes: u64,
-    /// The worker, or the operator who vouched.
+    /// The actor that reported: the worker, or an operator who vouched for it.
     #[prost(string, tag = "6")]
     pub by: String,
 }
 
-/// An earlier attempt.
+/// An earlier attempt of a run.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Attempt {
-    /// From 1.
+    /// The attempt's number, from 1.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Its lease.
+    /// The attempt's lease.
     #[prost(message, required, tag = "2")]
     pub lease_id: Id,
-    /// Its worker.
+    /// The worker that held the lease.
     #[prost(message, required, tag = "3")]
     pub worker_id: Id,
-    /// Its fence.
+    /// The lease's fencing token.
     #[prost(uint64, tag = "4")]
     pub fence: u64,
-    /// When it was leased.
+    /// When the lease was granted.
     #[prost(uint64, tag = "5")]
     pub leased_at: u64,
-    /// When it ended.
+    /// When the attempt ended.
     #[prost(uint64, tag = "6")]
     pub ended_at: u64,
     /// The lease's end reason, or the error code.
@@ -173,49 +173,49 @@ pub struct Attempt {
 /// One execution of one tool.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Run {
-    /// Names it.
+    /// The run's id.
     #[prost(message, required, tag = "1")]
     pub id: Id,
-    /// The tool.
+    /// The name of the tool to run.
     #[prost(string, tag = "2")]
     pub tool: String,
-    /// The grant that permitted it.
+    /// The grant that permitted the run.
     #[prost(message, required, tag = "3")]
     pub grant_id: Id,
-    /// Where it stands.
+    /// The run's state.
     #[prost(enumeration = "RunState", tag = "4")]
     pub state: i32,
-    /// Actor who started it.
+    /// The actor that started the run.
     #[prost(string, tag = "5")]
     pub requested_by: String,
-    /// What happens when it is run twice.
+    /// Whether the run is safe to execute twice.
     #[prost(enumeration = "Effect", tag = "6")]
     pub effect: i32,
-    /// The present attempt, or the last; 0: it was not leased yet.
+    /// The number of the current or last attempt; 0 before the first lease.
     #[prost(uint32, tag = "7")]
     pub attempt: u32,
-    /// Attempts in all.
+    /// The maximum number of attempts.
     #[prost(uint32, tag = "8")]
     pub max_attempts: u32,
-    /// When it was accepted.
+    /// When the run was accepted.
     #[prost(uint64, tag = "9")]
     pub submitted_at: u64,
-    /// First moment at which it is too late.
+    /// When the run times out (exclusive).
     #[prost(uint64, tag = "10")]
     pub deadline_at: u64,
-    /// When it ended; 0: it has not.
+    /// When the run finished; 0 if it has not.
     #[prost(uint64, tag = "11")]
     pub ended_at: u64,
-    /// Of its leases, in milliseconds.
+    /// The TTL of the run's leases, in milliseconds.
     #[prost(uint64, tag = "12")]
     pub ttl: u64,
-    /// The lease of the present attempt, or the last.
+    /// The lease of the current or last attempt.
     #[prost(message, optional, tag = "13")]
     pub lease_id: Option<Id>,
-    /// Its worker.
+    /// The worker of the current or last attempt.
     #[prost(message, optional, tag = "14")]
     pub worker_id: Option<Id>,
-    /// Its fence; 0: it was not leased yet.
+    /// The fencing token of the current or last lease; 0 before the first lease.
     #[prost(uint64, tag = "15")]
     pub fence: u64,
     /// Input files.
@@ -224,40 +224,40 @@ pub struct Run {
     /// Output files.
     #[prost(message, optional, tag = "17")]
     pub outputs: Option<Manifest>,
-    /// Where it may read and write.
+    /// The paths that the run may read and write.
     #[prost(message, optional, tag = "18")]
     pub scope: Option<Scope>,
-    /// What it may use.
+    /// The run's resource limits.
     #[prost(message, optional, tag = "19")]
     pub limits: Option<Limits>,
     /// Exit code of the program.
     #[prost(int32, optional, tag = "20")]
     pub exit_code: Option<i32>,
-    /// Why it failed or was refused.
+    /// Why the run failed or was refused.
     #[prost(message, optional, tag = "21")]
     pub error: Option<Failure>,
     /// Earlier attempts, oldest first.
     #[prost(message, repeated, tag = "22")]
     pub attempts: Vec<Attempt>,
-    /// Least evidence of its worker, beside the policy's.
+    /// The minimum evidence level of the worker's attestation, in addition to the policy's minimum.
     #[prost(enumeration = "Evidence", tag = "23")]
     pub min_evidence: i32,
-    /// Labels of the worker's node.
+    /// The labels that the worker's node must have.
     #[prost(btree_map = "string, string", tag = "24")]
     pub labels: BTreeMap<String, String>,
-    /// What it used.
+    /// The resource usage that the worker reported.
     #[prost(btree_map = "string, uint64", tag = "25")]
     pub usage: BTreeMap<String, u64>,
-    /// What held it.
+    /// The sandbox mechanisms that confined the run.
     #[prost(string, repeated, tag = "26")]
     pub sandbox: Vec<String>,
-    /// Why it was cancelled.
+    /// Why the run was cancelled.
     #[prost(string, tag = "27")]
     pub reason: String,
-    /// Actor who cancelled it.
+    /// The actor that cancelled the run.
     #[prost(string, tag = "28")]
     pub cancelled_by: String,
-    /// Place in the queue: the log index of its acceptance.
+    /// The run's position in the queue: the log index at which it was accepted.
     #[prost(uint64, tag = "29")]
     pub order: u64,
     /// Size of the parameters.
@@ -266,33 +266,34 @@ pub struct Run {
     /// Size of the result.
     #[prost(uint32, tag = "31")]
     pub result_size: u32,
-    /// Bytes of its files that are kept.
+    /// The total bytes of the run's stored files.
     #[prost(uint64, tag = "32")]
     pub artifact_bytes: u64,
-    /// Attempts that count: those that a worker took or refused. An offer that was never taken is none.
+    /// The attempts that count towards `max_attempts`: leases that a worker accepted or refused, but not unanswered
+    /// ones.
     #[prost(uint32, tag = "33")]
     pub tried: u32,
-    /// Size of the log's last lines.
+    /// The size in bytes of the program's last output lines.
     #[prost(uint32, tag = "34")]
     pub tail_size: u32,
-    /// Its principal, if it was accepted under an access policy: then each of its workers needs a permit.
+    /// The principal, if the run was accepted under an access policy. Each worker then needs a permit for the run.
     #[prost(message, optional, boxed, tag = "35")]
     pub principal: Option<Box<crate::policy::Principal>>,
-    /// The secrets that its grant allows.
+    /// The secrets that the run's grant allows.
     #[prost(message, repeated, tag = "50")]
     pub secrets: Vec<crate::vault::Usage>,
-    /// The schedule that started it; empty for others.
+    /// The schedule that started the run; empty if there is none.
     #[prost(string, tag = "60")]
     pub schedule: String,
 }
 
-/// A file that arrives, or has arrived.
+/// A run's input or output file, and its upload progress.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Artifact {
-    /// SHA-256 of the whole.
+    /// The SHA-256 of the whole file.
     #[prost(message, required, tag = "1")]
     pub digest: Digest,
-    /// Bytes of the whole.
+    /// The size of the whole file in bytes.
     #[prost(uint64, tag = "2")]
     pub size: u64,
     /// Bytes that have arrived.
@@ -301,7 +302,7 @@ pub struct Artifact {
     /// Every byte has arrived, and the digest is right.
     #[prost(bool, tag = "4")]
     pub complete: bool,
-    /// Fence of the lease that an output arrived under; 0: an input.
+    /// For an output, the fencing token of the lease that uploaded it; 0 for an input.
     #[prost(uint64, tag = "5")]
     pub fence: u64,
 }

@@ -1,4 +1,4 @@
-//! What each command does: which file has it.
+//! Routes each run and lease command to its handler.
 
 use super::{Action, artifacts, ends, reconcile, start, worker};
 use crate::reject::Reject;

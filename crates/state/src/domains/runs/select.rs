@@ -1,9 +1,9 @@
-//! Who gets what: a run its worker, a worker its run.
+//! Scheduling: finds a worker for a queued run, or a run for a free worker.
 //!
-//! Runs go by age, workers by evidence, load, and how long they have been without a lease. Both searches end
-//! in [`give`], the one way in which a lease comes to be. They meet: whatever lets a run wait, or a worker be
-//! free, begins one of them. Invariant: while a worker may be given a run that waits, none waits that it
-//! could take, as far as the searches look: see [`next_for`] and [`limits::SELECTION`].
+//! Runs are ordered by age, and workers by evidence level, load and time since their last lease. Every event that
+//! queues a run or frees a worker starts one of the two searches, and both end in [`give`], which creates all leases.
+//! Invariant: no run waits while a worker that fits it is free, within the search limits (see [`next_for`] and
+//! [`limits::SELECTION`]).
 
 use std::ops::ControlFlow;
 
@@ -16,10 +16,10 @@ use crate::txn::Txn;
 use crate::workers::{self, Evidence, Worker};
 use crate::{limits, nodes, policy};
 
-/// Bytes of a key of the queue behind the tool: demand, order, id.
+/// The length of a queue key after the tool name: demand, order and id.
 const PLACE: usize = 8 + 8 + 16;
 
-/// Age of a run by its key of the queue behind the tool.
+/// The run's (order, id), decoded from the part of its queue key after the tool name.
 pub(super) fn order_of(key: &[u8]) -> (u64, Id) {
     let order = key
         .get(8..16)
@@ -28,7 +28,7 @@ pub(super) fn order_of(key: &[u8]) -> (u64, Id) {
     (order, key.get(16..).and_then(Id::from_slice).unwrap_or(Id::ZERO))
 }
 
-/// Looks for a worker for a run that waits.
+/// Leases a queued run to the first worker that fits, if there is one.
 pub(super) fn place(txn: &mut Txn<'_>, run_id: Id) {
     let Some(found) = run(txn, run_id).filter(|run| run.state() == RunState::Queued) else {
         return;
@@ -41,7 +41,7 @@ pub(super) fn place(txn: &mut Txn<'_>, run_id: Id) {
     }
 }
 
-/// Workers to ask for a run, in their order. The labels of most may be others, so that more are asked.
+/// The candidate workers for a run, best first. A run with labels gets more candidates, as most may not match.
 fn candidates(r: &dyn Read, found: &Run) -> Vec<Id> {
     let limit = if found.labels.is_empty() {
         limits::SELECTION
@@ -51,7 +51,7 @@ fn candidates(r: &dyn Read, found: &Run) -> Vec<Id> {
     workers::candidates(r, &found.tool, limit)
 }
 
-/// Gives a worker what waits, oldest first, as far as it has free slots.
+/// Leases queued runs to a worker, oldest first, until it has no free slot.
 pub(crate) fn fill(txn: &mut Txn<'_>, worker_id: Id) {
     for _ in 0..limits::SLOTS_PER_WORKER {
         let Some(found) = workers::worker(txn, worker_id).and_then(|worker| next_for(txn, txn.now, &worker))
@@ -62,11 +62,11 @@ pub(crate) fn fill(txn: &mut Txn<'_>, worker_id: Id) {
     }
 }
 
-/// The oldest run that waits and this worker may be given at `now`.
+/// The oldest queued run that this worker may be given at `now`.
 ///
-/// Runs with equal demands (tool, evidence, labels, principal) are one queue, of which only the first is looked at; of
-/// each tool, the first [`limits::SELECTION`] queues that have runs. Of more than that a search sees only so
-/// many, from a place that changes with each entry, so that none is out of sight for ever.
+/// Runs with the same requirements (tool, evidence, labels, principal) form one queue, and only its head is examined.
+/// At most [`limits::SELECTION`] queues are examined per tool. If there are more, the starting point changes with each
+/// entry, so that no queue starves.
 pub(crate) fn next_for(r: &dyn Read, now: u64, worker: &Worker) -> Option<Run> {
     let tools = &worker.attested.as_ref()?.tools;
     let mut best: Option<Run> = None;
@@ -87,7 +87,7 @@ pub(crate) fn next_for(r: &dyn Read, now: u64, worker: &Worker) -> Option<Run> {
     best
 }
 
-/// The runs that a free worker looks at, of all trusted tools, oldest first.
+/// The queue heads that a free worker would examine, for all trusted tools, oldest first.
 #[must_use]
 pub fn queue_heads(r: &dyn Read) -> Vec<Run> {
     let tools = workers::policy(r).unwrap_or_default().capabilities;
@@ -118,7 +118,7 @@ fn heads_from(r: &dyn Read, tool: &str, from: u64) -> Vec<Id> {
     let mut found = Vec::new();
     let mut from = Some(from);
     while let Some(demand) = from.filter(|_| found.len() < limits::SELECTION) {
-        // Keys are longer than what is skipped to, so that the first of this demand is not passed over.
+        // Real keys are longer than this start key, so the first key with this demand is not skipped.
         let mut after = Vec::new();
         demand.write(&mut after);
         let mut head: Option<[u8; PLACE]> = None;
@@ -141,7 +141,7 @@ pub(crate) fn fits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool
     suits(r, now, worker, found) && policy::may_place(r, found, worker.id)
 }
 
-/// Whether a worker could be given this run at `now`, the access policy aside.
+/// Whether a worker could be given this run at `now`, ignoring the access policy.
 #[must_use]
 pub fn suits(r: &dyn Read, now: u64, worker: &Worker, found: &Run) -> bool {
     workers::may_take(r, now, worker, &found.tool, found.min_evidence()) && has_labels(r, worker.id, found)
@@ -157,10 +157,10 @@ fn has_labels(r: &dyn Read, worker_id: Id, found: &Run) -> bool {
     })
 }
 
-/// Gives a run that waits to a worker with a free slot.
+/// Leases a queued run to a worker with a free slot.
 fn give(txn: &mut Txn<'_>, found: &Run, worker_id: Id) {
     let mut fence = (totals(txn).last_fence + 1).max(txn.index);
-    // Planted: fences are counted from what is held now, and so are given again.
+    // Mutant: fencing tokens are derived from the number of live leases, so they are reused.
     if palyra_fault::planted("fence-forgets") {
         fence = totals(txn).live + 1;
     }
@@ -211,7 +211,7 @@ fn give(txn: &mut Txn<'_>, found: &Run, worker_id: Id) {
     workers::take_slot(txn, worker_id, fence);
 }
 
-/// A ULID: the state's time, and 80 bits of what names this lease and no other.
+/// A ULID made of the state machine's clock and 80 bits of a hash of the request id and the fencing token.
 fn lease_id(txn: &Txn<'_>, fence: u64) -> Id {
     let mut seed = b"palyra lease\0".to_vec();
     seed.extend_from_slice(&txn.request_id.to_bytes());

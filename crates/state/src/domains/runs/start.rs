@@ -1,4 +1,4 @@
-//! How runs begin.
+//! Validates and starts new runs.
 
 use super::files::{check_limits, check_manifest, check_scope};
 use super::store::put_run;
@@ -87,7 +87,7 @@ impl StartRun {
         }
     }
 
-    /// The deadline in milliseconds from acceptance, with the default filled in.
+    /// The run's timeout in milliseconds from acceptance, with the default filled in.
     pub(crate) fn timeout(&self) -> u64 {
         match self.timeout_ms {
             0 => limits::RUN_TIMEOUT,
@@ -96,7 +96,7 @@ impl StartRun {
     }
 }
 
-/// What can be said of the request alone.
+/// Validates the fields of the request, without reading the state.
 fn check_asked(command: &StartRun) -> Result<(), Reject> {
     if !check::is_short_name(&command.tool) {
         let cause = format_args!("{} is no name of a tool", check::quoted(&command.tool));
@@ -132,7 +132,7 @@ fn check_asked(command: &StartRun) -> Result<(), Reject> {
     Ok(())
 }
 
-/// The time that was asked for, or the usual one, within a range.
+/// Returns the requested duration if it is in range, or the default if `asked` is 0.
 fn time(what: &str, asked: u64, usual: u64, least: u64, most: u64) -> Result<u64, Reject> {
     match asked {
         0 => Ok(usual.min(most)),

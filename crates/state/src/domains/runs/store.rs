@@ -1,5 +1,4 @@
-//! Where runs and leases lie: the records, and the indexes and counters that follow them. Nothing else writes
-//! these tables.
+//! Storage of runs and leases: the records and their indexes and counters. No other module writes these tables.
 
 use std::ops::ControlFlow;
 
@@ -11,12 +10,11 @@ use crate::rights::{self, Kind};
 use crate::tables::{self, Key, Text};
 use crate::txn::Txn;
 
-/// How many ended runs are listed at a time while some are forgotten.
+/// The number of finished runs that pruning reads at a time.
 const FORGET_PAGE: usize = 64;
 
 impl Run {
-    /// What it counts in bytes beside its files: its parameters, result and last lines, and what its record
-    /// holds of lists and labels.
+    /// The bytes that the run counts for, excluding files: parameters, result, log tail, manifests, scope and labels.
     #[must_use]
     pub fn weight(&self) -> u64 {
         use prost::Message as _;
@@ -33,8 +31,8 @@ impl Run {
     }
 }
 
-/// What a run waits for of a worker beside its tool, in 8 bytes: runs of one tool and one demand are one
-/// queue. 0: nothing.
+/// An 8-byte hash of the run's worker requirements other than the tool; 0 if it has none. Runs with the same tool and
+/// demand share a queue.
 fn demand(run: &Run) -> u64 {
     if run.labels.is_empty() && run.min_evidence == 0 && run.principal.is_none() {
         return 0;
@@ -47,7 +45,7 @@ fn demand(run: &Run) -> u64 {
         text.extend_from_slice(value.as_bytes());
         text.push(0);
     }
-    // Principals have queues of their own, so that a run without a permit holds up nobody else's.
+    // Each principal has its own queues, so that a run without a permit does not block other principals' runs.
     if let Some(principal) = &run.principal {
         text.push(0);
         text.extend(prost::Message::encode_to_vec(principal));
@@ -63,7 +61,7 @@ pub(crate) fn queue_key(run: &Run) -> impl Key + '_ {
     (Text(&run.tool), demand(run), run.order, run.id)
 }
 
-/// Adds what a run counts to the totals, or takes it from them.
+/// Adds a run to the totals or subtracts it, depending on `change`.
 fn count(sums: &mut Totals, run: &Run, change: impl Fn(&mut u64, u64)) {
     sums.runs.resize(RunState::ALL.len(), 0);
     change(&mut sums.runs[run.state as usize], 1);
@@ -77,13 +75,13 @@ fn count(sums: &mut Totals, run: &Run, change: impl Fn(&mut u64, u64)) {
 }
 
 impl Totals {
-    /// Runs that have not ended.
+    /// The number of unfinished runs.
     #[must_use]
     pub fn open_runs(&self) -> u64 {
         self.sum(false)
     }
 
-    /// Ended runs that are kept.
+    /// The number of finished runs that are still stored.
     #[must_use]
     pub fn ended_runs(&self) -> u64 {
         self.sum(true)
@@ -98,7 +96,7 @@ impl Totals {
     }
 }
 
-/// Writes a run over what it was; `None`: it is new.
+/// Inserts or updates a run and its index entries. `before` is `None` for a new run.
 pub(super) fn put_run(txn: &mut Txn<'_>, before: Option<&Run>, after: &Run) {
     let mut sums = totals(txn);
     if let Some(before) = before {
@@ -122,7 +120,7 @@ pub(super) fn put_run(txn: &mut Txn<'_>, before: Option<&Run>, after: &Run) {
     }
 }
 
-/// Takes a run from the indexes that it is not in any more.
+/// Removes the run's outdated index entries.
 fn unindex_run(txn: &mut Txn<'_>, before: &Run, after: Option<&Run>) {
     if after.is_none_or(|after| after.state != before.state) {
         txn.delete(&tables::RUNS_BY_STATE, (before.state as u32, before.id));
@@ -139,7 +137,7 @@ fn unindex_run(txn: &mut Txn<'_>, before: &Run, after: Option<&Run>) {
     }
 }
 
-/// Writes a lease over what it was; `None`: it is new.
+/// Inserts or updates a lease and its index entries. `before` is `None` for a new lease.
 pub(crate) fn put_lease(txn: &mut Txn<'_>, before: Option<&Lease>, after: &Lease) {
     txn.put(&tables::LEASES, after.id, after);
     let is_over = after.state() == LeaseState::Ended;
@@ -151,7 +149,7 @@ pub(crate) fn put_lease(txn: &mut Txn<'_>, before: Option<&Lease>, after: &Lease
     }
     let slot = (after.worker_id, after.slot);
     if is_over {
-        // The slot of one that was over before may be another's now.
+        // If the lease had already ended, its slot may now belong to another lease.
         if was_live {
             txn.delete(&tables::SLOTS, slot);
             txn.mark(&tables::LEASES_ENDED, (after.worker_id, after.ended_at, after.id));
@@ -186,8 +184,8 @@ pub(crate) fn put_lease(txn: &mut Txn<'_>, before: Option<&Lease>, after: &Lease
     }
 }
 
-/// Forgets the oldest ended runs, with their leases and files, until they are not too many and there is room
-/// for `files` bytes more. Those whose lease has not ended stay.
+/// Deletes the oldest finished runs, with their leases and files, until the limits hold and `files` more bytes fit.
+/// Runs whose lease has not ended are kept.
 pub(super) fn make_room(txn: &mut Txn<'_>, files: u64) {
     let is_full = |sums: &Totals| {
         sums.ended_runs() > limits::RUNS_ENDED
@@ -199,7 +197,7 @@ pub(super) fn make_room(txn: &mut Txn<'_>, files: u64) {
         return;
     }
     let mut after = first.ended_oldest.to_be_bytes().to_vec();
-    // What stays is where the next search must begin.
+    // The next search must start at the oldest run that is kept.
     let mut kept = None;
     let mut newest = first.ended_oldest;
     'full: while is_full(&totals(txn)) {
@@ -228,7 +226,7 @@ pub(super) fn make_room(txn: &mut Txn<'_>, files: u64) {
     txn.put(&tables::LEASE_TOTALS, (), &sums);
 }
 
-/// Forgets what is too much, after every entry that changed something.
+/// Prunes finished runs beyond the limits. Called after every entry that changed something.
 pub(crate) fn forget(txn: &mut Txn<'_>) {
     make_room(txn, 0);
 }
@@ -267,7 +265,7 @@ fn forget_run(txn: &mut Txn<'_>, old: &Run) {
     txn.delete(&tables::RUN_LOG_TAILS, old.id);
 }
 
-/// The lowest slot of a worker that is free.
+/// The number of a worker's lowest free slot.
 pub(super) fn free_slot(r: &dyn Read, worker_id: Id) -> u32 {
     let taken = tables::SLOTS.suffixes(r, worker_id, limits::SLOTS_PER_WORKER as usize);
     let mut slot = 0;

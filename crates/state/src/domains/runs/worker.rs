@@ -1,8 +1,7 @@
-//! What a worker says of its leases: that it takes one, wants it longer, has a result, is clean.
+//! Applies a worker's commands about its leases: accept, renew, finish and report cleanup.
 //!
-//! Invariant: nothing is accepted under another fence than that of the run's present lease, nor after its end
-//! or deadline; every refusal of a stale fence names both. What a worker says at the beginning of a session:
-//! `reconcile`.
+//! Invariant: a command is accepted only with the fencing token of the run's current lease, and only before that lease
+//! ends or expires. A rejection for a stale token names both tokens. See `reconcile` for the start of a session.
 
 use super::artifacts::absent;
 use super::ends::{self, Conclusion, begin, close, end_run, note_attempt};
@@ -22,7 +21,7 @@ use crate::tables::{self, Blob};
 use crate::txn::Txn;
 use crate::{check, limits, workers};
 
-/// The lease of the worker that asks, with this fence.
+/// Returns the lease if it belongs to the calling worker and has this fencing token.
 fn of_actor(txn: &Txn<'_>, id: Id, fence: u64) -> Result<Lease, Reject> {
     let found = lease(txn, id).ok_or_else(|| Reject::new(Code::NoSuchLease, [&id]))?;
     match txn.actor {
@@ -41,22 +40,22 @@ fn check_fence(found: &Lease, fence: u64) -> Result<(), Reject> {
     Err(Reject::new(Code::FenceStale, [&thing, &found.fence, &fence]))
 }
 
-/// The live lease of the worker that asks, with this fence.
+/// Returns the lease if it is live, belongs to the calling worker and has this fencing token.
 pub(super) fn own(txn: &Txn<'_>, id: Id, fence: u64) -> Result<Lease, Reject> {
     let found = of_actor(txn, id, fence)?;
-    // Planted: whoever held the run once may still speak for it.
+    // Mutant: a worker whose lease has ended can still report on the run.
     if !palyra_fault::planted("fence-ignored") {
         is_present(txn, &found, txn.now)?;
     }
     Ok(found)
 }
 
-/// Whether what is said under a lease counts at `now`.
+/// Checks that the lease is live and has not expired at `now`.
 fn is_present(r: &dyn Read, found: &Lease, now: u64) -> Result<(), Reject> {
     if found.is_live() && now < found.deadline_at {
         return Ok(());
     }
-    // Whoever comes so late that the run is somebody else's is told under which fence.
+    // If the run has been leased again, the rejection reports the newer fencing token.
     if !found.is_live()
         && let Some(newer) = run(r, found.run_id).filter(|run| run.fence > found.fence)
     {
@@ -69,7 +68,7 @@ fn is_present(r: &dyn Read, found: &Lease, now: u64) -> Result<(), Reject> {
     Err(over(found))
 }
 
-/// Why nothing more is accepted of a lease.
+/// The rejection for a lease that has ended or expired.
 pub(super) fn over(found: &Lease) -> Reject {
     let why = match found.end_reason() {
         EndReason::None => format!("its deadline was at {}", found.deadline_at),
@@ -93,7 +92,7 @@ pub(super) fn accept(txn: &mut Txn<'_>, command: &Accept) -> Result<Reply, Rejec
     Ok(Reply::done())
 }
 
-/// The worker has it. Again: changes nothing.
+/// Marks a granted lease as accepted and its run as running. Idempotent.
 pub(super) fn take(txn: &mut Txn<'_>, found: &Lease) {
     if found.state() != LeaseState::Granted {
         return;
@@ -167,7 +166,7 @@ pub(super) fn finish(txn: &mut Txn<'_>, command: &Finish) -> Result<Reply, Rejec
     let mut run = before.clone();
     let code = command.error.as_ref().map_or("", |error| error.code.as_str());
     if found.accepted_at == 0 && !NO_FAULT_OF_THE_RUN.contains(&code) {
-        // It counts as an attempt also when the worker would not begin, so that no run is refused for ever.
+        // A refusal counts as an attempt too, so that a run cannot be refused for ever.
         run.tried += 1;
     }
     run.usage.clone_from(&command.usage);
@@ -187,21 +186,20 @@ pub(super) fn finish(txn: &mut Txn<'_>, command: &Finish) -> Result<Reply, Rejec
         end_with(txn, &before, run, command);
     }
     begin(txn, &found, EndReason::Finished);
-    // A result with this code may be told after a restart; a refusal is of this session.
+    // Only a refusal shows that this session is stopping. A result with this code may be reported after a restart.
     if code == STOPPED && command.outcome() == Outcome::Refused {
         workers::note_stopping(txn, found.worker_id);
     }
     Ok(Reply::done())
 }
 
-/// A worker refuses what it is offered because it is about to stop.
+/// The error code with which a worker that is shutting down refuses a lease.
 const STOPPED: &str = "worker_stopped";
-/// Why a worker refuses whatever it is offered: it is about to stop, or has no slot free. `limits::RUN_ATTEMPTS_MAX`
-/// bounds how often a run meets that.
+/// Refusal codes that do not count as an attempt: the worker is stopping or has no free slot.
+/// `limits::RUN_ATTEMPTS_MAX` still bounds the number of leases.
 const NO_FAULT_OF_THE_RUN: [&str; 2] = [STOPPED, "slots"];
 
-/// Whether the worker gives the run back without a result, and another attempt follows: it would not begin,
-/// or it was stopped in what may be run again.
+/// Whether the run gets another attempt: the worker refused it or an idempotent run was cancelled, and attempts remain.
 fn gives_back(run: &Run, command: &Finish) -> bool {
     let may = match command.outcome() {
         Outcome::Succeeded | Outcome::Failed => false,
@@ -211,7 +209,7 @@ fn gives_back(run: &Run, command: &Finish) -> bool {
     may && run.tried < run.max_attempts && run.attempt < limits::RUN_ATTEMPTS_MAX
 }
 
-/// Ends a run as its worker says.
+/// Finishes a run with the outcome that its worker reported.
 fn end_with(txn: &mut Txn<'_>, before: &Run, mut run: Run, command: &Finish) {
     let state = match command.outcome() {
         Outcome::Succeeded => RunState::Succeeded,
@@ -288,7 +286,7 @@ pub(super) fn cleaned(txn: &mut Txn<'_>, command: &Cleaned) -> Result<Reply, Rej
         return Err(Reject::new(Code::LeaseForeign, [&id]));
     };
     if lease(txn, id).is_none() {
-        // Its run was forgotten meanwhile; its worker was not.
+        // The run and its lease were pruned, but the worker's record may still list the lease as unclean.
         let worker_id = *device_id;
         if !is_unclean(txn, worker_id, id) {
             return Err(Reject::new(Code::NoSuchLease, [&id]));
@@ -309,12 +307,12 @@ pub(super) fn cleaned(txn: &mut Txn<'_>, command: &Cleaned) -> Result<Reply, Rej
     Ok(Reply::done())
 }
 
-/// Whether the fleet waits for this worker's word that this lease is clean.
+/// Whether the cluster is waiting for this worker to report this lease clean.
 pub(super) fn is_unclean(r: &dyn Read, worker_id: Id, lease_id: Id) -> bool {
     workers::worker(r, worker_id).is_some_and(|worker| worker.unclean.contains(&lease_id))
 }
 
-/// Notes what a worker says of the cleanup. A lease that had not begun to end does so: nothing of it runs.
+/// Records a worker's cleanup report. A live lease starts ending, since the report shows that nothing is running.
 pub(super) fn note_cleanup(txn: &mut Txn<'_>, found: &Lease, cleanup: Cleanup) {
     let (ok, message) = (cleanup.ok, cleanup.message.clone());
     let found = if found.is_live() {
@@ -323,8 +321,8 @@ pub(super) fn note_cleanup(txn: &mut Txn<'_>, found: &Lease, cleanup: Cleanup) {
         found.clone()
     };
     if found.cleanup.as_ref().is_some_and(|known| known.ok) {
-        // It was clean before, or an operator said so. What is said again changes nothing of the lease, and what is
-        // said against it is not believed; but the worker is given nothing while it says that something is left.
+        // The lease is already marked clean, by the worker or an operator, so its record does not change. But the
+        // worker gets no work while it reports leftovers.
         if ok && is_unclean(txn, found.worker_id, found.id) {
             say_cleaned(txn, &found, ok, &message);
         }
@@ -356,7 +354,7 @@ fn say_cleaned(txn: &mut Txn<'_>, found: &Lease, ok: bool, message: &str) {
     );
 }
 
-/// Takes an operator's word for the leases of a worker whose cleanup failed: nothing of them is left.
+/// Marks a worker's failed cleanups as clean because an operator vouched for them, and closes those leases.
 pub(crate) fn vouch(txn: &mut Txn<'_>, worker_id: Id, reason: &str) {
     for found in live_of(txn, worker_id) {
         let failed = found.cleanup.as_ref().is_some_and(|cleanup| !cleanup.ok);
@@ -376,7 +374,7 @@ pub(crate) fn vouch(txn: &mut Txn<'_>, worker_id: Id, reason: &str) {
     }
 }
 
-/// Clean: it may be given work again. Not clean: it fails closed.
+/// Updates the worker after a cleanup report: if clean, it may get work again; otherwise it is marked as failed.
 pub(super) fn tell_fleet(txn: &mut Txn<'_>, worker_id: Id, lease_id: Id, ok: bool, message: &str) {
     if ok {
         workers::note_clean(txn, worker_id, lease_id);

@@ -13,25 +13,25 @@ use crate::tables::{LIMITS, RATE_USAGE, Text};
 use crate::txn::Txn;
 use crate::{access, check, limits};
 
-/// The principal of the limit that holds for each operator without a setting of its own.
+/// The principal name of the default limit, which applies to each operator without its own setting.
 pub const EACH: &str = "*";
 
-/// So many in a period, which may all come at once.
+/// A rate limit: `count` events per period, with bursts of up to `count`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Rate {
-    /// How many; at least 1.
+    /// The number of events per period; at least 1.
     #[prost(uint32, tag = "1")]
     pub count: u32,
-    /// The period: a second to a day.
+    /// The period in milliseconds, from one second to one day.
     #[prost(uint64, tag = "2")]
     pub per_ms: u64,
 }
 
 impl Rate {
-    /// Takes one from a token bucket that is full again at `full_at_us`, and returns the new value of that time.
+    /// Takes a token from a bucket that is full again at `full_at_us`, and returns the new `full_at_us`.
     ///
     /// # Errors
-    /// The milliseconds until the bucket has a token, when it is empty.
+    /// If the bucket is empty, the milliseconds until it has a token.
     pub fn take(self, full_at_us: u64, now_ms: u64) -> Result<u64, u64> {
         let (now, count) = (now_ms * 1_000, u64::from(self.count.max(1)));
         let interval = self.per_ms * 1_000 / count;
@@ -44,7 +44,7 @@ impl Rate {
 }
 
 impl fmt::Display for Rate {
-    /// As it is typed: `100/s`, `120/20m`.
+    /// Formats the rate in command-line syntax: `100/s`, `120/20m`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = [
             (limits::DAY, "d"),
@@ -61,23 +61,23 @@ impl fmt::Display for Rate {
     }
 }
 
-/// The settings for one principal. One that is absent falls back to [`EACH`], and then to the default.
+/// The limits of one principal. An unset field falls back to [`EACH`], and then to the default.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Limit {
     /// [`EACH`], an operator, or `OPERATOR/TOKEN`. A token's limit has only `jobs`, and applies in addition to its
     /// operator's.
     #[prost(string, tag = "1")]
     pub principal: String,
-    /// Jobs and runs started.
+    /// The rate limit on starting jobs and runs.
     #[prost(message, optional, tag = "2")]
     pub jobs: Option<Rate>,
-    /// The share of each pool, 1 to 100.
+    /// The share of each pool in percent, 1 to 100.
     #[prost(uint32, optional, tag = "3")]
     pub share_percent: Option<u32>,
-    /// Tokens, sessions and operator certificates created. Each replica enforces it for itself.
+    /// The rate limit on creating tokens, sessions and operator certificates. Each replica enforces it separately.
     #[prost(message, optional, tag = "4")]
     pub credentials: Option<Rate>,
-    /// Other changes that the journal keeps for audit. Each replica enforces it for itself.
+    /// The rate limit on other audited changes. Each replica enforces it separately.
     #[prost(message, optional, tag = "5")]
     pub changes: Option<Rate>,
 }
@@ -85,7 +85,7 @@ pub struct Limit {
 /// All limits that were set.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Limits {
-    /// Sorted by principal.
+    /// The limits, sorted by principal.
     #[prost(message, repeated, tag = "1")]
     pub limits: Vec<Limit>,
 }
@@ -112,7 +112,7 @@ pub struct RateUsage {
     pub full_at_us: u64,
 }
 
-/// Replaces the settings of a principal; a limit without any is removed. Actor: admin. Reply: `Done`.
+/// Replaces a principal's limits; a limit with no fields set is removed. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SetLimit {
     /// The principal and its settings.

@@ -1,6 +1,6 @@
-//! Records and commands about the key encryption key (KEK), and the list of all that is sealed under it.
+//! Records and commands for the key encryption key (KEK), and the list of everything that is sealed under it.
 //!
-//! The state knows a KEK by its id. It holds the bytes of replaced ones only, each sealed under its successor.
+//! The state identifies a KEK by its id. It stores key bytes only for replaced KEKs, each sealed under its successor.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use crate::{backup, ca, cluster, pairing, tables};
 /// The cluster's KEKs.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Keks {
-    /// Id of the KEK that seals; empty until the first rekey begins.
+    /// The id of the KEK used for sealing; empty until the first rekey begins.
     #[prost(string, tag = "1")]
     pub current: String,
     /// Id of the KEK that is being distributed; empty when there is none.
@@ -20,10 +20,10 @@ pub struct Keks {
     /// Each KEK but the newest, sealed under its successor, oldest first.
     #[prost(message, repeated, tag = "3")]
     pub predecessors: Vec<Bytes>,
-    /// Replicas that have the newest KEK durably.
+    /// The replicas that have stored the newest KEK durably.
     #[prost(uint64, repeated, tag = "4")]
     pub stored: Vec<u64>,
-    /// Replicas that need no other KEK than the newest to start.
+    /// The replicas that need only the newest KEK to start.
     #[prost(uint64, repeated, tag = "5")]
     pub switched: Vec<u64>,
     /// When the current KEK replaced another; 0: never.
@@ -55,27 +55,27 @@ pub struct BeginRekey {
     /// Id of the current KEK.
     #[prost(string, tag = "1")]
     pub from: String,
-    /// Id of the new one.
+    /// The id of the new KEK.
     #[prost(string, tag = "2")]
     pub to: String,
     /// The current KEK, sealed under the new one.
     #[prost(bytes = "bytes", tag = "3")]
     pub predecessor: Bytes,
-    /// Why; may be empty.
+    /// The reason for the rekey; may be empty.
     #[prost(string, tag = "4")]
     pub reason: String,
 }
 
-/// Says that a replica has the newest KEK durably. Actor: that replica. Reply: `Done`.
+/// Records that a replica has stored the newest KEK durably. Actor: that replica. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Acknowledge {
-    /// The replica.
+    /// The replica's id.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
     /// The KEK's id.
     #[prost(string, tag = "2")]
     pub kek: String,
-    /// Whether its own files are sealed under it too.
+    /// Whether the replica's own files are sealed under this KEK too.
     #[prost(bool, tag = "3")]
     pub switched: bool,
 }
@@ -83,18 +83,18 @@ pub struct Acknowledge {
 /// Makes the next KEK the current one. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct AdvanceRekey {
-    /// Whether it is enough that a majority of the voters has it.
+    /// Proceed if a majority of the voters, rather than every replica, has stored the new KEK.
     #[prost(bool, tag = "1")]
     pub force: bool,
-    /// Why; may be empty.
+    /// The reason for advancing; may be empty.
     #[prost(string, tag = "2")]
     pub reason: String,
 }
 
-/// Gives up the next KEK, under which nothing is sealed yet. Actor: admin. Reply: `Done`.
+/// Discards the next KEK, under which nothing is sealed yet. Actor: admin. Reply: `Done`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct AbortRekey {
-    /// Why; may be empty.
+    /// The reason for aborting; may be empty.
     #[prost(string, tag = "1")]
     pub reason: String,
 }
@@ -113,12 +113,12 @@ pub struct Reseal {
     /// Id of the KEK that the new blobs are sealed under.
     #[prost(string, tag = "1")]
     pub kek: String,
-    /// At most `limits::RESEAL_BATCH`.
+    /// The replacement blobs, at most `limits::RESEAL_BATCH`.
     #[prost(message, repeated, tag = "2")]
     pub blobs: Vec<Resealed>,
 }
 
-/// A new blob, which is dropped when the old one is gone.
+/// A replacement for one sealed blob. It is ignored if the old blob has been deleted or changed.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Resealed {
     /// SHA-256 of the old blob.
@@ -127,15 +127,15 @@ pub struct Resealed {
     /// The new blob.
     #[prost(bytes = "bytes", tag = "2")]
     pub after: Bytes,
-    /// The record that holds it.
+    /// The record that holds the blob.
     #[prost(oneof = "SealedRecord", tags = "3, 4, 5, 6, 7, 8")]
     pub place: Option<SealedRecord>,
 }
 
-/// A record with something that is sealed under the KEK.
+/// Identifies a record that holds data sealed under the KEK.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum SealedRecord {
-    /// A root, by its number.
+    /// A root CA, by its number.
     #[prost(uint32, tag = "3")]
     Root(u32),
     /// A join token.
@@ -161,7 +161,7 @@ pub fn keks(r: &dyn Read) -> Keks {
     tables::KEKS.get(r, ()).unwrap_or_default()
 }
 
-/// Every blob that a rekey has to seal anew. A domain that seals something under the KEK lists it here.
+/// Every blob that a rekey must reseal. A domain that seals data under the KEK must list it here.
 #[must_use]
 pub fn sealed(r: &dyn Read) -> Vec<(SealedRecord, Bytes)> {
     let mut all = vec![(SealedRecord::Seed(()), keks(r).seed_sealed)];

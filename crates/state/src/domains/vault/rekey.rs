@@ -1,7 +1,7 @@
-//! The steps of a rekey.
+//! Applies the commands that rotate the key encryption key (KEK).
 //!
-//! Invariants: a KEK seals only after a majority of the voters has it durably; the newest KEK opens its predecessors,
-//! so a blob that arrives late under one of them still opens; resealing brings back nothing that was deleted.
+//! Invariants: a KEK is used for sealing only after a majority of the voters has stored it; the newest KEK unseals its
+//! predecessors, so a blob that arrives late under an old KEK is still readable; resealing never restores deleted data.
 
 use bytes::Bytes;
 
@@ -138,7 +138,7 @@ pub(super) fn reseal(txn: &mut Txn<'_>, command: &Reseal) -> Result<(), Reject> 
     for blob in &command.blobs {
         check::bytes("the sealed key", &blob.after, limits::SEALED_MAX)?;
         count += usize::from(match &blob.place {
-            // The cluster's record has a copy of the key of the root that signs.
+            // The cluster record holds a copy of the signing root's key.
             Some(SealedRecord::Root(number)) => {
                 swap(txn, &tables::CLUSTER, (), blob, |it| {
                     vec![&mut it.root_key_sealed]
@@ -167,7 +167,7 @@ pub(super) fn reseal(txn: &mut Txn<'_>, command: &Reseal) -> Result<(), Reject> 
     Ok(())
 }
 
-/// Replaces that of a record's `fields` which still holds the old blob; says whether there was one.
+/// Replaces whichever of a record's `fields` still holds the old blob. Returns whether one did.
 fn swap<V: prost::Message + Default>(
     txn: &mut Txn<'_>,
     table: &Table<V>,

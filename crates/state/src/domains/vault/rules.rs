@@ -1,4 +1,4 @@
-//! Changes of secrets.
+//! Applies the commands that set, switch, destroy and remove secrets.
 
 use super::{
     Action, DestroyVersion, RemoveSecret, Secret, SecretScope, SetSecret, UseVersion, Version, keks, rekey,
@@ -187,7 +187,7 @@ fn existing(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Secret, Reject> {
     secret(txn, name).ok_or_else(|| Reject::new(Code::NoSuchSecret, [&name]))
 }
 
-/// Writes the record, and lists it under the tools of its version in use.
+/// Stores a secret, and indexes it under the tools of its current version.
 fn store(txn: &mut Txn<'_>, record: &Secret) -> Result<(), Reject> {
     let name = record.name.as_str();
     if let Some(before) = secret(txn, name) {

@@ -1,9 +1,8 @@
-//! What other domains tell of a worker: its node's sessions, its device's end, and the leases that it holds.
+//! Hooks that other domains call when a worker's session, device or leases change. Commands are in `rules`.
 //!
-//! What never lives here: what is asked of the fleet itself (`rules`). Invariants: work is given in a session
-//! only after the worker was reconciled in it; a lease that was not reported clean keeps everything from its
-//! worker; a worker of a revoked device is barred for good, and forgotten with its device once it holds no
-//! slot.
+//! Invariants: a worker gets work in a session only after it has reconciled in that session; it gets no work while any
+//! lease lacks a cleanup report; the worker of a revoked device is barred permanently, and is deleted with its device
+//! once it holds no slot.
 
 use super::store::{count, delete, insert, policy, update, worker};
 use super::{Hold, Worker};
@@ -13,7 +12,7 @@ use crate::runs::{self, EndReason};
 use crate::txn::Txn;
 use crate::{identity, limits};
 
-/// The node has a session. Nothing is given in it until it is reconciled.
+/// Called when the worker's node attaches. The worker gets no work until it reconciles.
 pub(crate) fn on_attach(txn: &mut Txn<'_>, id: Id) {
     change(txn, id, |worker| {
         worker.away_since = 0;
@@ -22,7 +21,7 @@ pub(crate) fn on_attach(txn: &mut Txn<'_>, id: Id) {
     });
 }
 
-/// The node's session ended; it was last heard at `heard_at`, from where its absence counts.
+/// Called when the node's session closes. The worker's absence is counted from `heard_at`.
 pub(crate) fn on_detach(txn: &mut Txn<'_>, id: Id, heard_at: u64) {
     let patience = policy(txn).map_or(limits::HEARTBEAT_TIMEOUT, |policy| policy.heartbeat_timeout);
     change(txn, id, |worker| {
@@ -32,13 +31,12 @@ pub(crate) fn on_detach(txn: &mut Txn<'_>, id: Id, heard_at: u64) {
     });
 }
 
-/// The worker is about to stop: it is given nothing more in this session.
+/// Called when the worker is shutting down, so that it gets no more work in this session.
 pub(crate) fn note_stopping(txn: &mut Txn<'_>, id: Id) {
     change(txn, id, |worker| worker.reconciled_epoch = 0);
 }
 
-/// Another machine may have the device's id now: what the one before proved is not its own, and what that one ran is
-/// over.
+/// Called when the device is paired again. This may be another machine, so the attestation is dropped and leases end.
 pub(crate) fn on_paired_again(txn: &mut Txn<'_>, id: Id) {
     if worker(txn, id).is_none() {
         return;
@@ -50,7 +48,7 @@ pub(crate) fn on_paired_again(txn: &mut Txn<'_>, id: Id) {
     });
 }
 
-/// The device was revoked: its leases end, and nothing is ever given to it.
+/// Called when the device is revoked. Ends the worker's leases and bars it permanently.
 pub(crate) fn on_revoked(txn: &mut Txn<'_>, id: Id) {
     if worker(txn, id).is_none() {
         return;
@@ -63,8 +61,7 @@ pub(crate) fn on_revoked(txn: &mut Txn<'_>, id: Id) {
     });
 }
 
-/// The device was removed, after it was revoked: the worker is forgotten, at once or when its last slot is
-/// free.
+/// Called when the revoked device is removed. Deletes the worker, now or when its last slot is freed.
 pub(crate) fn forget(txn: &mut Txn<'_>, id: Id) {
     let Some(old) = worker(txn, id) else { return };
     if old.slots_used == 0 {
@@ -84,7 +81,7 @@ pub(super) fn say_forgotten(txn: &mut Txn<'_>, old: &Worker, reason: &str) {
     );
 }
 
-/// A slot is taken by the lease with this fence.
+/// Counts a slot as occupied by the lease with this fencing token.
 pub(crate) fn take_slot(txn: &mut Txn<'_>, id: Id, fence: u64) {
     change(txn, id, |worker| {
         worker.slots_used += 1;
@@ -92,7 +89,7 @@ pub(crate) fn take_slot(txn: &mut Txn<'_>, id: Id, fence: u64) {
     });
 }
 
-/// A slot is free.
+/// Counts a slot as free, and deletes the worker if its device was removed and this was its last lease.
 pub(crate) fn free_slot(txn: &mut Txn<'_>, id: Id) {
     change(txn, id, |worker| {
         worker.slots_used = worker.slots_used.saturating_sub(1)
@@ -106,8 +103,7 @@ pub(crate) fn free_slot(txn: &mut Txn<'_>, id: Id) {
     }
 }
 
-/// A lease ended and no cleanup of it was reported: nothing is given to the worker until it says that it is
-/// clean.
+/// Records that a lease ended without a cleanup report. The worker gets no work until it reports the lease clean.
 pub(crate) fn note_unclean(txn: &mut Txn<'_>, id: Id, lease_id: Id) {
     let Some(known) = worker(txn, id) else { return };
     if known.unclean.contains(&lease_id) {
@@ -124,8 +120,7 @@ pub(crate) fn note_unclean(txn: &mut Txn<'_>, id: Id, lease_id: Id) {
     change(txn, id, |worker| worker.unclean.push(lease_id));
 }
 
-/// The worker says that nothing of a lease is left. A failure ends with the last of them, if an operator
-/// asked for the cleanup.
+/// Records that a lease is clean. The last such report clears a cleanup failure, if an operator requested a retry.
 pub(crate) fn note_clean(txn: &mut Txn<'_>, id: Id, lease_id: Id) {
     let Some(known) = worker(txn, id) else { return };
     let listed = known.unclean.contains(&lease_id);
@@ -146,7 +141,7 @@ pub(crate) fn note_clean(txn: &mut Txn<'_>, id: Id, lease_id: Id) {
     }
 }
 
-/// A cleanup failed: nothing is given to the worker until an operator has it cleaned.
+/// Records a failed cleanup. The worker gets no work until an operator requests a cleanup.
 pub(crate) fn fail(txn: &mut Txn<'_>, id: Id, lease_id: Option<Id>, message: &str) {
     let Some(known) = worker(txn, id) else { return };
     let mut failed = known.clone();
@@ -176,8 +171,8 @@ pub(crate) fn fail(txn: &mut Txn<'_>, id: Id, lease_id: Option<Id>, message: &st
     );
 }
 
-/// What the worker has of leases was compared with the ledger in the session with this epoch, and what it
-/// must end was told: from now on it may be given work. Makes the node a worker, if it is none.
+/// Records that the worker reconciled its leases in this session, so it may get work. Registers the node as a worker if
+/// needed.
 ///
 /// # Errors
 /// There are too many workers.
@@ -190,7 +185,7 @@ pub(crate) fn reconciled(txn: &mut Txn<'_>, id: Id, epoch: u64) -> Result<(), Re
     Ok(())
 }
 
-/// The worker; a new one, if the node is none.
+/// Returns the worker, registering the node as a worker first if needed.
 pub(super) fn ensure(txn: &mut Txn<'_>, id: Id) -> Result<Worker, Reject> {
     if let Some(known) = worker(txn, id) {
         return Ok(known);
@@ -214,7 +209,7 @@ pub(super) fn ensure(txn: &mut Txn<'_>, id: Id) -> Result<Worker, Reject> {
     Ok(new)
 }
 
-/// Changes the facts of a worker, if there is one.
+/// Updates a worker's record, if the worker exists.
 pub(super) fn change(txn: &mut Txn<'_>, id: Id, facts: impl FnOnce(&mut Worker)) {
     let Some(before) = worker(txn, id) else { return };
     let mut after = before.clone();

@@ -1,34 +1,31 @@
-//! Where a worker stands: one word, made of the facts in its record, and the table of the changes that there
-//! may be.
+//! A worker's [`Lifecycle`] state, derived from its record, and the table of allowed transitions.
 //!
-//! What never lives here: who changes the facts (`rules`, `follow`) and who writes the word down (`store`).
-//! Invariants: the word depends on nothing but the record, the time and the policy's version; each change
-//! that comes about is in the table.
+//! `rules`, `events` and `sweeps` change the record, and `store` writes the derived state. Invariants: the state
+//! depends only on the record, the time and the policy version; every transition that occurs is in the table.
 
 use super::{Hold, Worker};
 
-/// Where a worker stands.
+/// The lifecycle state of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Lifecycle {
-    /// Known; it has not attested, or its statement has expired or is not checked against the present policy.
+    /// The worker has not attested, or its statement has expired or was not checked against the current policy.
     Registered = 0,
-    /// It may be given work, and has a free slot.
+    /// The worker may be given work and has a free slot.
     Available = 1,
-    /// It may be given work, and every slot is taken.
+    /// The worker may be given work, but every slot is occupied.
     Busy = 2,
-    /// Its session is away, or it has not been reconciled, or it has not said that it is clean: nothing new
-    /// is given to it.
+    /// The worker gets no new work because it has no session, has not reconciled, or owes a cleanup report.
     Degraded = 3,
-    /// An operator wants it empty.
+    /// An operator has drained or cordoned the worker.
     Draining = 4,
-    /// It is not trusted.
+    /// The worker is not trusted and gets no work.
     Quarantined = 5,
-    /// It was away too long while it held leases.
+    /// The worker was disconnected for too long while it held leases.
     Orphaned = 6,
-    /// It was away too long, and held nothing; or its device is revoked.
+    /// The worker was disconnected for too long and held no leases, or its device is revoked.
     Offline = 7,
     /// A cleanup failed.
     Failed = 8,
@@ -36,9 +33,8 @@ pub enum Lifecycle {
 
 named!(Lifecycle);
 
-/// Where a worker stands at `now`, under this version of the policy: the first that holds of failed,
-/// quarantined, offline because its device is revoked, orphaned, draining, offline, degraded, registered,
-/// busy, available. The second is why, in a stable word.
+/// A worker's state at `now` under this policy version, and the reason as a stable word. The first state that applies
+/// wins: failed, quarantined, offline (revoked), orphaned, draining, offline, degraded, registered, busy, available.
 #[must_use]
 pub fn of(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &'static str) {
     let hold = |hold: &Hold| match hold.cause.as_str() {
@@ -66,7 +62,7 @@ pub fn of(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &'stati
         (Lifecycle::Degraded, "away")
     } else if worker.reconciled_epoch == 0 {
         (Lifecycle::Degraded, "not_reconciled")
-    // Planted: a worker that never said that it is clean is given work.
+    // Mutant: a worker that owes a cleanup report is given work.
     } else if !worker.unclean.is_empty() && !palyra_fault::planted("unclean-given-work") {
         (Lifecycle::Degraded, "unclean")
     } else {
@@ -91,12 +87,11 @@ fn by_statement(worker: &Worker, now: u64, policy_version: u64) -> (Lifecycle, &
     }
 }
 
-/// The changes that there may be, from each to which. `docs/reference/runs.md` has the same table, and a test
-/// compares both.
+/// The allowed transitions from each state. `docs/reference/runs.md` has the same table, and a test compares them.
 ///
-/// What is missing cannot come about: a quarantine ends by an accepted statement, in a session, so neither
-/// offline nor registered follows it; who comes back is degraded until it is reconciled; who is lost was
-/// degraded, for its session had ended.
+/// Missing transitions cannot occur. A quarantine is lifted by an accepted statement in a session, so neither offline
+/// nor registered can follow it. A reconnecting worker is degraded until it reconciles. A worker is degraded before it
+/// is lost, because its session closes first.
 pub const TRANSITIONS: [(Lifecycle, &[Lifecycle]); 9] = {
     use Lifecycle::{
         Available, Busy, Degraded, Draining, Failed, Offline, Orphaned, Quarantined, Registered,
@@ -182,7 +177,7 @@ pub const TRANSITIONS: [(Lifecycle, &[Lifecycle]); 9] = {
     ]
 };
 
-/// Whether a worker may go from one to the other.
+/// Whether a worker may move from the state `from` to the state `to`.
 #[must_use]
 pub fn allowed(from: Lifecycle, to: Lifecycle) -> bool {
     TRANSITIONS

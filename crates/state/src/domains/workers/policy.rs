@@ -1,6 +1,6 @@
-//! What workers are held to: the record, its checks, and what differs between two of them.
+//! The worker [`Policy`]: its record, its validation, and the [`diff`] between two versions.
 //!
-//! What never lives here: how a statement is held against it (`verify`).
+//! Statements are checked against the policy in `verify`.
 
 use bytes::Bytes;
 
@@ -10,35 +10,35 @@ use crate::read::Read;
 use crate::reject::{Code, Reject};
 use crate::{check, cluster, egress, limits};
 
-/// What workers are held to; there is one. Without one nobody is admitted.
+/// The cluster-wide requirements for workers. Without a policy, no worker is admitted.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Policy {
-    /// Counts changes, from 1.
+    /// Increases with each change, from 1.
     #[prost(uint64, tag = "1")]
     pub version: u64,
-    /// When it was set.
+    /// When the policy was set.
     #[prost(uint64, tag = "2")]
     pub set_at: u64,
-    /// Actor who set it.
+    /// The actor that set the policy.
     #[prost(string, tag = "3")]
     pub set_by: String,
     /// SHA-256 of images that may run; an empty list allows none. Sorted, as the lists below are.
     #[prost(message, repeated, tag = "4")]
     pub images: Vec<Digest>,
-    /// SHA-256 of worker programs.
+    /// The SHA-256 digests of the allowed worker binaries.
     #[prost(message, repeated, tag = "5")]
     pub builds: Vec<Digest>,
-    /// SHA-256 of sets of tools.
+    /// The SHA-256 digests of the allowed tool sets.
     #[prost(message, repeated, tag = "6")]
     pub artifacts: Vec<Digest>,
-    /// SHA-256 of supervisors whose digests are believed.
+    /// The SHA-256 digests of the supervisors whose measurements are trusted.
     #[prost(message, repeated, tag = "7")]
     pub supervisors: Vec<Digest>,
-    /// Names of proxies, with commas between; every worker must be bound to one. Empty: no binding is required, but
-    /// one that is shown is checked.
+    /// Comma-separated proxy names; every worker must be bound to one of them. If empty, an egress binding is optional
+    /// but is still verified.
     #[prost(string, tag = "8")]
     pub required_egress: String,
-    /// Proxies whose bindings are believed.
+    /// The proxies whose egress bindings are trusted.
     #[prost(message, repeated, tag = "9")]
     pub egress_proxies: Vec<TrustedKey>,
     /// Lowest version of the SDK's protocol.
@@ -47,33 +47,33 @@ pub struct Policy {
     /// Highest version of the SDK's protocol.
     #[prost(uint32, tag = "11")]
     pub sdk_protocol_max: u32,
-    /// Versions of the WIT ABI.
+    /// The allowed versions of the WIT ABI.
     #[prost(string, repeated, tag = "12")]
     pub wit_abis: Vec<String>,
     /// Tools that may be offered.
     #[prost(message, repeated, tag = "13")]
     pub capabilities: Vec<TrustedCapability>,
-    /// Longest life of a lease between two renewals, in milliseconds.
+    /// The maximum TTL of a lease, in milliseconds.
     #[prost(uint64, tag = "14")]
     pub max_lease_ttl: u64,
-    /// How long a worker's session may be away before it is orphaned, in milliseconds.
+    /// How long a worker may be without a session before it is orphaned, in milliseconds.
     #[prost(uint64, tag = "15")]
     pub heartbeat_timeout: u64,
-    /// Workers that may be admitted.
+    /// The maximum number of admitted workers.
     #[prost(uint32, tag = "16")]
     pub max_workers: u32,
-    /// Slots of one worker.
+    /// The maximum number of slots per worker.
     #[prost(uint32, tag = "17")]
     pub leases_per_worker: u32,
-    /// Hardware, or test, providers whose quotes are believed.
+    /// The hardware (or test) providers whose quotes are trusted.
     #[prost(message, repeated, tag = "18")]
     pub hardware_providers: Vec<TrustedKey>,
-    /// Longest life of a statement, in milliseconds.
+    /// The maximum lifetime of a statement, in milliseconds.
     #[prost(uint64, tag = "19")]
     pub max_attestation_life: u64,
 }
 
-/// Somebody whose signature is believed.
+/// A named public key whose signatures are trusted.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TrustedKey {
     /// Short name.
@@ -90,16 +90,16 @@ pub struct TrustedCapability {
     /// Name of the tool.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Who may vouch for it.
+    /// The authorities that may vouch for the tool.
     #[prost(string, repeated, tag = "2")]
     pub authorities: Vec<String>,
-    /// Least evidence of a worker that is given it.
+    /// The minimum evidence level that a worker needs to run the tool.
     #[prost(enumeration = "Evidence", tag = "3")]
     pub min_evidence: i32,
 }
 
 impl Policy {
-    /// What is said of a tool.
+    /// The policy's entry for this tool, if the tool is trusted.
     #[must_use]
     pub fn capability(&self, name: &str) -> Option<&TrustedCapability> {
         self.capabilities.iter().find(|known| known.name == name)
@@ -129,14 +129,14 @@ impl Policy {
 pub struct Change {
     /// The field, or one entry of it: `images`, `capabilities.echo`.
     pub field: String,
-    /// As it was; empty: it was not there.
+    /// The old value; empty if the entry was added.
     pub before: String,
-    /// As it is; empty: it is not there any more.
+    /// The new value; empty if the entry was removed.
     pub after: String,
 }
 
-/// What differs between two policies, field by field and entry by entry, in the order of the fields. Without
-/// one before, everything that is there is new.
+/// The differences between two policies, per field and list entry, in field order. If `before` is `None`, every entry
+/// counts as added.
 #[must_use]
 pub fn diff(before: Option<&Policy>, after: &Policy) -> Vec<Change> {
     let (old, new) = (before.map(entries).unwrap_or_default(), entries(after));
@@ -168,8 +168,7 @@ pub fn diff(before: Option<&Policy>, after: &Policy) -> Vec<Change> {
     changes
 }
 
-/// Everything that a policy says: a key that is unique, the field for people, and the value. What is empty is
-/// not there.
+/// The policy's non-empty entries, each as (unique key, display field name, value).
 fn entries(policy: &Policy) -> Vec<(String, String, String)> {
     let mut all: Vec<(String, String, String)> = Vec::new();
     for (field, digests) in [
@@ -209,21 +208,21 @@ fn entries(policy: &Policy) -> Vec<(String, String, String)> {
     all
 }
 
-/// An entry of a list: it is there or not.
+/// A list entry, which can only be added or removed.
 fn listed(field: &str, value: String) -> (String, String, String) {
     (format!("{field} {value}"), field.to_owned(), value)
 }
 
-/// An entry with a name: it may change.
+/// A named entry, whose value can change.
 fn named(field: &str, name: &str, value: String) -> (String, String, String) {
     let field = format!("{field}.{name}");
     (field.clone(), field, value)
 }
 
-/// The policy as it is kept: lists in order, what is 0 and has a default with that.
+/// Validates and normalises a policy: sorts its lists and fills in defaults. The server also uses this for dry runs.
 ///
 /// # Errors
-/// `BadPolicy` with the first thing that is wrong. The server asks this too, for what only checks.
+/// `BadPolicy` with the first problem found.
 pub fn normal(r: &dyn Read, asked: &Policy) -> Result<Policy, Reject> {
     let mut policy = asked.clone();
     let or = |value: u64, default: u64| if value == 0 { default } else { value };

@@ -1,7 +1,6 @@
-//! What each command about one worker, and about the policy, does.
+//! Applies the commands about a single worker and about the worker policy.
 //!
-//! What never lives here: whether a statement holds (`verify`), and what time and a new policy do to workers
-//! (`sweeps`).
+//! Statements are verified in `verify`. Deadlines and rechecks after a policy change are in `sweeps`.
 
 use prost::Message as _;
 
@@ -66,7 +65,7 @@ fn set_policy(txn: &mut Txn<'_>, command: &SetPolicy) -> Result<Reply, Reject> {
     }))
 }
 
-/// The first changes by themselves, the others as their number.
+/// Writes the journal row for a policy change, with the total count and the first few changes.
 fn say_policy(txn: &mut Txn<'_>, after: &Policy, changes: &[Change], reason: &str) {
     let shown = |at: usize| {
         let one = changes.get(at);
@@ -101,7 +100,7 @@ fn say_policy(txn: &mut Txn<'_>, after: &Policy, changes: &[Change], reason: &st
     );
 }
 
-/// Work is given, and statements are judged, in a node's present session, and in none that polls.
+/// Checks that `epoch` is the node's current session and does not use polling, which workers cannot use.
 fn check_session(r: &dyn Read, id: Id, epoch: u64) -> Result<(), Reject> {
     let session = nodes::node(r, id).and_then(|node| node.session);
     let fits = session.is_some_and(|session| session.epoch == epoch && session.transport != "poll");
@@ -111,7 +110,7 @@ fn check_session(r: &dyn Read, id: Id, epoch: u64) -> Result<(), Reject> {
     Err(Reject::new(Code::WorkerSession, [&id, &epoch]))
 }
 
-/// A quarantined worker is heard only when an operator asked for it.
+/// Rejects a quarantined worker's attestation unless an operator requested it.
 fn check_heard(worker: &Worker) -> Result<(), Reject> {
     match &worker.quarantine {
         Some(hold) if worker.reverify_at == 0 => {
@@ -166,7 +165,7 @@ fn attest(txn: &mut Txn<'_>, command: &Attest) -> Result<Reply, Reject> {
     check_session(txn, id, command.epoch)?;
     check_heard(&known)?;
     let Some(challenge) = known.challenge else {
-        // That it was shown before is worth a row; whatever else it is, nobody asked for it.
+        // A replay is worth a journal row. Any other statement without a challenge is simply rejected.
         let replayed = |nonce: &_| verify::is_over(&command.statement, *nonce);
         if known.last_nonce.as_ref().is_some_and(replayed) {
             return Ok(refuse(txn, &known, Reject::new(Code::StatementReplayed, [&id])));
@@ -247,15 +246,15 @@ fn say_attested(txn: &mut Txn<'_>, id: Id, attested: &Attested) {
     );
 }
 
-/// A challenge is good for one statement, whatever became of it.
+/// Consumes the challenge, which is valid for one statement whether or not that is accepted.
 fn close_challenge(worker: &mut Worker) {
     if let Some(challenge) = worker.challenge.take() {
         worker.last_nonce = Some(challenge.nonce);
     }
 }
 
-/// Notes a statement that does not hold. Whoever was admitted and shows what may not run is quarantined;
-/// whoever shows anything that is worse than a clock is not admitted any more by an older statement.
+/// Records a rejected statement. An admitted worker that now runs disallowed software is quarantined. Any fault above
+/// low severity also voids the worker's earlier statement.
 fn refuse(txn: &mut Txn<'_>, known: &Worker, fault: Reject) -> Reply {
     let (id, now) = (known.id, txn.now);
     let severity = verify::severity(fault.kind());
@@ -297,7 +296,7 @@ fn refuse(txn: &mut Txn<'_>, known: &Worker, fault: Reject) -> Reply {
     })
 }
 
-/// Quarantines a worker and ends its leases, unless the cause is one tool's refused request. Says how many.
+/// Quarantines a worker and ends its leases, except after an egress violation. Returns the number of leases ended.
 pub(crate) fn hold_back(txn: &mut Txn<'_>, id: Id, cause: &str, reason: &str, lease_id: Option<Id>) -> u32 {
     let hold = Hold {
         at: txn.now,
@@ -333,7 +332,7 @@ pub(crate) fn hold_back(txn: &mut Txn<'_>, id: Id, cause: &str, reason: &str, le
 fn quarantine(txn: &mut Txn<'_>, command: &Quarantine) -> Result<Reply, Reject> {
     check::text("the reason", &command.reason, limits::REASON_MAX)?;
     let known = known(txn, command.worker_id)?;
-    // The first cause stands; but a request to lift it is taken back.
+    // Keep an existing quarantine's cause, unless a pending reverification has to be cancelled.
     let held = known.is_stopped_by_quarantine();
     if held && known.reverify_at == 0 {
         return Ok(Reply::done());
@@ -351,7 +350,7 @@ fn reverify(txn: &mut Txn<'_>, command: &Reverify) -> Result<Reply, Reject> {
     }
     let (now, by) = (txn.now, txn.actor.to_string());
     if known.reverify_at == now && known.reverify_by == by {
-        // Asked for in this very moment.
+        // The same request was already applied at this timestamp.
         return Ok(Reply::done());
     }
     change(txn, id, |worker| {
@@ -398,7 +397,7 @@ fn drain(txn: &mut Txn<'_>, command: &Drain) -> Result<Reply, Reject> {
         ..Hold::default()
     };
     if known.drain.as_ref() == Some(&hold) {
-        // Asked for in this very moment.
+        // The same request was already applied at this timestamp.
         return Ok(Reply::done());
     }
     txn.emit(
@@ -427,12 +426,12 @@ fn cleanup(txn: &mut Txn<'_>, command: &Cleanup) -> Result<Reply, Reject> {
     if !command.force {
         let now = txn.now;
         if known.cleanup_at == now {
-            // Asked for in this very moment.
+            // The same request was already applied at this timestamp.
             return Ok(Reply::done());
         }
         txn.emit("worker.cleanup_asked", id, [("reason", command.reason.clone())]);
         if known.unclean.is_empty() {
-            // It has cleaned up by itself since, and has nothing left to tell: only the operator's word was missing.
+            // The worker has since reported every lease clean, so only the operator's request was missing.
             change(txn, id, |worker| worker.failure = None);
             txn.emit("worker.cleaned", id, [("lease", String::new())]);
             runs::fill(txn, id);
@@ -454,7 +453,7 @@ fn cleanup(txn: &mut Txn<'_>, command: &Cleanup) -> Result<Reply, Reject> {
         worker.cleanup_at = 0;
         worker.unclean.clear();
     });
-    // Its lease is over before its deadline, by the operator's word.
+    // The operator vouches for the cleanup, so the leases close before their deadline.
     runs::vouch(txn, id, &command.reason);
     runs::fill(txn, id);
     Ok(Reply::done())

@@ -1,43 +1,43 @@
-//! What a worker says of itself, byte by byte: the message that is signed, and what signs it.
+//! The exact format of a worker's signed attestation [`Statement`], and of the bindings and quotes inside it.
 
 use bytes::Bytes;
 use prost::Message as _;
 
-/// In front of a statement when it is signed.
+/// The prefix of the bytes signed for a statement.
 pub const STATEMENT_LABEL: &[u8] = b"palyra worker attestation v1\0";
-/// In front of a binding when it is signed.
+/// The prefix of the bytes signed for an egress binding.
 pub const EGRESS_LABEL: &[u8] = b"palyra egress binding v1\0";
-/// In front of a quote when it is signed.
+/// The prefix of the bytes signed for a hardware quote.
 pub const QUOTE_LABEL: &[u8] = b"palyra hardware quote v1\0";
 
-/// What a worker says of itself; `palyra.worker.v1.Statement` on the wire.
+/// A worker's signed description of what it runs; `palyra.worker.v1.Statement` on the wire.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Statement {
-    /// The cluster, 16 bytes.
+    /// The cluster id, 16 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub cluster_id: Bytes,
-    /// The worker, 16 bytes.
+    /// The worker id, 16 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub worker_id: Bytes,
-    /// Of the open challenge, 32 bytes.
+    /// The nonce of the open challenge, 32 bytes.
     #[prost(bytes = "bytes", tag = "3")]
     pub nonce: Bytes,
-    /// SHA-256 of the image, or of the root that it runs from.
+    /// The SHA-256 of the image or root file system that the worker runs from.
     #[prost(bytes = "bytes", tag = "4")]
     pub image: Bytes,
     /// SHA-256 of the worker program.
     #[prost(bytes = "bytes", tag = "5")]
     pub build: Bytes,
-    /// SHA-256 over the tools that it offers.
+    /// The SHA-256 of the set of tools that the worker offers.
     #[prost(bytes = "bytes", tag = "6")]
     pub artifact: Bytes,
     /// SHA-256 of the program that computed the digests; empty for self-reported ones.
     #[prost(bytes = "bytes", tag = "7")]
     pub supervisor: Bytes,
-    /// What it claims.
+    /// The evidence level that the worker claims.
     #[prost(uint32, tag = "8")]
     pub evidence: u32,
-    /// What binds it to an egress proxy.
+    /// The worker's binding to an egress proxy.
     #[prost(message, optional, tag = "9")]
     pub egress: Option<EgressBinding>,
     /// Tools that it offers, by name.
@@ -49,70 +49,70 @@ pub struct Statement {
     /// Version of the WIT ABI.
     #[prost(string, tag = "12")]
     pub wit_abi: String,
-    /// When it was made, in the cluster's time.
+    /// When the statement was made, by the cluster's clock.
     #[prost(uint64, tag = "13")]
     pub issued_at: u64,
-    /// First moment at which it is not good any more.
+    /// When the statement expires (exclusive).
     #[prost(uint64, tag = "14")]
     pub expires_at: u64,
-    /// Leases that it can hold at a time.
+    /// The number of leases that the worker can hold at a time.
     #[prost(uint32, tag = "15")]
     pub slots: u32,
-    /// What a provider vouches for.
+    /// A hardware provider's signed confirmation of the digests.
     #[prost(message, optional, tag = "16")]
     pub quote: Option<HardwareQuote>,
 }
 
-/// A tool that is offered.
+/// A tool that the worker offers.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ClaimedCapability {
-    /// The tool.
+    /// The tool's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Who vouches for it.
+    /// The authority that vouches for the tool.
     #[prost(string, tag = "2")]
     pub authority: String,
 }
 
-/// By an egress proxy, for one worker: what it sends goes through this proxy.
+/// An egress proxy's signed statement that one worker's traffic goes through it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct EgressBinding {
     /// Name of the proxy.
     #[prost(string, tag = "1")]
     pub proxy: String,
-    /// The worker, 16 bytes.
+    /// The worker id, 16 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub worker_id: Bytes,
-    /// First moment at which it is good.
+    /// When the binding becomes valid.
     #[prost(uint64, tag = "3")]
     pub not_before: u64,
-    /// First moment at which it is not good any more.
+    /// When the binding expires (exclusive).
     #[prost(uint64, tag = "4")]
     pub expires_at: u64,
-    /// Over the label and the message without it.
+    /// The signature over [`EGRESS_LABEL`] and this message without its signature.
     #[prost(bytes = "bytes", tag = "5")]
     pub signature: Bytes,
 }
 
-/// By hardware, or a test provider.
+/// A signed confirmation of a worker's digests, from hardware or a test provider.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct HardwareQuote {
     /// Name of the provider.
     #[prost(string, tag = "1")]
     pub provider: String,
-    /// The statement's.
+    /// The nonce of the enclosing statement.
     #[prost(bytes = "bytes", tag = "2")]
     pub nonce: Bytes,
-    /// Image, build, artifact: 96 bytes.
+    /// The image, build and artifact digests, concatenated: 96 bytes.
     #[prost(bytes = "bytes", tag = "3")]
     pub digests: Bytes,
-    /// Over the label and the message without it.
+    /// The signature over [`QUOTE_LABEL`] and this message without its signature.
     #[prost(bytes = "bytes", tag = "4")]
     pub signature: Bytes,
 }
 
 impl EgressBinding {
-    /// What is signed behind [`EGRESS_LABEL`]: the message without its signature.
+    /// The bytes signed after [`EGRESS_LABEL`]: the message without its signature.
     #[must_use]
     pub fn signed_bytes(&self) -> Vec<u8> {
         let mut unsigned = self.clone();
@@ -122,7 +122,7 @@ impl EgressBinding {
 }
 
 impl HardwareQuote {
-    /// What is signed behind [`QUOTE_LABEL`]: the message without its signature.
+    /// The bytes signed after [`QUOTE_LABEL`]: the message without its signature.
     #[must_use]
     pub fn signed_bytes(&self) -> Vec<u8> {
         let mut unsigned = self.clone();

@@ -1,8 +1,7 @@
-//! Where workers lie: the record, the indexes and counters that follow it, and what is asked about them.
+//! Storage of workers: the record, its indexes and counters, and the queries on them.
 //!
-//! What never lives here: what changes a worker (`rules`, `follow`). Invariants: [`update`] alone writes a
-//! worker, so that no index, no counter and no lifecycle can lag behind it; a statement that is void, and one
-//! whose end has passed when the record is written, is in no index.
+//! Invariants: every change to a stored worker goes through [`update`], so indexes, counters and the lifecycle cannot
+//! fall out of step; a statement that is void, or has expired when the record is written, is in no index.
 
 use super::lifecycle::{self, Lifecycle};
 use super::{Evidence, Policy, Totals, Worker};
@@ -18,7 +17,7 @@ pub fn worker(r: &dyn Read, id: Id) -> Option<Worker> {
     tables::WORKERS.get(r, id)
 }
 
-/// Workers by id, at most `limit`, from the one after `after` on.
+/// Up to `limit` workers in id order, starting after `after`.
 #[must_use]
 pub fn workers(r: &dyn Read, after: Option<Id>, limit: usize) -> Vec<Worker> {
     tables::WORKERS.page(r, (), after, limit)
@@ -30,46 +29,46 @@ pub fn workers_by_prefix(r: &dyn Read, prefix: &str, limit: usize) -> Vec<Worker
     tables::WORKERS.by_id_prefix(r, prefix, limit)
 }
 
-/// Workers of a lifecycle by id, at most `limit`, from the one after `after` on.
+/// Up to `limit` workers in this lifecycle state, in id order, starting after `after`.
 #[must_use]
 pub fn by_lifecycle(r: &dyn Read, state: Lifecycle, after: Option<Id>, limit: usize) -> Vec<Worker> {
     let ids = tables::WORKERS_BY_LIFECYCLE.ids(r, state as u32, after, limit);
     ids.into_iter().filter_map(|id| worker(r, id)).collect()
 }
 
-/// The policy.
+/// The worker policy, if one was set.
 #[must_use]
 pub fn policy(r: &dyn Read) -> Option<Policy> {
     tables::FLEET_POLICY.get(r, ())
 }
 
-/// Its version; 0 when there is none, and nobody is admitted.
+/// The worker policy's version; 0 if there is no policy, in which case no worker is admitted.
 pub(super) fn policy_version(r: &dyn Read) -> u64 {
     policy(r).map_or(0, |policy| policy.version)
 }
 
-/// Counters of the fleet.
+/// The cluster-wide counters of workers.
 #[must_use]
 pub fn totals(r: &dyn Read) -> Totals {
     tables::FLEET_TOTALS.get(r, ()).unwrap_or_default()
 }
 
-/// The fleet at one moment.
+/// A summary of all workers at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Workers by lifecycle, all nine.
+    /// The number of workers in each of the nine lifecycle states.
     pub workers: [(Lifecycle, u64); 9],
     /// Slots of workers that are available or busy.
     pub slots: u64,
-    /// Slots that are taken, of all workers.
+    /// The number of occupied slots on all workers.
     pub slots_used: u64,
-    /// Workers whose statement counts.
+    /// The number of workers with a valid statement.
     pub admitted: u64,
     /// Version of the policy; 0: there is none.
     pub policy_version: u64,
 }
 
-/// The fleet at one moment: counters that the records are written with, so that nothing is counted here.
+/// Summarises all workers from the stored counters, without scanning their records.
 #[must_use]
 pub fn snapshot(r: &dyn Read) -> Snapshot {
     let sums = totals(r);
@@ -91,40 +90,37 @@ pub(super) fn count(r: &dyn Read) -> u64 {
     totals(r).by_lifecycle.iter().sum()
 }
 
-/// Workers of which time has changed something by `now`, longest due first, at most `limit`: for the
-/// sweeper's `Lapse`.
+/// Up to `limit` workers with a deadline that has passed at `now`, earliest first, for the sweeper's `Lapse`.
 #[must_use]
 pub fn due(r: &dyn Read, now: u64, limit: usize) -> Vec<Id> {
     tables::WORKERS_DUE.due(r, now, limit)
 }
 
-/// When the first of them is due: when the sweeper has to look next.
+/// The earliest deadline of any worker, which is when the sweeper must run next.
 #[must_use]
 pub fn next_due(r: &dyn Read) -> Option<u64> {
     tables::WORKERS_DUE.next_due(r)
 }
 
-/// Workers whose statement counts and was not held against the present policy yet, at most `limit`: for the
-/// reconciler's `Recheck`.
+/// Up to `limit` admitted workers that have not been checked against the current policy, for `Recheck`.
 #[must_use]
 pub fn unchecked(r: &dyn Read, limit: usize) -> Vec<Id> {
     let older = policy_version(r).checked_sub(1);
     older.map_or_else(Vec::new, |version| tables::WORKERS_CHECKED.due(r, version, limit))
 }
 
-/// Workers that may be given this tool, in the order in which they are asked: most evidence, least load,
-/// longest without a lease, id. At most `limit`. Whoever gives asks [`may_take`] of each: time, or a new
-/// policy, may have passed since the index was written.
+/// Up to `limit` candidate workers for this tool, best first: highest evidence, lowest load, longest without a lease,
+/// then id. The caller must check [`may_take`], because the time or the policy may have changed since indexing.
 #[must_use]
 pub fn candidates(r: &dyn Read, tool: &str, limit: usize) -> Vec<Id> {
     let keys = tables::WORKERS_READY.suffixes(r, Text(tool), limit);
-    // Evidence, load and fence stand in front of the id.
+    // The key has evidence, load and fencing token before the id.
     keys.iter().filter_map(|key| Id::from_slice(&key[16..])).collect()
 }
 
-/// Whether a worker may be given this tool at `now`: it is available, its statement is good and held against
-/// the present policy, names the tool, and proves as much as the policy and `min_evidence` want. The state's
-/// time is `Txn::now` inside an entry, and `crate::clock` outside of one.
+/// Whether a worker may be given this tool at `now`. It must be available, and its statement must be valid under the
+/// current policy, list the tool, and meet both the policy's evidence level and `min_evidence`. Pass `Txn::now` as
+/// `now` inside an entry, and `crate::clock` outside.
 #[must_use]
 pub fn may_take(r: &dyn Read, now: u64, worker: &Worker, tool: &str, min_evidence: Evidence) -> bool {
     let Some(policy) = policy(r) else { return false };
@@ -146,8 +142,7 @@ pub fn may_take(r: &dyn Read, now: u64, worker: &Worker, tool: &str, min_evidenc
                 .max(Evidence::SelfReported)
 }
 
-/// Least evidence of a worker that is given this tool; nothing when the policy does not trust the tool, or
-/// there is none.
+/// The minimum evidence level for running this tool; `None` if there is no policy or it does not trust the tool.
 #[must_use]
 pub fn min_evidence(r: &dyn Read, tool: &str) -> Option<Evidence> {
     policy(r)?
@@ -155,14 +150,14 @@ pub fn min_evidence(r: &dyn Read, tool: &str) -> Option<Evidence> {
         .map(|trusted| trusted.min_evidence().max(Evidence::SelfReported))
 }
 
-/// Longest time between two renewals of a lease.
+/// The maximum TTL of a lease, in milliseconds.
 #[must_use]
 pub fn max_ttl(r: &dyn Read) -> u64 {
     policy(r).map_or(limits::LEASE_TTL_MAX, |policy| policy.max_lease_ttl)
 }
 
-/// Writes a worker as it is after a change, with everything that follows: lifecycle, indexes, counters, and
-/// the row of the journal when the lifecycle changed. `before` is what is stored now.
+/// Stores a changed worker and updates its lifecycle, indexes and counters. A lifecycle change is journaled. `before`
+/// is the currently stored record.
 pub(super) fn update(txn: &mut Txn<'_>, before: &Worker, mut after: Worker) -> Worker {
     settle(txn, &mut after);
     if after == *before {
@@ -177,9 +172,9 @@ pub(super) fn update(txn: &mut Txn<'_>, before: &Worker, mut after: Worker) -> W
     after
 }
 
-/// Writes a worker that is new.
+/// Stores a new worker.
 pub(super) fn insert(txn: &mut Txn<'_>, mut new: Worker) -> Worker {
-    // It differs from every lifecycle, so that its first one has a time, a reason and an actor.
+    // -1 differs from every state, so the first state is recorded as a change, with its time and actor.
     new.lifecycle = -1;
     new.cordoned = nodes::node(txn, new.id).is_some_and(|node| node.cordon.is_some());
     settle(txn, &mut new);
@@ -188,13 +183,13 @@ pub(super) fn insert(txn: &mut Txn<'_>, mut new: Worker) -> Worker {
     new
 }
 
-/// Forgets a worker, with everything that follows.
+/// Deletes a worker and its index entries.
 pub(super) fn delete(txn: &mut Txn<'_>, old: &Worker) {
     unlist(txn, old);
     txn.delete(&tables::WORKERS, old.id);
 }
 
-/// Derives what follows from the facts.
+/// Recomputes the worker's derived fields: statement validity, lifecycle and next deadline.
 fn settle(txn: &Txn<'_>, worker: &mut Worker) {
     let now = txn.now;
     let trusted = worker.quarantine.is_none() && !worker.barred;
@@ -213,7 +208,7 @@ fn settle(txn: &Txn<'_>, worker: &mut Worker) {
     worker.due_at = due_at(worker);
 }
 
-/// When time alone changes something of a worker as it is written; 0: never.
+/// The worker's earliest deadline (statement expiry, end of drain or heartbeat timeout); 0 if it has none.
 pub(crate) fn due_at(worker: &Worker) -> u64 {
     let expires = worker
         .attested
@@ -233,8 +228,7 @@ pub(crate) fn due_at(worker: &Worker) -> u64 {
         .unwrap_or_default()
 }
 
-/// Place of a worker in `WORKERS_READY`, behind the name of each tool that it offers; none unless it is
-/// available.
+/// The worker's key in `WORKERS_READY`, after the name of each tool that it offers; `None` unless it is available.
 pub(crate) fn ready_place(worker: &Worker) -> Option<(u32, u32, (u64, Id))> {
     let attested = worker
         .attested
@@ -249,7 +243,7 @@ pub(crate) fn tools(worker: &Worker) -> &[String] {
     worker.attested.as_ref().map_or(&[], |attested| &attested.tools)
 }
 
-/// Version under which a worker is in `WORKERS_CHECKED`; 0: it is not.
+/// The policy version under which the worker is indexed in `WORKERS_CHECKED`; 0 if it is not.
 fn checked(worker: &Worker) -> u64 {
     worker
         .attested
@@ -257,7 +251,7 @@ fn checked(worker: &Worker) -> u64 {
         .map_or(0, |attested| attested.policy_version)
 }
 
-/// What a worker adds to the counter of slots.
+/// The number of slots that the worker contributes to the cluster's total.
 pub(crate) fn slots_of(worker: &Worker) -> u64 {
     let given = matches!(worker.lifecycle(), Lifecycle::Available | Lifecycle::Busy);
     let attested = worker.attested.as_ref().filter(|_| given);

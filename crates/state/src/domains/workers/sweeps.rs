@@ -1,7 +1,6 @@
-//! What time and a new policy do to workers: batches that the leader proposes, each bounded by what it ends.
+//! Batches that the leader proposes when worker deadlines pass or the policy changes. Each limits the leases it ends.
 //!
-//! Invariants: whoever is not due, or was checked already, is left alone, so that a batch may be proposed
-//! twice.
+//! Invariant: workers that are not due or were already checked are skipped, so a batch is idempotent.
 
 use prost::Message as _;
 
@@ -21,7 +20,7 @@ pub(super) fn lapse(txn: &mut Txn<'_>, command: &Lapse) -> Result<Reply, Reject>
     check::count("the list of workers", command.ids.len(), limits::LAPSE_BATCH)?;
     let (mut count, mut ended) = (0, 0);
     for id in &command.ids {
-        // One worker may have many leases, and one entry does not end those of many workers.
+        // One worker may hold many leases, so limit the number of leases that one entry ends.
         if ended >= limits::EXPIRE_BATCH as u32 {
             break;
         }
@@ -35,7 +34,7 @@ pub(super) fn lapse(txn: &mut Txn<'_>, command: &Lapse) -> Result<Reply, Reject>
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// Does what is due of one worker; how many leases that ended.
+/// Handles one worker's passed deadlines, and returns the number of leases ended.
 fn lapse_one(txn: &mut Txn<'_>, due: &Worker) -> u32 {
     let (id, now) = (due.id, txn.now);
     let mut ended = 0;
@@ -81,12 +80,12 @@ fn lapse_one(txn: &mut Txn<'_>, due: &Worker) -> u32 {
         );
         ended += lost;
     }
-    // An end of the statement is seen by every writing of the record.
+    // Any write of the record voids an expired statement.
     change(txn, id, |_| {});
     ended
 }
 
-/// Log index of the statement that counts.
+/// The log index at which the worker's statement was accepted.
 fn index_of(worker: &Worker) -> u64 {
     worker.attested.as_ref().map_or(0, |attested| attested.index)
 }
@@ -109,7 +108,7 @@ pub(super) fn recheck(txn: &mut Txn<'_>, command: &Recheck) -> Result<Reply, Rej
         let Some(attested) = unchecked else { continue };
         count += 1;
         if txn.now >= attested.expires_at {
-            // It is over, which is no fault: the worker makes another.
+            // Expiry is not a violation; the worker will attest again.
             txn.emit(
                 "worker.rechecked",
                 *id,
@@ -130,7 +129,7 @@ pub(super) fn recheck(txn: &mut Txn<'_>, command: &Recheck) -> Result<Reply, Rej
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// A worker does not choose its proxy, so one that was replaced is no fault of the worker's.
+/// Whether the fault only means that the worker's proxy was replaced, which is not the worker's choice.
 fn needs_another_proxy(r: &dyn Read, fault: &Reject) -> bool {
     matches!(
         fault.kind(),
@@ -138,7 +137,7 @@ fn needs_another_proxy(r: &dyn Read, fault: &Reject) -> bool {
     ) && !egress::proxies(r).is_empty()
 }
 
-/// Voids a statement, so that the worker is asked for one with another binding.
+/// Voids a statement, so that the worker attests again with another egress binding.
 fn unbind(txn: &mut Txn<'_>, id: Id, fault: &Reject) {
     txn.emit("worker.rechecked", id, [("code", fault.code())]);
     change(txn, id, |worker| {
@@ -148,7 +147,7 @@ fn unbind(txn: &mut Txn<'_>, id: Id, fault: &Reject) {
     });
 }
 
-/// A statement holds under a new policy too.
+/// Records that a statement also passes the new policy.
 fn keep(txn: &mut Txn<'_>, id: Id, version: u64, passed: verify::Passed) {
     txn.emit("worker.rechecked", id, [("policy_version", version.to_string())]);
     change(txn, id, |worker| {
@@ -161,8 +160,8 @@ fn keep(txn: &mut Txn<'_>, id: Id, version: u64, passed: verify::Passed) {
     runs::fill(txn, id);
 }
 
-/// How many admitted workers would not be under this policy: for what only asks. Reads them all, and checks
-/// up to two signatures of each.
+/// The number of admitted workers that would fail this policy, for dry runs. Reads every worker and verifies up to two
+/// signatures for each.
 #[must_use]
 pub fn unmet(r: &dyn Read, now: u64, asked: &Policy) -> u64 {
     let asked = &egress::with_proxy_keys(r, asked.clone());
@@ -193,7 +192,7 @@ pub(super) fn reap(txn: &mut Txn<'_>, command: &Reap) -> Result<Reply, Reject> {
         let away = found.away_since != 0 && found.away_since.saturating_add(age) <= now;
         away && found.slots_used == 0 && found.unclean.is_empty()
     };
-    // Those that are failed or quarantined are no offline ones: what holds them must not be forgotten.
+    // Failed and quarantined workers do not count as offline, so their holds are never lost by reaping.
     let offline = by_lifecycle(txn, Lifecycle::Offline, None, limits::WORKERS as usize);
     let mut count = 0;
     for found in offline

@@ -1,10 +1,9 @@
-//! Whether a statement holds: in one order, each fault with a code and a severity of its own.
+//! Verifies attestation statements. Checks run in a fixed order, and each fault has its own code and severity.
 //!
-//! What never lives here: what follows from it (`rules`). Pure: the bytes lie in the log, the keys in the
-//! state, and the time is the entry's. Order: is there a policy; can it be read; cluster and worker; nonce,
-//! session and end of the challenge; who signed, and the signature; its times; versions and slots; digests;
-//! evidence; egress; tools; room. What comes before the signature says nothing about the worker but that
-//! somebody spoke in its session. Invariants: nothing is taken as less than it claims to be; an empty list
+//! Verification is deterministic, and `rules` acts on the result. The order is: policy present; decoding; cluster and
+//! worker ids; the challenge's nonce, session and expiry; signer and signature; validity period; versions and slots;
+//! digests; evidence; egress; tools; worker limit. A fault found before the signature check shows only that somebody
+//! used the worker's session. Invariants: an unproven evidence level is rejected, never downgraded; an empty allowlist
 //! allows nothing.
 
 use p256::ecdsa::signature::Verifier as _;
@@ -21,7 +20,7 @@ use crate::reject::{Code, Reject};
 use crate::txn::Txn;
 use crate::{check, cluster, identity, limits};
 
-/// What a statement that holds comes to.
+/// The result of verifying a valid statement.
 pub(super) struct Passed {
     pub(super) evidence: Evidence,
     pub(super) expires_at: u64,
@@ -29,7 +28,7 @@ pub(super) struct Passed {
     pub(super) tools: Vec<String>,
 }
 
-/// How bad it is that a statement was refused with this code.
+/// The severity of a statement rejected with this code.
 #[must_use]
 pub fn severity(code: Code) -> Severity {
     match code {
@@ -63,7 +62,7 @@ pub fn severity(code: Code) -> Severity {
     }
 }
 
-/// Whether what a worker runs is not what may run: a worker that was admitted before has drifted.
+/// Whether the code means that the worker runs disallowed software. For an admitted worker, that is drift.
 pub(super) fn is_drift(code: Code) -> bool {
     matches!(
         code,
@@ -71,7 +70,7 @@ pub(super) fn is_drift(code: Code) -> bool {
     )
 }
 
-/// Whether a signature over a label and a message holds, under a key in SubjectPublicKeyInfo form.
+/// Whether the signature over `label` and `message` is valid for this SubjectPublicKeyInfo key.
 pub(crate) fn verifies(public_key: &[u8], label: &[u8], message: &[u8], signature: &[u8]) -> bool {
     let Ok(key) = VerifyingKey::from_public_key_der(public_key) else {
         return false;
@@ -87,13 +86,13 @@ pub(super) fn is_key(bytes: &[u8]) -> bool {
     bytes.len() <= limits::KEY_MAX && VerifyingKey::from_public_key_der(bytes).is_ok()
 }
 
-/// Whether a statement, readable or not, is over this nonce.
+/// Whether the encoded statement decodes and contains this nonce.
 pub(super) fn is_over(encoded: &[u8], nonce: Digest) -> bool {
     let small = encoded.len() <= limits::STATEMENT_MAX;
     small && Statement::decode(encoded).is_ok_and(|statement| statement.nonce[..] == nonce.to_bytes())
 }
 
-/// Judges a statement over an open challenge.
+/// Verifies a statement against the open challenge and the current policy.
 pub(super) fn judge(
     txn: &Txn<'_>,
     worker: &Worker,
@@ -125,7 +124,7 @@ pub(super) fn judge(
     Ok(passed)
 }
 
-/// The statement, if it is one and encoded as there is one way to.
+/// Decodes the statement, and checks that its encoding is canonical.
 fn read(id: Id, command: &Attest) -> Result<Statement, Reject> {
     let bad = |cause: &str| Reject::new(Code::StatementMalformed, [&id, &cause]);
     let size = command.statement.len();
@@ -200,7 +199,7 @@ fn is_over_the_challenge(
     Ok(())
 }
 
-/// Signed with the key of a certificate of the device that lets it in now.
+/// Checks that the statement is signed with the key of one of the device's valid certificates.
 fn is_signed(txn: &Txn<'_>, id: Id, command: &Attest) -> Result<(), Reject> {
     let spki = Digest::of(&command.public_key);
     let kind = identity::CertificateKind::Node;
@@ -239,14 +238,14 @@ fn is_of_now(now: u64, id: Id, policy: &Policy, statement: &Statement) -> Result
     Ok(())
 }
 
-/// Holds a statement that was signed against a policy.
+/// Checks an authenticated statement against a policy.
 pub(super) fn hold(now: u64, id: Id, policy: &Policy, statement: &Statement) -> Result<Passed, Reject> {
     versions(id, policy, statement)?;
     digests(id, policy, statement)?;
     let evidence = evidence(id, policy, statement)?;
     let bound_until = egress(now, id, policy, statement)?;
     let tools = tools(id, policy, statement, evidence)?;
-    // A policy that came later may want a shorter life than the statement has.
+    // A newer policy may allow a shorter lifetime than the statement has.
     let longest = statement.issued_at.saturating_add(policy.max_attestation_life);
     Ok(Passed {
         evidence,
@@ -365,7 +364,7 @@ fn vouched(id: Id, policy: &Policy, statement: &Statement, quote: &HardwareQuote
     Ok(())
 }
 
-/// Until when the worker is bound to the proxy that it must be bound to.
+/// Verifies the worker's egress binding and returns its expiry.
 fn egress(now: u64, id: Id, policy: &Policy, statement: &Statement) -> Result<u64, Reject> {
     let required = policy.required_egress.as_str();
     let Some(binding) = &statement.egress else {

@@ -1,4 +1,4 @@
-//! The account of a call: reserved before it begins, extended while it streams, settled at its end.
+//! Token accounting for a model call: reserve before it starts, extend while it streams, settle when it finishes.
 
 use super::rules::check_model;
 use super::{Budget, Call, Charge, EACH, Expire, Extend, Reserve, Settle, Usage, Window, budgets, projects};
@@ -12,7 +12,7 @@ use crate::tables::{BUDGET_USAGE, BUDGETS, MODEL_CALLS, MODEL_CALLS_DUE, OPERATO
 use crate::txn::Txn;
 use crate::{check, limits, vault};
 
-/// Admins that a refusal names.
+/// The maximum number of admins that a rejection message names.
 const ADMINS_NAMED: usize = 3;
 
 /// A budget with one holder's usage in the present window.
@@ -32,7 +32,7 @@ impl Account {
         Account { budget, usage }
     }
 
-    /// The accounts of a call, without those whose budget was removed or counts something else by now.
+    /// The accounts that a call is charged to, except budgets that have since been removed or redefined.
     fn of(r: &dyn Read, call: &Call, wall_ms: u64) -> Vec<Account> {
         let open = |charge: &Charge| {
             let budget = BUDGETS
@@ -57,7 +57,8 @@ impl Account {
         );
     }
 
-    /// A call that others leave less than it wants waits for them, or it would be cut in a budget that is hardly used.
+    /// Why this budget cannot cover the call. If other reservations leave too little, the call waits rather than being
+    /// truncated.
     fn refusal(&self, r: &dyn Read, least: u64, wanted: u64) -> Option<Reject> {
         let Account { budget, usage } = self;
         let (unit, limit, used, held, needed) = match (budget.requests, budget.tokens) {
@@ -94,7 +95,7 @@ impl Account {
     }
 }
 
-/// Why an open call cannot hold so many tokens in all.
+/// Why an open call cannot reserve a total of `tokens`; `None` if it can.
 #[must_use]
 pub fn shortage(r: &dyn Read, call_id: Id, tokens: u32, wall_ms: u64) -> Option<Reject> {
     let call = MODEL_CALLS.get(r, call_id)?;
@@ -123,7 +124,7 @@ fn name_of(who: &Principal) -> String {
         .to_owned()
 }
 
-/// The project that a principal's call counts for. A member cannot call outside of its projects and their budgets.
+/// The project that a principal's call counts for. A member cannot call outside its projects and their budgets.
 pub(crate) fn project_of(r: &dyn Read, who: &Principal, named: &str) -> Result<String, Reject> {
     let (name, all) = (name_of(who), projects(r));
     let listing = |member: &String| -> Vec<&str> {
@@ -132,7 +133,7 @@ pub(crate) fn project_of(r: &dyn Read, who: &Principal, named: &str) -> Result<S
             .map(|one| one.name.as_str())
             .collect()
     };
-    // A token that is a member by its own name does not reach its operator's other projects.
+    // A token that is itself a project member cannot use its operator's other projects.
     let own = Some(listing(&name))
         .filter(|own| !own.is_empty())
         .unwrap_or_else(|| listing(&who.operator));
@@ -177,7 +178,7 @@ pub(super) fn reserve(txn: &mut Txn<'_>, command: &Reserve) -> Result<Reply, Rej
         Account::open(txn, budget, holder, command.wall_ms)
     };
     let mut accounts: Vec<_> = budgets(txn).into_iter().filter(applies).map(open).collect();
-    // A lasting refusal comes first, so that the client does not wait for a passing one in vain.
+    // Prefer a lasting rejection to a rate limit, so that the client does not wait in vain.
     let refusals = accounts
         .iter()
         .filter_map(|account| account.refusal(txn, command.least.into(), command.wanted.into()));

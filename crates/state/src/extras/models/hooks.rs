@@ -21,7 +21,7 @@ pub(crate) const EXTRA: Extra = Extra {
         "budget" | "project" | "provider" => Some(Class::Audit),
         _ => None,
     },
-    // The settlement of a call writes its row.
+    // A call's journal row is written when the call is settled.
     unjournaled: &["models.reserve", "models.extend"],
     invariants: super::invariants::check,
     on_restore: |_, _| {},

@@ -1,4 +1,4 @@
-//! Rules about budgets and the calls that hold their tokens.
+//! Invariant checks for budgets and the calls that reserve their tokens.
 
 use crate::invariants::{Findings, all, keys};
 use crate::models::{self, Call};

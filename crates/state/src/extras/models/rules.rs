@@ -1,4 +1,4 @@
-//! What admins do with providers, projects and budgets.
+//! Applies the commands that manage providers, projects and budgets.
 
 use super::{
     Action, Budget, EACH, Kind, Project, Provider, Remove, SetBudget, Settings, Usage, budgets, calls,
@@ -105,7 +105,7 @@ fn set_provider(txn: &mut Txn<'_>, provider: &Provider) -> Result<(), Reject> {
     Ok(())
 }
 
-/// A token may be named before it is made, so that it is never without its budget.
+/// Checks that the operator exists. The token need not exist yet, so that it can have a budget from its first call.
 fn check_principal(txn: &Txn<'_>, principal: &str) -> Result<(), Reject> {
     let (operator, token) = principal
         .split_once('/')
@@ -137,7 +137,7 @@ fn set_project(txn: &mut Txn<'_>, project: &Project) -> Result<(), Reject> {
     Ok(())
 }
 
-/// A mistyped filter would make a budget that limits nothing.
+/// Validates a budget and its filters, because a mistyped filter would silently limit nothing.
 fn check_budget(txn: &Txn<'_>, budget: &Budget) -> Result<(), Reject> {
     if budget.tokens.or(budget.requests).is_none() {
         return Err(check::invalid(

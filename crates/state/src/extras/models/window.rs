@@ -4,7 +4,7 @@ use time::OffsetDateTime;
 
 use crate::limits::{DAY, HOUR, MINUTE};
 
-/// A span of the calendar.
+/// The calendar period of a budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -23,7 +23,7 @@ pub enum Window {
 named!(Window);
 
 impl Window {
-    /// The first moment of the window that follows the one of `at`.
+    /// The start of the window after the one that contains `at`.
     #[must_use]
     pub fn end_after(self, at: u64) -> u64 {
         let (unit, left) = match self {

@@ -1,4 +1,4 @@
-//! How slots start, wait and are skipped, and what the end of their work does.
+//! Firing: starts, queues or skips due occurrences, and records the outcome of their work.
 
 use super::store::{new_id, put};
 use super::{Fire, Firing, Gap, Occurrence, Overlap, Schedule, Target, Waiting, schedule, schedules};
@@ -17,7 +17,7 @@ pub(super) const TOO_LATE: &str = "it was too late";
 pub(super) const BUSY: &str = "earlier work was under way";
 pub(super) const QUEUE_TAKEN: &str = "an earlier slot was waiting";
 const RESTORED: &str = "it lies before a restore, and may have run";
-/// A stale verdict takes a change of policy, role or node during its firing. After so many the cause is a lasting one.
+/// The limit on consecutive deferrals. A decision goes stale only by a concurrent change, so more mean a lasting cause.
 const DEFERRALS: u32 = 3;
 
 pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
@@ -35,7 +35,7 @@ pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
             fire_one(txn, it.clone(), firing, command.wall_ms)
         }) {
             Ok(has_changed) => count += u32::from(has_changed),
-            // A stale verdict undoes its firing, which the leader then proposes anew.
+            // A stale policy decision rolls the firing back, and the leader proposes it again.
             Err(reject) => {
                 it.deferrals += 1;
                 txn.emit(
@@ -50,7 +50,7 @@ pub(super) fn fire(txn: &mut Txn<'_>, command: &Fire) -> Result<Reply, Reject> {
     Ok(Reply::Counted(Counted { count }))
 }
 
-/// Whether anything has changed.
+/// Applies one schedule's firing. Returns whether anything changed.
 fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, wall_ms: u64) -> Result<bool, Reject> {
     if it.is_just_restored() {
         it.restored_at = wall_ms.max(it.settled_at);
@@ -84,7 +84,7 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, wall_ms: u64) 
         it.deferrals = 0;
         put(txn, &it.name, Some(&it));
     }
-    // The end of that work writes the schedule too, so it comes last.
+    // Cancelling the current work also writes the schedule, so it must come last.
     if let Some(id) = it.current.filter(|_| replaces) {
         runs::cancel_by_grant(txn, id, REPLACED);
         if dispatch::dispatch(txn, id).is_some_and(|job| !job.state().is_terminal()) {
@@ -98,13 +98,13 @@ fn fire_one(txn: &mut Txn<'_>, mut it: Schedule, firing: &Firing, wall_ms: u64) 
     Ok(txn.has_news())
 }
 
-/// Uses up the due slots, of which the newest may wait for its start. Says whether it replaces the current work.
+/// Consumes the due occurrences, queuing at most the latest. Returns whether it replaces the current work.
 fn take_occurrence(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, wall_ms: u64) -> bool {
     let (at, late) = (firing.occurrence, wall_ms.saturating_sub(it.next_at));
     if late >= limits::OCCURRENCE_OVERDUE {
         txn.emit("schedule.overdue", &it.name, [("late_ms", late.to_string())]);
     }
-    // A gap that reaches the last slot grows up to this one, so that a long series of skips stays one gap.
+    // Extend a gap that reaches the previous occurrence, so that a long series of skips stays one gap.
     if let Some(gap) = it.gaps.last_mut().filter(|gap| gap.to == it.settled_at) {
         gap.to = at - 1;
     }
@@ -148,7 +148,7 @@ fn take_occurrence(txn: &mut Txn<'_>, it: &mut Schedule, firing: &Firing, wall_m
     it.current.is_some() && !it.current_by_hand && it.spec.overlap() == Overlap::Replace
 }
 
-/// Starts a slot's work, or skips the slot with the reason. Only a stale verdict is an error.
+/// Starts an occurrence's work, or skips it with a reason. Only a stale policy decision is an error.
 fn start(txn: &mut Txn<'_>, it: &mut Schedule, occurrence: Waiting, firing: &Firing) -> Result<(), Reject> {
     let approved = it
         .approval_id
@@ -235,7 +235,7 @@ pub(super) fn stopped(it: &Schedule, cause: &str) -> Reject {
     Reject::new(Code::ScheduleCannotStart, [&it.name, &cause])
 }
 
-/// Refuses a schedule whose owner could not start its work by hand any more.
+/// Rejects a schedule whose owner has lost the right to start its work directly.
 pub(super) fn check_owner(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
     const SUSPENDED: &str = "the right that it was made with has ended, and only its owner can resume it";
     loss_of_rights(txn, &it.owner, it.token, it.set_at, txn.now)
@@ -245,13 +245,13 @@ pub(super) fn check_owner(txn: &Txn<'_>, it: &Schedule) -> Result<(), Reject> {
 
 fn remember(it: &mut Schedule, occurrence: Occurrence) {
     if it.history.len() >= limits::OCCURRENCES_KEPT {
-        // The slot under way stays, however many are skipped behind it.
+        // Keep the occurrence in progress, however many later ones are skipped.
         it.history.remove(usize::from(it.history[0].outcome.is_empty()));
     }
     it.history.push(occurrence);
 }
 
-/// Joins a gap with those that it touches, and forgets the oldest beyond the limit.
+/// Adds a gap, merging it with adjacent or overlapping gaps. Drops the oldest gap if there are too many.
 pub(super) fn add_gap(it: &mut Schedule, gap: Gap) {
     if gap.from > gap.to {
         return;
@@ -277,7 +277,7 @@ pub(super) fn skip(txn: &mut Txn<'_>, it: &mut Schedule, occurrence: Waiting, re
     count_skipped(txn, it, occurrence.at, 1, reason);
 }
 
-/// Accounts for `count` slots from `at` on.
+/// Records `count` skipped occurrences, starting at `at`.
 pub(super) fn count_skipped(txn: &mut Txn<'_>, it: &mut Schedule, at: u64, count: u64, reason: &str) {
     let reason = check::cut(reason.to_owned(), limits::REASON_MAX);
     it.skipped += count;
@@ -326,7 +326,7 @@ fn count_failure(txn: &mut Txn<'_>, it: &mut Schedule) {
     }
 }
 
-/// A job or run of the schedule `name` has ended in this state.
+/// Called when a job or run of the schedule `name` finishes in this state.
 pub(crate) fn on_end(txn: &mut Txn<'_>, name: &str, work: Id, state: &str) {
     let Some(mut it) = schedule(txn, name).filter(|it| it.current == Some(work)) else {
         return;
@@ -347,7 +347,7 @@ pub(crate) fn on_end(txn: &mut Txn<'_>, name: &str, work: Id, state: &str) {
     put(txn, name, Some(&it));
 }
 
-/// Skips the waiting slots and marks all earlier ones, because the lost cluster may have started any of them.
+/// Skips the waiting occurrences and flags all earlier ones, because the lost cluster may have started any of them.
 pub(crate) fn on_restore(txn: &mut Txn<'_>) {
     for mut it in schedules(txn, "", usize::MAX) {
         it.restored_at = u64::MAX;

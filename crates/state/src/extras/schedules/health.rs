@@ -13,26 +13,26 @@ pub fn count(r: &dyn Read) -> u64 {
 }
 
 impl Schedule {
-    /// Whether the cluster paused it, and not an operator with `palyra schedule pause`.
+    /// Whether the cluster paused the schedule, rather than an operator with `palyra schedule pause`.
     #[must_use]
     pub fn is_paused_by_cluster(&self) -> bool {
         !self.paused.is_empty() && !self.paused.starts_with("by operator/")
     }
 
-    /// Why its owner cannot start its work at the log time `at`, which may be in the future.
+    /// Why the schedule's owner cannot start its work at the log time `at`, which may be in the future.
     #[must_use]
     pub fn owner_problem(&self, r: &dyn Read, at: u64) -> Option<&'static str> {
         loss_of_rights(r, &self.owner, self.token, self.set_at, at)
     }
 
-    /// The token whose expiry stops it.
+    /// The token whose expiry will stop the schedule, if any.
     #[must_use]
     pub fn expiring_token(&self, r: &dyn Read) -> Option<access::Token> {
         access::token(r, self.token?).filter(|token| self.owner_problem(r, token.expires_at).is_some())
     }
 
-    /// The reasons, newest first, of the latest unbroken series of occurrences that were too late, or lost to
-    /// overlapping work. It ignores the occurrence under way, and those up to the civil time `since`.
+    /// The reasons, newest first, for the latest consecutive occurrences that were too late or lost to overlapping
+    /// work. Ignores the occurrence in progress, and those up to the wall time `since`.
     #[must_use]
     pub fn lost_in_a_row(&self, since: u64) -> Vec<&str> {
         let ended = self.history.iter().rev();

@@ -1,4 +1,4 @@
-//! Rules about schedules.
+//! Invariant checks for schedules.
 
 use crate::invariants::{Findings, all, keys};
 use crate::read::Read;

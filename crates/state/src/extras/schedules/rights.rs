@@ -11,7 +11,7 @@ use crate::rights::{self, Kind};
 use crate::txn::Txn;
 use crate::{approvals, cluster};
 
-/// The time of the work under way, if an operator asked for it.
+/// The occurrence time of the work in progress, if an operator requested it.
 fn current_requested(it: &Schedule) -> Option<u64> {
     let work = it.current.filter(|_| it.current_by_hand)?;
     let occurrence = it
@@ -34,7 +34,7 @@ pub(crate) fn occurrence_id(it: &Schedule, at: u64) -> String {
     format!("{}@{at}", it.name)
 }
 
-/// Releases the origins of whatever a write of the schedule closes.
+/// Releases the origins of the requested occurrences, or of the schedule, that this write closes.
 pub(super) fn release(txn: &mut Txn<'_>, before: &Schedule, after: Option<&Schedule>) {
     for at in requested(before) {
         if !after.is_some_and(|after| requested(after).any(|kept| kept == at)) {
@@ -73,7 +73,7 @@ pub(crate) fn drop_occurrence(txn: &mut Txn<'_>, id: &str, reason: &str) -> Opti
     Some((!dropped.is_empty(), work))
 }
 
-/// Whether the right that the schedule was made with has ended.
+/// Whether the owner has lost the right that the schedule was created with.
 pub(super) fn is_suspended(r: &dyn Read, it: &Schedule) -> bool {
     cluster::has_level_5(r) && rights::origin(r, Kind::Schedule, &it.name).is_none()
 }
@@ -98,7 +98,7 @@ pub(super) fn check_caller(
     };
     *target.policy_decision() = policy_decision.cloned().map(Box::new);
     match target {
-        // There is no verdict about a node that is not registered, and no job starts on it.
+        // An unregistered node has no policy decision, and no job can start on it.
         Target::Job(job) if Resource::of(txn, job.device_id).is_none() => Ok(()),
         Target::Job(job) => policy::check_invoke(txn, &job),
         Target::Run(run) => policy::check_run(txn, &run),

@@ -1,4 +1,4 @@
-//! What operators do with schedules.
+//! Applies the operator commands for schedules: set, pause, resume, trigger, backfill and remove.
 
 use super::rights::{check_caller, occurrence_id, reclaim};
 use super::store::{new_id, put};
@@ -37,10 +37,10 @@ fn known(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
     schedule(txn, name).ok_or_else(|| Reject::new(Code::NoSuchSchedule, [&check::quoted(name)]))
 }
 
-/// The schedule, for a caller who has its rights already or is an admin.
+/// Returns the schedule if the caller is an admin, or is its owner with at least the schedule's rights.
 fn owned(txn: &Txn<'_>, name: &str, reason: &str) -> Result<Schedule, Reject> {
     let (found, (who, token)) = (known(txn, name, reason)?, caller(txn)?);
-    // A token's successor takes over the schedules that have stopped with it.
+    // If the schedule stopped with its token, another of the owner's tokens may take it over.
     let has_rights = token.is_none() || token == found.token || fire::check_owner(txn, &found).is_err();
     if who.role() == Role::Admin || (who.operator == found.owner && has_rights) {
         return Ok(found);
@@ -101,7 +101,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
             ..Schedule::default()
         })?,
     };
-    // The work is tried and dropped, so that a mistake shows now and not at night. The grant is checked last.
+    // Dry-run the work, so that a mistake shows now and not at the first occurrence. The grant is checked last.
     let work = fire::work(target.clone(), new_id(txn, &it, "trial"));
     match work.apply(&mut Txn::new(txn, txn.index, txn.now, txn.actor, txn.request_id)) {
         Err(reject) if !matches!(reject.kind(), Code::NoGrant | Code::JobRateExceeded) => return Err(reject),
@@ -129,7 +129,7 @@ fn set(txn: &mut Txn<'_>, command: &Set) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
-/// Closes the account of the old spec, whose slots no backfill may fill with other work.
+/// Settles the old spec's occurrences, so that a backfill cannot fill them with different work.
 fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
     const CHANGED: &str = "the schedule was changed";
     fire::drop_waiting(txn, it, CHANGED);
@@ -142,7 +142,7 @@ fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
         return;
     }
     if it.paused.is_empty() && (1..=command.wall_ms).contains(&it.next_at) {
-        // A firing that came in between has counted the missed slots.
+        // If a firing came in between, it has already counted the missed occurrences.
         let missed = if command.old_next_at == it.next_at {
             command.old_missed
         } else {
@@ -154,7 +154,7 @@ fn leave_spec(txn: &mut Txn<'_>, it: &mut Schedule, new: &Spec, command: &Set) {
     plan(it, command.wall_ms, command.next_at);
 }
 
-/// A civil time that has gone back brings no slot twice: the leader then plans anew from `settled_at`.
+/// Sets the next occurrence, never before `settled_at`, so that a clock that moved back cannot repeat one.
 fn plan(it: &mut Schedule, wall_ms: u64, next_at: u64) {
     it.settled_at = it.settled_at.max(wall_ms);
     it.next_at = next_at.max(it.settled_at.saturating_add(1));
@@ -177,7 +177,7 @@ fn pause(txn: &mut Txn<'_>, command: &Pause) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
-/// Refuses slots that a replica has computed from an earlier rhythm.
+/// Rejects occurrences that a replica computed from an older revision of the schedule.
 fn check_revision(it: &Schedule, revision: u64) -> Result<(), Reject> {
     if it.revision == revision {
         return Ok(());
@@ -185,7 +185,7 @@ fn check_revision(it: &Schedule, revision: u64) -> Result<(), Reject> {
     Err(fire::stopped(it, "it was changed meanwhile, so ask again"))
 }
 
-/// Makes the slots after the civil time due again. The new revision voids the firings that are on their way.
+/// Makes the occurrences after the current wall time due again. The new revision invalidates firings in flight.
 fn rewind(txn: &mut Txn<'_>, it: &mut Schedule, command: &Resume) {
     let now = command.wall_ms;
     fire::drop_waiting(txn, it, "the schedule was rewound");
@@ -281,7 +281,7 @@ fn trigger(txn: &mut Txn<'_>, command: &Trigger) -> Result<Schedule, Reject> {
     Ok(it)
 }
 
-/// Takes the span from `first` to `last` out of the gaps.
+/// Removes the range from `first` to `last` from the gaps.
 fn cut_gaps(it: &mut Schedule, first: u64, last: u64) {
     for gap in std::mem::take(&mut it.gaps) {
         let (to, from) = (
@@ -293,7 +293,7 @@ fn cut_gaps(it: &mut Schedule, first: u64, last: u64) {
     }
 }
 
-/// Refuses a backfill whose first slot may have run, or was never covered by a second person's decision.
+/// Rejects a backfill whose first occurrence may already have run, or predates its four-eyes approval.
 fn check_reach(txn: &Txn<'_>, it: &Schedule, first: u64, command: &Backfill) -> Result<(), Reject> {
     if first <= it.restored_at && !command.include_restored {
         let cause = "slots from before the restore may have run; --include-restored runs them anyway";
@@ -301,7 +301,7 @@ fn check_reach(txn: &Txn<'_>, it: &Schedule, first: u64, command: &Backfill) -> 
     }
     let approval = it.approval_id.and_then(|id| approvals::approval(txn, id));
     if let Some(approval) = approval.filter(|_| approvals::policy(txn).four_eyes) {
-        // The decision bears the log's time, so only its age compares with civil time.
+        // The decision's timestamp uses the log's clock, so only its age can be compared with wall time.
         let age = txn.now.saturating_sub(approval.decided_at);
         if first <= command.wall_ms.saturating_sub(age).max(it.undecided_at) {
             let cause = "four eyes are required, and cover no slot before the decision; use a later --from";
@@ -315,7 +315,7 @@ fn backfill(txn: &mut Txn<'_>, command: &Backfill) -> Result<Schedule, Reject> {
     let (mut it, occurrences) = (owned(txn, &command.name, "")?, &command.occurrences);
     check_revision(&it, command.revision)?;
     check_caller(txn, &it, command.policy_decision.as_deref())?;
-    // Each slot keeps its piece of the gap, so that the pieces join again when the backfill is cut short.
+    // Each occurrence keeps its part of the gap, so that the parts merge again if the backfill is interrupted.
     let mut end = None;
     let piece = |&at: &u64| {
         let whole = it.gaps.iter().find(|gap| (gap.from..=gap.to).contains(&at))?;

@@ -1,4 +1,4 @@
-//! Where schedules lie, and the index of those that are due.
+//! Storage of schedules, and the index of their due times.
 
 use std::ops::ControlFlow;
 
@@ -15,13 +15,13 @@ pub fn schedule(r: &dyn Read, name: &str) -> Option<Schedule> {
     SCHEDULES.get(r, name)
 }
 
-/// Schedules by name, at most `limit`, from the one after `after` on.
+/// Up to `limit` schedules in name order, starting after `after`.
 #[must_use]
 pub fn schedules(r: &dyn Read, after: &str, limit: usize) -> Vec<Schedule> {
     SCHEDULES.page(r, (), Some(after), limit)
 }
 
-/// The names between two keys of an index by time.
+/// The schedule names between two keys of a time index.
 fn names(r: &dyn Read, from: &[u8], to: &[u8], limit: usize) -> Vec<String> {
     let mut names = Vec::new();
     r.scan(from, to, &mut |key, _| {
@@ -44,14 +44,14 @@ fn due_names(r: &dyn Read, from: u64, until: u64, limit: usize) -> Vec<String> {
     )
 }
 
-/// Names of the schedules that are not paused and are ahead of this civil time; see [`Schedule::is_ahead`].
+/// The names of the unpaused schedules that are ahead of this wall time; see [`Schedule::is_ahead`].
 #[must_use]
 pub fn ahead(r: &dyn Read, wall_ms: u64) -> Vec<String> {
     let from = SCHEDULES_SETTLED.key(wall_ms.saturating_add(limits::OCCURRENCE_OVERDUE));
     names(r, &from, &SCHEDULES_SETTLED.key(u64::MAX), usize::MAX)
 }
 
-/// A batch of the schedules that have something to start at this civil time.
+/// A batch of the schedules that have work to start at this wall time.
 #[must_use]
 pub fn due(r: &dyn Read, wall_ms: u64) -> Vec<Schedule> {
     due_names(r, 0, wall_ms, limits::FIRE_BATCH)
@@ -60,7 +60,7 @@ pub fn due(r: &dyn Read, wall_ms: u64) -> Vec<Schedule> {
         .collect()
 }
 
-/// Names of the schedules whose next slot is overdue at this civil time.
+/// The names of the schedules whose next occurrence is overdue at this wall time.
 #[must_use]
 pub fn overdue(r: &dyn Read, wall_ms: u64) -> Vec<String> {
     due_names(
@@ -71,13 +71,13 @@ pub fn overdue(r: &dyn Read, wall_ms: u64) -> Vec<String> {
     )
 }
 
-/// The civil time at which the leader has to look next.
+/// The wall time at which the leader must next fire a schedule.
 #[must_use]
 pub fn next_due(r: &dyn Read) -> Option<u64> {
     SCHEDULES_DUE.next_due(r)
 }
 
-/// Writes a schedule, or deletes it, with its rows in the indexes.
+/// Stores a schedule, or deletes it if `after` is `None`, and updates the indexes.
 pub(super) fn put(txn: &mut Txn<'_>, name: &str, after: Option<&Schedule>) {
     let key = |it: &Schedule| it.due_at().map(|at| (at, name));
     let before = schedule(txn, name);
@@ -98,7 +98,7 @@ pub(super) fn put(txn: &mut Txn<'_>, name: &str, after: Option<&Schedule>) {
     }
 }
 
-/// An id for the `what` that this entry makes for a schedule.
+/// A deterministic id for a record that this entry creates for a schedule. `what` names the kind of record.
 pub(super) fn new_id(txn: &Txn<'_>, it: &Schedule, what: &str) -> Id {
     txn.new_id(&format!("{what} {} {}", it.name, it.started))
 }

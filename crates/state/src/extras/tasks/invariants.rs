@@ -1,4 +1,4 @@
-//! Rules about tasks and their tapes.
+//! Invariant checks for tasks and their tapes.
 
 use crate::invariants::{Findings, all, keys};
 use crate::read::Read;

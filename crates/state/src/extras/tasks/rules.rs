@@ -1,4 +1,4 @@
-//! How a task begins, changes its driver, and ends.
+//! Applies the commands that start, claim and cancel tasks.
 
 use prost::Message as _;
 
@@ -36,7 +36,7 @@ fn open(txn: &Txn<'_>, id: Id) -> Result<Task, Reject> {
     }
 }
 
-/// The task, if it is open under this epoch. One that has lapsed ends here.
+/// Returns the task if it is open in this epoch. A task that cannot continue is finished here instead.
 fn going_on(txn: &mut Txn<'_>, id: Id, epoch: u64) -> Option<Task> {
     let it = task(txn, id).filter(|it| it.is_open() && it.epoch == epoch)?;
     let Some((kind, cause)) = it.lapse(txn, txn.now) else {
@@ -145,7 +145,7 @@ fn end(txn: &mut Txn<'_>, mut it: Task, kind: Kind, cause: &str) {
     record(txn, &mut it, kind, cause);
 }
 
-/// Fails an open task whose right has ended, and returns its model.
+/// Fails an open task whose owner lost the right to run it, and returns its model's name.
 pub(crate) fn fail(txn: &mut Txn<'_>, id: Id, cause: &str) -> Option<String> {
     let it = open(txn, id).ok()?;
     let model = it.model.clone();
@@ -153,7 +153,7 @@ pub(crate) fn fail(txn: &mut Txn<'_>, id: Id, cause: &str) -> Option<String> {
     Some(model)
 }
 
-/// Cancels the open tasks, whose further steps the lost cluster may have taken.
+/// Cancels all open tasks, because the lost cluster may already have taken their next steps.
 pub(crate) fn on_restore(txn: &mut Txn<'_>, reason: &str) {
     for it in open_tasks(txn) {
         end(txn, it, Kind::Cancelled, reason);

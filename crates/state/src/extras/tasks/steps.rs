@@ -11,7 +11,7 @@ use crate::schedules::Target;
 use crate::txn::Txn;
 use crate::{Command, check, cluster, limits, rights, runs};
 
-/// Bytes of a function's name in the OpenAI API.
+/// The maximum length of a function name in the OpenAI API.
 const NAME_MAX: usize = 64;
 
 fn work(target: Target, id: Id, input: &str) -> Command {
@@ -34,7 +34,7 @@ fn run_with(run: StartRun, run_id: Id, input: &str) -> StartRun {
     }
 }
 
-/// Each tool is tried and dropped, so that a mistake shows before any token is spent. The grant is checked last.
+/// Dry-runs each tool, so that a mistake shows before any tokens are spent. The grant is checked last.
 pub(super) fn check_tools(txn: &Txn<'_>, tools: &[Tool]) -> Result<(), Reject> {
     check::count("the list of tools", tools.len(), limits::TASK_TOOLS)?;
     for (at, tool) in tools.iter().enumerate() {
@@ -60,7 +60,7 @@ pub(super) fn check_tools(txn: &Txn<'_>, tools: &[Tool]) -> Result<(), Reject> {
     Ok(())
 }
 
-/// Work that is refused becomes a result, so that the model may try something else. Only a stale verdict is an error.
+/// Records a step. Rejected work becomes a tool result for the model; only a stale policy decision is an error.
 pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Result<(), Reject> {
     let (kind, earlier) = (command.kind(), it.work.take());
     let Some(Tool {
@@ -79,7 +79,7 @@ pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Resul
         record_step(txn, &mut it, kind, (&name, earlier), &command.text);
         return Ok(());
     }
-    // A run has had its id since its approval was asked for.
+    // A run keeps the id that it got when its approval was requested.
     let id = earlier.unwrap_or_else(|| txn.new_id("work"));
     match txn.nested(&it.actor(), |txn| begin(txn, &it, target, id, command)) {
         Ok(shown) => {
@@ -96,7 +96,7 @@ pub(super) fn append(txn: &mut Txn<'_>, mut it: Task, command: &Append) -> Resul
     Ok(())
 }
 
-/// Returns the approval, job or run that the entry names.
+/// Starts a step's work, and returns the id of the approval, job or run for the tape entry.
 fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &Append) -> Result<Id, Reject> {
     rights::act_for(txn, rights::Kind::Task, it.id);
     let (Kind::Approval, Target::Run(run)) = (command.kind(), &target) else {
@@ -135,7 +135,7 @@ fn begin(txn: &mut Txn<'_>, it: &Task, mut target: Target, id: Id, command: &App
 pub(super) fn stop(txn: &mut Txn<'_>, work: Id) {
     let reason = "its task does not wait for it any more".to_owned();
     runs::cancel_by_grant(txn, work, &reason);
-    // Work that has ended already is refused, and needs no stop.
+    // Ignore the rejection for work that has already finished.
     let _ = match approvals::grant_of_run(txn, work) {
         Some(grant) => {
             let revoke = RevokeGrant {

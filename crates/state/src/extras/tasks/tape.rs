@@ -1,4 +1,4 @@
-//! The tape of a task: entries in a chain of hashes, whose end the journal records.
+//! A task's tape: its hash-chained event history ([`Entry`]). The journal records the final hash.
 
 use super::{State, Task, Totals, task};
 use crate::ids::{Digest, Id};
@@ -7,7 +7,7 @@ use crate::tables::{TAPES, TASK_SPECS, TASK_TOTALS, TASKS, TASKS_ENDED, TASKS_OP
 use crate::txn::Txn;
 use crate::{approvals, check, limits};
 
-/// What an entry records, and what its text is.
+/// The kind of a tape entry, which also determines what its text holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
 #[derive(strum::IntoStaticStr, strum::VariantArray)]
@@ -15,31 +15,31 @@ use crate::{approvals, check, limits};
 pub enum Kind {
     /// The system message.
     Instructions = 0,
-    /// What is asked.
+    /// The user's prompt.
     Prompt = 1,
-    /// A replica drives the task from here on; its name.
+    /// A replica became the task's driver. The text is the replica's name.
     Claimed = 2,
-    /// The model is asked; its name.
+    /// The model was called. The text is the model's name.
     ModelCall = 3,
-    /// The model's message, in JSON.
+    /// The model's response message, in JSON.
     ModelAnswer = 4,
-    /// Why a call failed that is worth another try.
+    /// A model call failed with a retryable error. The text is the cause.
     ModelError = 5,
-    /// A run waits for a decision; its arguments.
+    /// A run is waiting for approval. The text is the run's arguments.
     Approval = 6,
-    /// A job has begun; its arguments.
+    /// A job was started. The text is the job's arguments.
     Job = 7,
-    /// A run has begun; its arguments.
+    /// A run was started. The text is the run's arguments.
     Run = 8,
-    /// What the model is told of a tool call.
+    /// The result of a tool call, as sent to the model.
     ToolResult = 9,
-    /// The end; the answer.
+    /// The task succeeded. The text is the model's answer.
     Succeeded = 10,
-    /// The end; its cause.
+    /// The task failed. The text is the cause.
     Failed = 11,
-    /// The end; its reason.
+    /// The task was cancelled. The text is the reason.
     Cancelled = 12,
-    /// The end; its cause.
+    /// The task timed out. The text is the cause.
     TimedOut = 13,
 }
 
@@ -48,36 +48,36 @@ named!(Kind);
 /// One event of a task.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Entry {
-    /// Its place, from 1.
+    /// The entry's position on the tape, from 1.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// When it was recorded.
+    /// When the entry was recorded.
     #[prost(uint64, tag = "2")]
     pub at: u64,
-    /// What it records.
+    /// The kind of entry.
     #[prost(enumeration = "Kind", tag = "3")]
     pub kind: i32,
-    /// The tool that it is about.
+    /// The tool that the entry is about, if any.
     #[prost(string, tag = "4")]
     pub tool: String,
-    /// Its approval, job or run.
+    /// The id of the entry's approval, job or run.
     #[prost(message, optional, tag = "5")]
     pub work: Option<Id>,
-    /// See [`Kind`].
+    /// The entry's content, whose meaning depends on its [`Kind`].
     #[prost(string, tag = "6")]
     pub text: String,
-    /// See [`link`].
+    /// The entry's chain hash; see [`link`].
     #[prost(message, required, tag = "7")]
     pub hash: Digest,
 }
 
-/// The hash of an entry: of these values, one on each line. The first entry has the task's id as `previous`.
+/// Hashes an entry's values, one per line. For the first entry, `previous` is the task's id.
 #[must_use]
 pub fn link(previous: &str, number: u32, at: u64, [kind, tool, work, text]: [&str; 4]) -> Digest {
     Digest::of(format!("{previous}\n{number}\n{at}\n{kind}\n{tool}\n{work}\n{text}").as_bytes())
 }
 
-/// The entries behind the first `after`, at most `limit`.
+/// Up to `limit` entries of a task's tape, skipping the first `after`.
 #[must_use]
 pub fn tape(r: &dyn Read, id: Id, after: u32, limit: usize) -> Vec<Entry> {
     TAPES.page(r, id, Some(after), limit)
@@ -105,12 +105,12 @@ impl Kind {
     }
 }
 
-/// [`record_step`] for an entry that is about no tool.
+/// Like [`record_step`], for an entry that involves no tool.
 pub(super) fn record(txn: &mut Txn<'_>, it: &mut Task, kind: Kind, text: &str) {
     record_step(txn, it, kind, ("", None), text);
 }
 
-/// Adds an entry, and writes the task.
+/// Appends an entry to the tape and stores the task.
 pub(super) fn record_step(
     txn: &mut Txn<'_>,
     it: &mut Task,
@@ -180,7 +180,7 @@ pub(super) fn record_step(
     txn.put(&TASKS, it.id, it);
 }
 
-/// Forgets the tasks that ended first while there are too many, up to a tape's worth of entries at a time.
+/// Deletes the oldest finished tasks while the limits are exceeded, up to about one full tape of entries per call.
 pub(super) fn forget(txn: &mut Txn<'_>, mut totals: Totals) {
     let mut deleted = 0;
     while (totals.tasks > limits::TASKS || totals.bytes > limits::TAPES_BYTES)
@@ -211,7 +211,7 @@ mod tests {
     use crate::read::MemRead;
 
     #[test]
-    fn the_task_that_ended_first_makes_room_and_no_open_one() {
+    fn pruning_deletes_oldest_finished_task_and_keeps_open_ones() {
         let (state, ids) = (MemRead::new(), [1, 2, 3].map(|byte| Id::from_bytes([byte; 16])));
         let txn = &mut Txn::new(&state, 1, 9, &Actor::System, Id::ZERO);
         for (id, kind) in ids.into_iter().zip([Kind::Failed, Kind::Succeeded, Kind::Prompt]) {

@@ -2,13 +2,13 @@
 
 use crate::ids::{Digest, Id};
 
-/// A key, or the beginning of one.
+/// A key or key prefix.
 pub trait Key {
-    /// Appends the key's bytes; their order is the order of the keys.
+    /// Appends the key's bytes, which must sort in the same order as the keys.
     fn write(&self, out: &mut Vec<u8>);
 }
 
-/// A string that another part of the key follows; must not hold a zero byte.
+/// A string in the middle of a key. It must not contain a zero byte, which is its terminator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Text<'a>(pub &'a str);
 
