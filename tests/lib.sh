@@ -1,10 +1,10 @@
-# Shared by the tests that have a cluster of their own, which ends with them. Sourced after cluster/lib.sh.
+# Helpers for the test scripts that start their own cluster and stop it on exit. Source this after cluster/lib.sh.
 
 stop_all() { local file; for file in "$run"/*.pid; do stop "$(basename "$file" .pid)" KILL; done; }
 finish() {
     local code=$?
     stop_all
-    if [ $code = 0 ]; then rm -rf "$run"; else say "the test broke off; its folder stays: $run"; fi
+    if [ $code = 0 ]; then rm -rf "$run"; else say "the test failed; its directory is kept: $run"; fi
 }
 trap finish EXIT
 trap 'exit 130' INT TERM
@@ -24,24 +24,28 @@ pair() { # pair NAME OPTION...
     palyra pairing ticket --name "$1" --file "$1.ticket"
     start "$1" bin/palyra node run --data-dir "$1" --ticket-file "$1.ticket" "${@:2}"
     palyra pairing approve "$1" --wait --yes
-    works "$1"
+    await 120 "a job on $1" palyra node invoke "$1" echo --input '{}' --wait --timeout 5s
 }
-works() { await 120 "a job on $1" palyra node invoke "$1" echo --input '{}' --wait --timeout 5s; }
 gone() { ! alive "$1"; }
 
 # conda_tool PROGRAM PACKAGE: prints the program's path. One that is missing is installed from conda-forge, if micromamba is there.
 conda_tool() {
     local prefix=${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/$2
     command -v "$1" && return
+    [ -x "$prefix/bin/$1" ] || ! command -v micromamba >/dev/null || say "Installing $2 from conda-forge into $prefix"
     [ -x "$prefix/bin/$1" ] || timeout 600 micromamba create -q -y -p "$prefix" -c conda-forge "$2" >/dev/null 2>&1 || return 1
     echo "$prefix/bin/$1"
 }
 
 # start_s3 PORT BUCKET: SeaweedFS on loopback, at PORT and the seven ports after it, for the keys palyra and palyra-secret.
-# Fails when it cannot be installed or started.
+# Fails if SeaweedFS is missing or does not start. Installs it only if PALYRA_INSTALL_TOOLS is 1.
 start_s3() {
     local weed until url=http://$host:$1/$2
-    weed=$(conda_tool weed seaweedfs) || return 1
+    if [ "${PALYRA_INSTALL_TOOLS:-}" = 1 ]; then
+        weed=$(conda_tool weed seaweedfs)
+    else
+        weed=$(PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/palyra/tools/seaweedfs/bin command -v weed)
+    fi || return 1
     mkdir -p "$run/s3"
     echo '{"identities": [{"name": "palyra", "actions": ["Admin", "Read", "Write", "List"],
         "credentials": [{"accessKey": "palyra", "secretKey": "palyra-secret"}]}]}' >"$run/s3/keys.json"

@@ -1,4 +1,4 @@
-//! Chromium, driven over WebDriver. It reaches no other machine, and keeps a log of what pages were refused.
+//! Headless Chromium, driven over WebDriver. It cannot reach other machines, and logs script and CSP errors.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -38,7 +38,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// A browser with JavaScript on or off; nothing, and a line that says so, when there is no `chromedriver`.
+    /// Starts a browser with JavaScript on or off. Reports a skip and returns `None` if `chromedriver` is missing.
     #[must_use]
     pub fn start(javascript: bool) -> Option<Browser> {
         let started = Command::new("chromedriver")
@@ -48,7 +48,7 @@ impl Browser {
             .stderr(Stdio::null())
             .spawn();
         let Ok(mut driver) = started else {
-            println!("skipped: the console in a browser: there is no chromedriver");
+            crate::runner::skip("chromedriver is not installed");
             return None;
         };
         let mut said = BufReader::new(driver.stdout.as_mut().unwrap())
@@ -66,7 +66,7 @@ impl Browser {
             port: port.expect("chromedriver did not start"),
             session: "/session".to_owned(),
         };
-        // Chromium does not start as root with its sandbox.
+        // Chromium's sandbox does not work as root.
         let flags: Vec<&str> = FLAGS
             .iter()
             .copied()
@@ -115,7 +115,7 @@ impl Browser {
         self.send("POST", path, &body.to_string())
     }
 
-    /// Tries until it works: a live page changes under the driver's hands.
+    /// Retries `attempt` until it succeeds, because a live page can change between two WebDriver calls.
     fn insist<T>(&self, what: &str, attempt: impl Fn() -> anyhow::Result<T>) -> T {
         let begun = Instant::now();
         loop {
@@ -147,21 +147,21 @@ impl Browser {
         self.post("/url", &json!({ "url": url })).unwrap();
     }
 
-    /// Clicks an element, when it is there.
+    /// Waits for an element and clicks it.
     pub fn click(&self, selector: &str) {
         self.insist(selector, || {
             self.post(&(self.element(selector)? + "/click"), &json!({}))
         });
     }
 
-    /// Presses keys in an element.
+    /// Sends key presses to an element.
     pub fn press(&self, selector: &str, keys: &str) {
         self.insist(selector, || {
             self.post(&(self.element(selector)? + "/value"), &json!({ "text": keys }))
         });
     }
 
-    /// Types into the field of this name, in place of what it holds.
+    /// Replaces the text of the form field `name`.
     pub fn fill(&self, name: &str, text: &str) {
         let selector = format!("[name={name}]");
         self.insist(&selector, || {
@@ -186,7 +186,7 @@ impl Browser {
         self.insist(expression, || self.post("/execute/sync", &script));
     }
 
-    /// What a script returns. The driver's scripts run also where those of the page are off.
+    /// Runs a script and returns its result. This works even if the page's JavaScript is disabled.
     pub fn run(&self, script: &str) -> Value {
         self.post("/execute/sync", &json!({ "script": script, "args": [] }))
             .unwrap()
@@ -200,7 +200,7 @@ impl Browser {
         .unwrap()
     }
 
-    /// Gives the window a width, and the system a theme.
+    /// Sets the window's width and the preferred colour scheme.
     pub fn emulate(&self, width: u32, theme: &str) {
         let screen = json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
         self.devtools("Emulation.setDeviceMetricsOverride", &screen);
@@ -222,7 +222,7 @@ impl Browser {
         .unwrap();
     }
 
-    /// Errors of scripts and reports of the Content-Security-Policy since the last call.
+    /// Returns the script errors and Content-Security-Policy violations since the last call.
     #[must_use]
     pub fn complaints(&self) -> Vec<String> {
         let log = self.post("/se/log", &json!({ "type": "browser" })).unwrap();
@@ -237,7 +237,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // A driver that cannot close its browser is ended with it below.
+        // If the driver cannot close the browser, killing the process group stops both.
         let _ = self.send("DELETE", "", "");
         let _ = killpg(Pid::from_raw(self.driver.id().cast_signed()), Signal::SIGKILL);
         let _ = self.driver.wait();

@@ -1,11 +1,12 @@
-//! What the end-to-end tests stand on: a cluster of real processes, and a runner for tests that share it.
+//! Support code for the end-to-end tests in `tests/tests`: clusters of real processes, and the runner that shares them.
 //!
-//! What never lives here: the tests themselves (see `tests/tests`), and anything that the product depends on.
+//! The product never depends on this crate.
 #![allow(clippy::unwrap_used)]
 
 pub mod browser;
 pub mod cluster;
 pub mod hands;
+pub mod lab;
 pub mod node;
 pub mod released;
 pub mod runner;

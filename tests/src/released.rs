@@ -1,8 +1,8 @@
-//! Clusters and programs of earlier releases, from `tests/released`.
+//! Runs clusters from the data directories in `tests/released`, with the current programs or those of a [`Release`].
 //!
-//! Replicas that were stopped find each other by the addresses in their state, and what they were issued ends some day.
-//! So these tests run in a network of their own, where the ports of the folders are free, and each cluster has a wall
-//! clock that begins where it was stopped. Invariant: what is started here ends with the runner's cluster.
+//! The stored replicas have fixed addresses, and their certificates expire. So the tests run in their own network
+//! namespace, where those ports are free, and each cluster has a fake wall clock that starts at the time when it was
+//! stopped. All processes exit together with the runner's cluster.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,25 +19,25 @@ use serde_json::Value;
 use crate::cluster::{Cluster, binary, block};
 use crate::hands::Hands;
 
-/// The layout of a clock's page: the source of the library that is preloaded, for linking it would move our own clock.
+/// The layout of the shared clock page. Included as source, because linking the library would shift our own clock.
 #[allow(dead_code, unreachable_pub)]
 #[path = "../../jepsen/skew/src/page.rs"]
 mod page;
 
 use page::{SETTING_AT, Setting, VARIABLE};
 
-/// A folder of `tests/released`.
+/// An earlier release, with its data in `tests/released`.
 #[derive(Debug)]
 pub struct Release {
-    /// Its name.
+    /// The release's commit, which is also the name of its directory.
     pub commit: &'static str,
-    /// The feature level that it brought.
+    /// The release's feature level.
     pub level: u32,
-    /// When its cluster was stopped, in seconds since the Unix epoch.
+    /// The time at which the release's cluster was stopped, in seconds since the Unix epoch.
     stopped: u64,
 }
 
-/// All of them, the newest last.
+/// All releases, oldest first.
 pub const RELEASES: &[Release] = &[
     Release {
         commit: "9dfe7bb",
@@ -51,27 +51,27 @@ pub const RELEASES: &[Release] = &[
     },
 ];
 
-/// Whose programs run.
+/// Selects which build's programs to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Build {
-    /// Those of this checkout.
-    Today,
-    /// Those of the release.
+    /// The programs of this checkout.
+    Current,
+    /// The programs of the release.
     Released,
 }
 
-/// For a replica to say that it serves.
+/// Timeout for a replica to become ready, or to stop.
 const READY: Duration = Duration::from_secs(30);
-/// Names a directory that has `COMMIT/palyra` and `COMMIT/palyrad` for releases whose programs are not in the tree.
+/// The environment variable that names the directory with `COMMIT/palyra` and `COMMIT/palyrad`.
 const PROGRAMS: &str = "PALYRA_RELEASED_PROGRAMS";
-/// Set inside of the network.
+/// The environment variable that is set once this program runs in its own network namespace.
 const INSIDE: &str = "PALYRA_TESTS_INSIDE";
 
-/// Goes on in a network of its own, which has loopback and nothing else, and returns there. A machine that has none to
-/// give will do as it is, when the ports are free.
+/// Re-executes this program in a new network namespace that has only loopback, and returns in the new process. If
+/// namespaces are unavailable but the ports are free, it returns in the current process.
 ///
 /// # Errors
-/// Why there is no network for these tests; then nothing has changed.
+/// The reason why the tests have no usable network. Nothing has changed in that case.
 pub fn enter_network() -> Result<(), String> {
     if std::env::var_os(INSIDE).is_some() {
         return Ok(());
@@ -85,7 +85,7 @@ pub fn enter_network() -> Result<(), String> {
         }
         command.args(["--", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]);
         if !user.is_root() {
-            // Programs see who they are: as a root that can be nobody else, a worker has no user for its tools.
+            // Map back to the real user: a worker that is root in a single-user namespace has no user for its tools.
             command.args([
                 "unshare",
                 &format!("--map-user={user}"),
@@ -112,7 +112,7 @@ pub fn enter_network() -> Result<(), String> {
     Err(again.exec().to_string())
 }
 
-/// A port of the folders' replicas that somebody else has.
+/// Returns the first port of the stored replicas that is already in use.
 fn taken_port() -> Option<u16> {
     let mut ports = (0..4).flat_map(|replica| (7441..7446).map(move |port| port + 10 * replica));
     ports.find(|port| {
@@ -122,90 +122,76 @@ fn taken_port() -> Option<u16> {
 }
 
 impl Release {
-    /// The file or folder of that name in the folder of this release.
+    /// Returns the path of `name` in the release's directory.
     #[must_use]
     pub fn file(&self, name: &str) -> PathBuf {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         root.join("released").join(self.commit).join(name)
     }
 
-    /// What a JSON file of this release holds.
+    /// Reads and parses a JSON file of the release.
     #[must_use]
     pub fn json(&self, name: &str) -> Value {
         serde_json::from_slice(&std::fs::read(self.file(name)).unwrap()).unwrap()
     }
 
-    /// Unpacks its folders into a new one.
+    /// Unpacks the release's data directories into the new directory `into`.
     ///
     /// # Errors
-    /// Why that does not work here.
+    /// `tar` or `xz` is missing, or fails.
     pub fn unpack(&self, into: &Path) -> Result<(), String> {
-        unpack(&self.file("folders.tar.xz"), into)
+        std::fs::create_dir_all(into).unwrap();
+        let (archive, mut tar) = (self.file("folders.tar.xz"), Command::new("tar"));
+        let tar = tar.arg("--xz").arg("-xf").arg(&archive).arg("-C").arg(into);
+        let output = tar.output().map_err(|error| format!("tar: {error}"))?;
+        if output.status.success() {
+            return Ok(());
+        }
+        let (archive, error) = (archive.display(), String::from_utf8_lossy(&output.stderr));
+        Err(format!("{archive}: {}; is xz installed?", error.trim()))
     }
 
-    /// Its `palyra` or `palyrad`: from the directory in `PALYRA_RELEASED_PROGRAMS`, or unpacked at the first call.
+    /// Returns `$PALYRA_RELEASED_PROGRAMS/COMMIT`, the directory with the release's `palyra` and `palyrad`.
     ///
     /// # Errors
-    /// Why it cannot run here.
-    pub fn program(&self, cluster: &Cluster, name: &str) -> Result<PathBuf, String> {
-        if !cfg!(all(target_os = "linux", target_arch = "x86_64")) {
-            return Err("the programs of releases are for Linux on x86-64".to_owned());
-        }
-        let given = std::env::var_os(PROGRAMS).map(|dir| Path::new(&dir).join(self.commit).join(name));
-        if let Some(program) = given.filter(|program| program.is_file()) {
-            return Ok(program);
-        }
-        if !self.file("programs.tar.xz").exists() {
-            return Err(format!(
-                "{PROGRAMS} names no directory with {}/{name}",
-                self.commit
-            ));
-        }
-        let dir = cluster.path().join(format!("programs-{}", self.commit));
-        if !dir.exists() {
-            unpack(&self.file("programs.tar.xz"), &dir)?;
-        }
-        Ok(dir.join(name))
+    /// The programs are missing, or do not run on this machine.
+    pub fn programs(&self) -> Result<PathBuf, String> {
+        let commit = self.commit;
+        let runs = |dir: &PathBuf| {
+            let version = Command::new(dir.join("palyrad")).arg("version").output();
+            dir.join("palyra").is_file() && version.is_ok_and(|output| output.status.success())
+        };
+        let dir = std::env::var_os(PROGRAMS).map(|dir| Path::new(&dir).join(commit));
+        dir.filter(runs).ok_or_else(|| {
+            format!(
+                "${PROGRAMS}/{commit} has no working programs; run tests/released/programs --build {commit}"
+            )
+        })
     }
 }
 
-/// Unpacks an archive into a new folder.
-fn unpack(archive: &Path, into: &Path) -> Result<(), String> {
-    std::fs::create_dir_all(into).unwrap();
-    let mut tar = Command::new("tar");
-    let tar = tar.arg("--xz").arg("-xf").arg(archive).arg("-C").arg(into);
-    let output = tar.output().map_err(|error| format!("tar: {error}"))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    std::fs::remove_dir_all(into).unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{}: {}; is xz there?", archive.display(), said.trim()))
-}
-
-/// A copy of the folders of a release: replicas `r1` to `r3`, agents `node`, `worker` and `second`, an operator.
-pub struct Relics {
-    /// Where they are.
+/// An unpacked copy of a release's data directories: replicas `r1` to `r3`, agents, and an operator.
+pub struct StoredCluster {
+    /// The directory that holds the copy.
     pub dir: PathBuf,
     release: &'static Release,
-    programs: Result<BTreeMap<&'static str, PathBuf>, String>,
+    programs: Result<PathBuf, String>,
     clock: Clock,
     logs: PathBuf,
     replicas: BTreeMap<u64, Process>,
 }
 
-impl Relics {
-    /// Unpacks them below the runner's cluster, which looks after processes.
+impl StoredCluster {
+    /// Unpacks the data into the directory of the runner's cluster, whose watchdog also covers these processes.
     ///
     /// # Errors
-    /// Why they cannot be used here.
+    /// The archive cannot be unpacked, or the clock library is missing.
     pub fn unpack(cluster: &Cluster, release: &'static Release, name: &str) -> Result<Self, String> {
         let dir = cluster.path().join(name);
         release.unpack(&dir)?;
-        let programs = ["palyra", "palyrad"].map(|name| Ok((name, release.program(cluster, name)?)));
         Ok(Self {
             clock: Clock::at(&dir, release.stopped)?,
-            programs: programs.into_iter().collect(),
+            programs: release.programs(),
             release,
             dir,
             logs: cluster.path().to_path_buf(),
@@ -213,22 +199,22 @@ impl Relics {
         })
     }
 
-    /// Why the release's own programs cannot be run, if they cannot.
+    /// Returns the reason why the release's programs are unavailable, or `None` if they are available.
     #[must_use]
     pub fn missing_programs(&self) -> Option<&String> {
         self.programs.as_ref().err()
     }
 
-    /// A program of one of the builds.
+    /// Returns the path of the program `name` in the given build.
     #[must_use]
     pub fn program(&self, build: Build, name: &'static str) -> PathBuf {
         match build {
-            Build::Today => binary(name),
-            Build::Released => self.programs.as_ref().unwrap()[name].clone(),
+            Build::Current => binary(name),
+            Build::Released => self.programs.as_ref().unwrap().join(name),
         }
     }
 
-    /// `palyra` of one of the builds in the hands of this cluster's operator.
+    /// Returns a runner for `palyra` of the given build, as this cluster's operator.
     #[must_use]
     pub fn hands(&self, build: Build) -> Hands {
         Hands {
@@ -240,7 +226,7 @@ impl Relics {
         }
     }
 
-    /// What today's `palyrad` says of the journal in the folder of a replica that does not run.
+    /// Runs the current `palyrad journal-verify` on a stopped replica, and returns its JSON output.
     #[must_use]
     pub fn journal(&self, id: u64) -> Value {
         let mut command = Command::new(binary("palyrad"));
@@ -253,12 +239,12 @@ impl Relics {
         serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("r{id}: {error}: {said}"))
     }
 
-    /// Has all clocks of this cluster be ahead by so many days more.
-    pub fn days_pass(&mut self, days: u64) {
+    /// Advances the wall clock of all processes in this cluster by `days`.
+    pub fn advance_days(&mut self, days: u64) {
         self.clock.advance(Duration::from_secs(days * 24 * 3_600));
     }
 
-    /// Starts a replica and waits until it serves.
+    /// Starts a replica and waits until it is ready.
     pub fn start(&mut self, id: u64, build: Build) {
         let mut palyrad = tokio::process::Command::new(self.program(build, "palyrad"));
         palyrad.envs(self.clock.environment());
@@ -277,12 +263,12 @@ impl Relics {
         (1..=3).for_each(|id| self.start(id, build));
     }
 
-    /// Tells a replica to stop, and waits until it has.
+    /// Stops a replica with SIGTERM and waits until it has exited.
     pub fn stop(&mut self, id: u64) {
         block(self.replicas.remove(&id).unwrap().terminate(READY)).unwrap();
     }
 
-    /// Ends all replicas at once, as a power cut does.
+    /// Kills all replicas with SIGKILL.
     pub fn power_off(&mut self) {
         for mut process in std::mem::take(&mut self.replicas).into_values() {
             let _ = block(process.kill());
@@ -290,13 +276,13 @@ impl Relics {
     }
 }
 
-impl Drop for Relics {
+impl Drop for StoredCluster {
     fn drop(&mut self) {
         self.power_off();
     }
 }
 
-/// A wall clock that processes are shown in place of the machine's.
+/// A fake wall clock that a preloaded library shows to child processes.
 struct Clock {
     page: PathBuf,
     shim: PathBuf,
@@ -304,7 +290,7 @@ struct Clock {
 }
 
 impl Clock {
-    /// One that shows `now`, in seconds since the Unix epoch, and goes on from there.
+    /// Creates a clock that starts at `now`, in seconds since the Unix epoch.
     fn at(dir: &Path, now: u64) -> Result<Self, String> {
         let here = std::env::current_exe().unwrap();
         let mut folders = here.ancestors().skip(1).take(2);

@@ -1,13 +1,21 @@
-//! Runs tests one after the other on a cluster, each with its time, and ends the cluster whatever happens. Several
-//! clusters may share the tests: mostly these wait.
+//! The test harness of the `e2e` and `released` programs. It runs each [`Test`] in turn and reports its duration.
 //!
-//! The standard harness runs tests on several threads and never drops what they share; a cluster of real
-//! processes needs the opposite.
+//! Most tests share one cluster of real processes. The standard harness does not suit them: it runs tests on several
+//! threads and never drops shared state, so the processes would be left running.
+//!
+//! | arguments | effect |
+//! |---|---|
+//! | none | runs the quick tests |
+//! | `NAME...` | runs the quick tests whose names contain one of the words |
+//! | `--ignored` | selects the slow tests instead |
+//! | `--include-ignored` | selects both kinds |
+//! | `--list` | prints the names of all tests |
 
 use std::fs::File;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
@@ -15,124 +23,181 @@ use futures::future::LocalBoxFuture;
 
 use crate::cluster::Cluster;
 
-/// No test may take longer.
-const LIMIT: Duration = Duration::from_secs(90);
+/// Timeout for an asynchronous test. A synchronous test cannot be interrupted, and has timeouts of its own.
+const LIMIT: Duration = Duration::from_secs(180);
 
-/// Names the folder in which clusters that share the tests claim theirs.
+/// The environment variable that names the directory in which parallel runners claim tests.
 const CLAIMS: &str = "PALYRA_TESTS_CLAIMS";
 
-/// A test: its name, and what it does with the cluster.
-pub type Test = (
-    &'static str,
-    for<'a> fn(&'a mut Cluster) -> LocalBoxFuture<'a, ()>,
-);
+/// The name of the running test.
+static CURRENT: Mutex<&str> = Mutex::new("");
 
-/// Has so many copies of this program run the tests, each with a cluster of its own. Words on the command line are for
-/// one cluster alone: see [`run`], also for the exit code.
+/// One test. The macro [`tests!`](crate::tests) builds a list of them.
+pub struct Test {
+    /// The path of the test function, such as `pairing::ticket_pairs_node`.
+    pub name: &'static str,
+    /// Whether the test runs only with `--ignored` or `--include-ignored`.
+    pub is_slow: bool,
+    /// The test function.
+    pub body: Body,
+}
+
+/// A test function.
+pub enum Body {
+    /// Uses the cluster of three replicas that the tests share.
+    Shared(for<'a> fn(&'a mut Cluster) -> LocalBoxFuture<'a, ()>),
+    /// Starts its own cluster.
+    Own(fn() -> LocalBoxFuture<'static, ()>),
+}
+
+/// Builds a `&[Test]` from entries of the form `KIND module::function;`.
+///
+/// `shared` is an `async fn(&mut Cluster)`, and `shared_sync` the same without `async`. `own` is a `fn()` that starts
+/// its own cluster, and `own_async` the same with `async`. `slow` is like `own`, but does not run by default.
+#[macro_export]
+macro_rules! tests {
+    (@shared $test:path) => { $crate::runner::Body::Shared(|cluster| Box::pin($test(cluster))) };
+    (@shared_sync $test:path) => { $crate::runner::Body::Shared(|cluster| Box::pin(async { $test(cluster) })) };
+    (@own_async $test:path) => { $crate::runner::Body::Own(|| Box::pin($test())) };
+    (@own $test:path) => { $crate::runner::Body::Own(|| Box::pin(async { $test() })) };
+    (@slow $test:path) => { $crate::tests!(@own $test) };
+    (@test $kind:ident $first:ident $(:: $rest:ident)*) => {
+        $crate::runner::Test {
+            name: concat!(stringify!($first) $(, "::", stringify!($rest))*),
+            is_slow: matches!(stringify!($kind).as_bytes(), b"slow"),
+            body: $crate::tests!(@$kind $first $(:: $rest)*),
+        }
+    };
+    ($($kind:ident $first:ident $(:: $rest:ident)*;)*) => { &[$($crate::tests!(@test $kind $first $(:: $rest)*)),*] };
+}
+
+/// Reports that the running test, or a part of it, cannot run on this machine. `tests/run` counts these lines.
+pub fn skip(reason: &str) {
+    println!("skipped: {}: {reason}", CURRENT.lock().unwrap());
+}
+
+/// Distributes the tests over `copies` processes of this program, since tests mostly wait. With command-line arguments,
+/// runs them in this process instead. Returns the exit code, as [`run`] does.
 #[must_use]
-pub fn share(tests: &[Test], clusters: usize) -> i32 {
+pub fn share(tests: &[Test], copies: usize) -> i32 {
     if std::env::args().len() > 1 || std::env::var_os(CLAIMS).is_some() {
         return run(tests);
     }
     let claims = tempfile::tempdir().unwrap();
     let this = std::env::current_exe().unwrap();
-    let copies: Vec<_> = (0..clusters)
+    let copies: Vec<_> = (0..copies)
         .map(|_| Command::new(&this).env(CLAIMS, claims.path()).spawn().unwrap())
         .collect();
     let codes = copies
         .into_iter()
         .map(|mut copy| copy.wait().unwrap().code().unwrap_or(101));
-    // All are waited for, whatever the first one says.
+    // Wait for every copy, even after one has failed.
     codes.fold(0, i32::max)
 }
 
-/// Whether no other cluster has begun this test.
-fn is_ours(name: &str) -> bool {
+/// Claims a test for this process. Returns false if a parallel runner has claimed it.
+fn claim(name: &str) -> bool {
     std::env::var_os(CLAIMS).is_none_or(|claims| File::create_new(Path::new(&claims).join(name)).is_ok())
 }
 
-/// Runs those whose name contains one of the words on the command line, all without words, in order. Answers
-/// the exit code: 0 when each passed, 2 when a word matches no test, 101 otherwise. `--list` prints the names;
-/// `--ignored` runs none.
-#[must_use]
-pub fn run(tests: &[Test]) -> i32 {
-    run_named(tests, &std::env::args().skip(1).collect::<Vec<_>>())
+/// Returns the tests that the command-line arguments select.
+///
+/// # Errors
+/// The first word that matches no test.
+pub fn select(tests: &[Test], arguments: impl Iterator<Item = String>) -> Result<Vec<&Test>, String> {
+    let (flags, words): (Vec<_>, Vec<_>) = arguments.partition(|argument| argument.starts_with('-'));
+    let has = |flag: &str| flags.iter().any(|given| given == flag);
+    let is_unknown = |word: &&String| !tests.iter().any(|test| test.name.contains(*word));
+    if let Some(word) = words.iter().find(is_unknown) {
+        return Err(word.clone());
+    }
+    let is_selected = |test: &&Test| {
+        let is_named = words.is_empty() || words.iter().any(|word| test.name.contains(word));
+        is_named && (has("--include-ignored") || test.is_slow == has("--ignored"))
+    };
+    Ok(tests.iter().filter(is_selected).collect())
 }
 
-fn run_named(tests: &[Test], arguments: &[String]) -> i32 {
-    if arguments.iter().any(|argument| argument == "--list") {
-        for (name, _) in tests {
-            println!("{name}: test");
+/// Runs the selected tests in order. Returns the exit code: 0 if all passed, 2 for an unknown name, 101 for a failure.
+#[must_use]
+pub fn run(tests: &[Test]) -> i32 {
+    if std::env::args().any(|argument| argument == "--list") {
+        tests.iter().for_each(|test| println!("{}: test", test.name));
+        return 0;
+    }
+    match select(tests, std::env::args().skip(1)) {
+        Ok(selected) => execute(&selected),
+        Err(word) => {
+            println!("no test has {word:?} in its name; --list prints the names");
+            2
         }
-        return 0;
     }
-    if arguments.iter().any(|argument| argument == "--ignored") {
+}
+
+fn execute(tests: &[&Test]) -> i32 {
+    if tests.is_empty() {
+        println!("no test is selected; --include-ignored also selects the slow ones");
         return 0;
-    }
-    let words: Vec<&String> = arguments
-        .iter()
-        .filter(|argument| !argument.starts_with('-'))
-        .collect();
-    let chosen: Vec<&Test> = tests
-        .iter()
-        .filter(|(name, _)| words.is_empty() || words.iter().any(|word| name.contains(word.as_str())))
-        .collect();
-    if let Some(word) = words
-        .iter()
-        .find(|word| !tests.iter().any(|(name, _)| name.contains(word.as_str())))
-    {
-        println!("no end-to-end test has {word:?} in its name; --list prints the names");
-        return 2;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .unwrap();
-    let begun = Instant::now();
-    let mut cluster = Cluster::bootstrap(3);
-    println!(
-        "a cluster of three was born in {} ms",
-        begun.elapsed().as_millis()
-    );
-    let (mut failed, mut held_count) = (Vec::new(), 0);
-    for (name, test) in chosen.iter().filter(|(name, _)| is_ours(name)) {
-        let begun = Instant::now();
-        let outcome = runtime.block_on(async {
-            tokio::time::timeout(LIMIT, AssertUnwindSafe(test(&mut cluster)).catch_unwind()).await
-        });
-        let held = matches!(outcome, Ok(Ok(())));
-        println!(
-            "test {name} ... {} ({} ms)",
-            if held { "ok" } else { "FAILED" },
-            begun.elapsed().as_millis()
-        );
-        if held {
-            held_count += 1;
-        } else {
-            failed.push(*name);
+    let (begun, mut shared) = (Instant::now(), None);
+    let (mut failed, mut passed) = (Vec::new(), 0);
+    for test in tests.iter().filter(|test| claim(test.name)) {
+        *CURRENT.lock().unwrap() = test.name;
+        let body = match test.body {
+            Body::Shared(body) => body(shared.get_or_insert_with(|| Cluster::bootstrap(3))),
+            Body::Own(body) => body(),
+        };
+        let (begun, body) = (Instant::now(), AssertUnwindSafe(body).catch_unwind());
+        let verdict = match runtime.block_on(async { tokio::time::timeout(LIMIT, body).await }) {
+            Ok(Ok(())) => "ok",
+            Ok(Err(_)) => "FAILED",
+            Err(_) => "FAILED: timed out",
+        };
+        let milliseconds = begun.elapsed().as_millis();
+        println!("test {} ... {verdict} ({milliseconds} ms)", test.name);
+        match verdict {
+            "ok" => passed += 1,
+            _ => failed.push(test.name),
         }
     }
-    println!(
-        "{held_count} of {} held in {} s",
-        held_count + failed.len(),
-        begun.elapsed().as_secs()
-    );
+    let seconds = begun.elapsed().as_secs();
+    println!("{passed} passed, {} failed in {seconds} s", failed.len());
     if failed.is_empty() {
         return 0;
     }
-    println!(
-        "failed: {}; the folder stays: {}",
-        failed.join(", "),
-        cluster.keep().display()
-    );
+    println!("failed: {}", failed.join(", "));
+    if let Some(dir) = shared.as_mut().map(Cluster::keep) {
+        println!("the shared cluster's directory is kept: {}", dir.display());
+    }
     101
 }
 
 #[cfg(test)]
 mod tests {
+    fn quick() {}
+    fn lengthy() {}
+
+    fn selected(line: &str) -> Result<Vec<&'static str>, String> {
+        const TESTS: &[super::Test] = crate::tests! { own quick; slow lengthy; };
+        let tests = super::select(TESTS, line.split_whitespace().map(str::to_owned))?;
+        Ok(tests.iter().map(|test| test.name).collect())
+    }
+
     #[test]
-    fn a_mistyped_test_name_fails() {
-        assert_eq!(super::run_named(&[], &["no_such_test".to_owned()]), 2);
+    fn unknown_test_name_is_rejected() {
+        assert_eq!(selected("no_such_test"), Err("no_such_test".to_owned()));
+    }
+
+    #[test]
+    fn slow_tests_run_only_on_request() {
+        assert_eq!(selected("").unwrap(), ["quick"]);
+        assert_eq!(selected("--ignored").unwrap(), ["lengthy"]);
+        assert_eq!(selected("--include-ignored").unwrap(), ["quick", "lengthy"]);
+        assert_eq!(selected("--include-ignored length").unwrap(), ["lengthy"]);
     }
 }

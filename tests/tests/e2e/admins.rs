@@ -1,4 +1,4 @@
-//! Operators' credentials: copies of one, and the last one that can administer the cluster.
+//! Operator credentials: copied ones, and the loss and recovery of the last admin's.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -9,7 +9,7 @@ use palyra_tests::cluster::{Answer, Cluster, binary, eventually};
 
 use crate::disks::page;
 
-/// An operator's machine.
+/// An operator's `PALYRA_HOME`.
 struct Home(PathBuf);
 
 impl Home {
@@ -37,8 +37,8 @@ fn private(path: &Path, bytes: &[u8]) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
 }
 
-/// A credential that was handed to two machines is good on both until its end, also as an editor on Windows saves it.
-pub(crate) async fn copies_of_a_credential_all_work(cluster: &mut Cluster) {
+/// A credential that is copied to two machines works on both until it expires, even with a BOM and CRLF line ends.
+pub(crate) async fn copied_credential_works_on_both_machines(cluster: &mut Cluster) {
     let out = cluster.path().join("robot.json");
     let path = out.display().to_string();
     let add = [
@@ -61,7 +61,7 @@ pub(crate) async fn copies_of_a_credential_all_work(cluster: &mut Cluster) {
     for home in [&second, &first] {
         let _ = home.palyra(&["node", "ls"]).ok();
     }
-    // Who asks for it gets a new one, which is nobody else's.
+    // A manual renewal issues a credential to this machine only, and the other copy stops working.
     let _ = first.palyra(&["operator", "renew", "--ttl", "1h"]).ok();
     let refused = second.palyra(&["node", "ls"]);
     assert!(refused.err.contains("E0312"), "{}", refused.err);
@@ -70,13 +70,17 @@ pub(crate) async fn copies_of_a_credential_all_work(cluster: &mut Cluster) {
     let _ = cluster.palyra(&["operator", "remove", "robot"]).ok();
 }
 
-/// Of a cluster of its own, since others have more admins.
-pub(crate) fn the_last_admin_does_not_leave_unasked(_: &mut Cluster) {
+/// Uses its own cluster, because other tests add admins to the shared one.
+pub(crate) fn removing_last_admin_context_needs_confirmation() {
     let cluster = Cluster::bootstrap(1);
     let _ = cluster.palyra(&["whoami"]).ok();
     let refused = cluster.palyra(&["context", "rm", "local"]);
     assert_eq!(refused.code, 2, "{}", refused.out);
-    assert!(refused.err.contains("admin is the last admin"), "{}", refused.err);
+    assert!(
+        refused.err.contains("last admin with a working"),
+        "{}",
+        refused.err
+    );
     assert!(
         refused.err.contains("palyra context rm local --yes"),
         "{}",
@@ -100,8 +104,8 @@ fn set_mode(path: &Path, mode: u32) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
 }
 
-/// The last admin's credential is gone: whoever has a replica's folder lets another one in.
-pub(crate) async fn an_admin_is_let_in_from_a_replicas_machine(_: &mut Cluster) {
+/// After the last admin's credential is lost, access to a replica's data directory is enough to add an admin.
+pub(crate) async fn admin_recover_issues_credential_on_replica_host() {
     let mut cluster = Cluster::bootstrap(3);
     cluster
         .becomes("three voters of today's level", |status| {
@@ -172,26 +176,26 @@ fn a_majority_is_needed(cluster: &mut Cluster, folder: &str, out: &Path) {
     }
     let alone = cluster.palyrad(&recover);
     assert_eq!(alone.code, 4, "{}", alone.err);
-    assert!(alone.err.contains("as make a majority"), "{}", alone.err);
+    assert!(alone.err.contains("start a majority"), "{}", alone.err);
     cluster.terminate(2);
     let off = cluster.palyrad(&recover);
     assert_eq!(off.code, 4, "{}", off.err);
-    assert!(off.err.contains("no replica answers in"), "{}", off.err);
+    assert!(off.err.contains("no replica is responding in"), "{}", off.err);
     assert!(!out.exists());
 }
 
-/// A user who is neither root nor the replica's own: the kernel keeps the folder shut, and if somebody has opened it,
-/// the replica refuses.
+/// A user other than root or the replica's owner is rejected: by the directory's permissions, and by the replica itself
+/// if those were loosened.
 fn others_are_not_heard(cluster: &Cluster, folder: &str) {
     if !nix::unistd::geteuid().is_root() {
-        println!("skipped: others_are_not_heard: only root can ask as somebody else");
+        palyra_tests::runner::skip("only root can send a request as another user");
         return;
     }
     set_mode(cluster.path(), 0o711);
     let theirs = cluster.path().join("theirs");
     std::fs::create_dir(&theirs).unwrap();
     set_mode(&theirs, 0o777);
-    // Where the tests were built, nobody else may look.
+    // Other users may not be able to read the build directory.
     let program = theirs.join("palyrad");
     std::fs::copy(binary("palyrad"), &program).unwrap();
     let out = theirs.join("new.json");
@@ -202,12 +206,16 @@ fn others_are_not_heard(cluster: &Cluster, folder: &str) {
     };
     let refused = ask();
     assert_eq!(refused.code, 7, "{}", refused.err);
-    assert!(refused.err.contains("ask as root"), "{}", refused.err);
+    assert!(refused.err.contains("run this as root"), "{}", refused.err);
     let folder = Path::new(folder);
     set_mode(folder, 0o755);
     set_mode(&folder.join("admin.sock"), 0o666);
     let refused = ask();
     assert_eq!(refused.code, 7, "{}", refused.err);
-    assert!(refused.err.contains("only root and the user"), "{}", refused.err);
+    assert!(
+        refused.err.contains("only root and the replica's user"),
+        "{}",
+        refused.err
+    );
     set_mode(folder, 0o700);
 }

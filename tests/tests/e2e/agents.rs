@@ -1,4 +1,4 @@
-//! The agent's life on its machine: how it is started again, and how it finds a cluster that has moved.
+//! The agent's lifecycle: restarts, and finding a cluster whose addresses have changed.
 
 use std::path::Path;
 
@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use crate::dispatch::{capabilities, retire};
 
-/// `palyra node VERB` in a folder.
+/// Runs `palyra node VERB` on a data directory.
 fn node(cluster: &Cluster, dir: &Path, verb: &str, more: &[&str]) -> Answer {
     let folder = dir.display().to_string();
     let first = ["node", verb, "--data-dir", &folder, "-o", "json"];
     cluster.palyra(&[&first[..], more].concat())
 }
 
-/// Waits until the control plane shows these labels, and whether the capabilities of the file are on offer.
+/// Waits until the node has these labels, and offers the file's capabilities exactly if `with_file` is set.
 async fn offers(cluster: &Cluster, device_id: &str, labels: &[(&str, &str)], with_file: bool) {
     eventually("the node's new offer", async || {
         let info = cluster.online(device_id).await;
@@ -32,7 +32,7 @@ async fn offers(cluster: &Cluster, device_id: &str, labels: &[(&str, &str)], wit
     .await;
 }
 
-pub(crate) async fn an_agent_is_started_as_before(cluster: &mut Cluster) {
+pub(crate) async fn restart_keeps_agent_options(cluster: &mut Cluster) {
     let dir = cluster.pair_node("as-before").await;
     let (device_id, _) = identity(&dir);
     let file = capabilities(cluster).display().to_string();
@@ -47,7 +47,7 @@ pub(crate) async fn an_agent_is_started_as_before(cluster: &mut Cluster) {
     let _ = node("restart", &["-l", "role=db"]).ok();
     offers(cluster, &device_id, &[("role", "db"), ("site", "brno")], true).await;
 
-    // What no agent would take is found before the one that runs is ended.
+    // An invalid configuration is detected before the running agent is stopped.
     let pid = node("status", &[]).ok().field("pid");
     let typo = cluster.path().join("typo.toml");
     std::fs::write(&typo, "[[capability]]\ncolour = 1\n").unwrap();
@@ -74,7 +74,7 @@ pub(crate) async fn an_agent_is_started_as_before(cluster: &mut Cluster) {
     offers(cluster, &device_id, &[("site", "brno")], false).await;
     let _ = node("stop", &[]).ok();
 
-    // One that was run in front, as a unit does, is started again with the same options.
+    // An agent that ran in the foreground, as under systemd, is restarted with the same options.
     let mut agent = cluster.start_node(&dir, Some(Path::new(&file)));
     offers(cluster, &device_id, &[], true).await;
     let _ = node("restart", &["-l", "role=db"]).ok();
@@ -84,7 +84,7 @@ pub(crate) async fn an_agent_is_started_as_before(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn a_job_restarts_its_own_agent(cluster: &mut Cluster) {
+pub(crate) async fn job_can_restart_its_own_agent(cluster: &mut Cluster) {
     let dir = cluster.pair_node("self-restart").await;
     let (device_id, _) = identity(&dir);
     let file = cluster.path().join("self-restart.toml");
@@ -102,7 +102,7 @@ pub(crate) async fn a_job_restarts_its_own_agent(cluster: &mut Cluster) {
 
     let scripts = [
         ("exec", "exec NODE restart --data-dir . -l by=exec"),
-        // As under sudo, and with work left to do afterwards.
+        // With an empty environment, as under sudo, and with another command after the restart.
         (
             "bare",
             "env -i NODE restart --data-dir . -l by=bare >&2 && echo done",
@@ -118,7 +118,7 @@ pub(crate) async fn a_job_restarts_its_own_agent(cluster: &mut Cluster) {
         );
     }
 
-    // A job that breaks the configuration after asking for the restart.
+    // This job breaks the configuration after it has requested the restart.
     let _ = job("NODE restart --data-dir . >&2 && echo junk >> node.toml").ok();
     eventually("the cancelled restart", async || {
         let log = std::fs::read_to_string(dir.join("logs/agent.log")).unwrap();
@@ -133,7 +133,7 @@ pub(crate) async fn a_job_restarts_its_own_agent(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) fn a_ticket_pairs_at_the_address_given(cluster: &mut Cluster) {
+pub(crate) fn ticket_pairing_uses_given_address(cluster: &mut Cluster) {
     let hands = Hands::of(cluster, binary("palyra"), cluster.path().to_path_buf());
     let minted = hands.ask(&["pairing", "ticket", "--name", "named-by-ticket"]);
     let ticket = format!("--ticket={}", minted["ticket"].as_str().unwrap());
@@ -150,7 +150,7 @@ pub(crate) fn a_ticket_pairs_at_the_address_given(cluster: &mut Cluster) {
     hands.ask(&["device", "revoke", "named-by-ticket", "--reason", "a test"]);
 }
 
-/// Has the folder know replicas where nobody listens, as after a move of all of them.
+/// Replaces the node's stored replica addresses with unused ports, as if all replicas had moved.
 fn forget_replicas(cluster: &Cluster, dir: &Path) {
     let path = dir.join("identity/node.json");
     let mut record: Value = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
@@ -161,7 +161,7 @@ fn forget_replicas(cluster: &Cluster, dir: &Path) {
     std::fs::write(&path, record.to_string()).unwrap();
 }
 
-/// The replicas that a folder knows.
+/// Returns the replica addresses that are stored in a node's data directory.
 fn known_replicas(dir: &Path) -> Vec<String> {
     let record = std::fs::read_to_string(dir.join("identity/node.json")).unwrap();
     let record: Value = serde_json::from_str(&record).unwrap();
@@ -171,7 +171,7 @@ fn known_replicas(dir: &Path) -> Vec<String> {
     known
 }
 
-pub(crate) async fn a_node_is_told_where_its_cluster_is(cluster: &mut Cluster) {
+pub(crate) async fn node_finds_moved_cluster_from_given_address(cluster: &mut Cluster) {
     let dir = cluster.pair_node("astray").await;
     let (device_id, _) = identity(&dir);
     let known = known_replicas(&dir);

@@ -1,11 +1,11 @@
-//! The HTTP API, as `curl` uses it.
+//! The HTTP API, called with `curl`.
 
 use std::process::{Command, Stdio};
 
 use palyra_tests::cluster::{Cluster, binary, eventually};
 use serde_json::Value;
 
-/// What a program needs to call the API.
+/// The address, token and root CAs that a client needs to call the API.
 struct Api<'a> {
     cluster: &'a Cluster,
     token: String,
@@ -13,7 +13,7 @@ struct Api<'a> {
 }
 
 impl Api<'_> {
-    /// The body of an answer of one replica, and its status.
+    /// Sends a request to one replica. Returns the response body and the HTTP status.
     fn ask(&self, replica: u64, path: &str, more: &[&str]) -> (String, String) {
         let url = format!("https://127.0.0.1:{}{path}", self.cluster.port(replica, 0));
         let shown = format!("authorization: Bearer {}", self.token);
@@ -36,7 +36,7 @@ impl Api<'_> {
         (body.to_owned(), status.to_owned())
     }
 
-    /// `palyra` as a pipeline runs it: no home and no context.
+    /// Builds a `palyra` command as a CI pipeline runs it: with a token, and without a home directory or context.
     fn palyra(&self, arguments: &[&str]) -> Command {
         let mut palyra = Command::new(binary("palyra"));
         palyra
@@ -58,14 +58,14 @@ impl Api<'_> {
     }
 }
 
-/// Whoever has a token and the roots needs no program of ours, and any replica.
-pub(crate) async fn curl_does_what_palyra_does(cluster: &mut Cluster) {
+/// A token and the root CAs are enough to use the API at any replica, without the CLI.
+pub(crate) async fn http_api_works_with_curl_and_token(cluster: &mut Cluster) {
     let there = Command::new("curl")
         .arg("--version")
         .stdout(Stdio::null())
         .status();
     if there.is_err() {
-        println!("skipped: the HTTP API with curl: there is no curl");
+        palyra_tests::runner::skip("curl is not installed");
         return;
     }
     cluster
@@ -91,7 +91,7 @@ pub(crate) async fn curl_does_what_palyra_does(cluster: &mut Cluster) {
     );
     assert!(!codes["codes"].as_array().unwrap().is_empty(), "{codes}");
 
-    // A reader goes on at another replica, after the last event that it has seen.
+    // A client resumes the event stream at another replica, after the last event that it received.
     let events = ["-H", "accept: text/event-stream"];
     let (told, _) = api.ask(1, "/v1/journal?last=2", &events);
     let seen = told

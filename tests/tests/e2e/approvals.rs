@@ -1,14 +1,13 @@
-//! Approvals by the commands that people type: two operators, four eyes, decisions that stand, machines,
-//! time.
+//! Approvals through the CLI: the four-eyes rule, standing decisions, pairings, and expiry.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use palyra_tests::cluster::{Answer, Cluster, binary, eventually};
-use palyra_tests::node::{Heard, by_pin, pair_folder};
+use palyra_tests::node::{PairLog, by_pin, pair_dir};
 
-/// Another operator with a folder of its own.
+/// A further operator with a separate `PALYRA_HOME`.
 struct Operator {
     home: PathBuf,
 }
@@ -43,7 +42,7 @@ fn palyra_in(home: &Path, arguments: &[&str]) -> Answer {
     }
 }
 
-/// One field of an answer, as text.
+/// Returns one field of a command's JSON output as text.
 fn text(answer: &Answer, field: &str) -> String {
     answer.field(field).as_str().unwrap_or_default().to_owned()
 }
@@ -61,7 +60,7 @@ fn policy(cluster: &Cluster, more: &[&str]) {
         .ok();
 }
 
-pub(crate) async fn grants_are_asked_for_and_decided_by_others(cluster: &mut Cluster) {
+pub(crate) async fn four_eyes_grant_needs_second_operator(cluster: &mut Cluster) {
     policy(cluster, &["--four-eyes", "on"]);
     let (anna, bob) = (Operator::new(cluster, "anna"), Operator::new(cluster, "bob"));
     let asked = create(&anna, &["--summary", "thumbnails", "--risk", "low"]).ok();
@@ -97,7 +96,7 @@ pub(crate) async fn grants_are_asked_for_and_decided_by_others(cluster: &mut Clu
         "active"
     );
 
-    // The decision stands: the next is covered, until it is taken back.
+    // A standing decision covers the next grant, until the decision is withdrawn.
     let next = create(&anna, &["--risk", "low", "--wait"]).ok();
     assert_eq!(
         (next.field("state"), next.field("covered")),
@@ -111,7 +110,7 @@ pub(crate) async fn grants_are_asked_for_and_decided_by_others(cluster: &mut Clu
         .ok();
     assert_eq!(gone.field("state"), "revoked");
 
-    // Denied, while who asked waits for it: the exit code says so.
+    // If the grant is denied while the requester waits, the exit code reports that.
     let (waiting, denied) = {
         let home = anna.home.clone();
         let words = [
@@ -132,11 +131,11 @@ pub(crate) async fn grants_are_asked_for_and_decided_by_others(cluster: &mut Clu
     policy(cluster, &["--four-eyes", "off"]);
 }
 
-pub(crate) async fn a_pairing_is_decided_by_another_operator(cluster: &mut Cluster) {
+pub(crate) async fn pairing_is_approved_by_second_operator(cluster: &mut Cluster) {
     policy(cluster, &["--four-eyes", "on"]);
     let carl = Operator::new(cluster, "carl");
     let (pin, code) = cluster.mint(1).await;
-    let ui = Heard::default();
+    let ui = PairLog::default();
     let dir = cluster.path().join("by-approval");
     let endpoints = [cluster.enrol_addr(2)];
     let approve = async {
@@ -176,13 +175,13 @@ pub(crate) async fn a_pairing_is_decided_by_another_operator(cluster: &mut Clust
         );
     };
     let method = by_pin(&pin, code, &endpoints);
-    let paired = pair_folder(&dir, method, Duration::from_secs(30), &ui);
+    let paired = pair_dir(&dir, method, Duration::from_secs(30), &ui);
     let (paired, ()) = tokio::join!(paired, approve);
     paired.unwrap();
     policy(cluster, &["--four-eyes", "off"]);
 }
 
-pub(crate) fn what_nobody_decides_ends_in_time(cluster: &mut Cluster) {
+pub(crate) fn undecided_approval_expires(cluster: &mut Cluster) {
     policy(cluster, &["--wait-for", "1s"]);
     let dora = Operator::new(cluster, "dora");
     let waited = create(&dora, &["--wait"]);
@@ -195,7 +194,7 @@ pub(crate) fn what_nobody_decides_ends_in_time(cluster: &mut Cluster) {
         "{}",
         late.err
     );
-    // Removing an operator takes back what it holds.
+    // Removing an operator revokes the operator's grants.
     policy(cluster, &["--wait-for", "1h"]);
     let asked = create(&dora, &[]).ok();
     cluster

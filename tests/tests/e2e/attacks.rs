@@ -1,9 +1,7 @@
-//! The attack table over the wire: a paired device with its real key, over mutual TLS, against real replicas.
+//! Runs the table of forged attestations against real replicas, as a paired device with its real key and mutual TLS.
 //!
-//! The table and what makes statements of it are those of `crates/state/tests`: what is refused there with a code
-//! is refused
-//! here with the same one, and the journal, read by an operator, has the same row. Each line that this prints is
-//! one attack.
+//! The table comes from `crates/state/tests`. Each attack must get the same error code and the same journal row as in
+//! the state machine's tests. The test prints one line per attack.
 
 use std::path::PathBuf;
 
@@ -26,16 +24,16 @@ mod attack;
 
 use attack::{Attack, Shown, Situation};
 
-/// What came of an attack over the wire.
+/// The outcome of one attack.
 #[derive(Debug, PartialEq)]
-enum Came {
-    /// Refused, with this code; and the row of the journal, if it has one.
+enum Outcome {
+    /// Rejected, with the error code and the action of the journal row, if there is one.
     Refused(String, String),
-    /// A node cannot say it: why.
-    Unsayable(&'static str),
+    /// The attack cannot be expressed over the network, for the given reason.
+    Inexpressible(&'static str),
 }
 
-/// The device that attacks.
+/// The attacking device.
 struct Attacker {
     name: String,
     dir: PathBuf,
@@ -65,7 +63,7 @@ impl Attacker {
         }
     }
 
-    /// Another session, at the next replica.
+    /// Opens a new session at the next replica.
     async fn attach_again(&mut self, cluster: &Cluster) {
         self.at = self.at % 3 + 1;
         self.puppet = Puppet::attach(&self.dir, &cluster.node_addr(self.at), Vec::new())
@@ -79,7 +77,7 @@ impl Attacker {
             .await;
     }
 
-    /// The next order.
+    /// Returns the next worker message from the replica.
     async fn hear(&mut self) -> Order {
         loop {
             match self.puppet.hear().await.unwrap() {
@@ -90,7 +88,7 @@ impl Attacker {
         }
     }
 
-    /// A challenge, or the code that it is refused with.
+    /// Requests a challenge. Returns the error code if the request is rejected.
     async fn challenged(&mut self) -> Result<Situation, String> {
         let request_id = palyra_client::new_ulid();
         let ask = wire::ChallengeRequest {
@@ -117,7 +115,7 @@ impl Attacker {
         attack::forge(at, &self.key, steps)
     }
 
-    /// Shows a statement: the code that it is refused with, empty when it is accepted.
+    /// Submits an attestation. Returns the error code, or an empty string if it is accepted.
     async fn show(&mut self, shown: Shown) -> String {
         let request_id = palyra_client::new_ulid();
         let attest = wire::Attest {
@@ -148,7 +146,7 @@ impl Attacker {
         self.show(shown).await
     }
 
-    /// Neither admitted nor quarantined.
+    /// Returns the worker to a state in which it is neither admitted nor quarantined.
     async fn reset(&mut self, cluster: &Cluster) {
         let Some(worker) = cluster.worker(&self.id).await else {
             return;
@@ -167,7 +165,7 @@ impl Attacker {
         assert!(!self.is_admitted(cluster).await);
     }
 
-    /// Whether it may be given work, but for its session.
+    /// Returns whether the worker has a valid attestation and is not quarantined. Ignores its session.
     async fn is_admitted(&self, cluster: &Cluster) -> bool {
         cluster.worker(&self.id).await.is_some_and(|worker| {
             worker.quarantine.is_none()
@@ -187,7 +185,7 @@ async fn reverify(cluster: &Cluster, id: &str) {
     cluster.client().reverify_worker(request).await.unwrap();
 }
 
-/// A policy of the state machine as operators set it.
+/// Converts the state machine's policy to its API message.
 fn on_the_wire(policy: &Policy) -> wire::FleetPolicy {
     let digests = |digests: &[Digest]| {
         digests
@@ -231,10 +229,10 @@ fn on_the_wire(policy: &Policy) -> wire::FleetPolicy {
     }
 }
 
-/// The newest row of refused statements of a device.
+/// Returns the device's latest `worker.attestation_refused` journal row.
 async fn newest_row(cluster: &Cluster, id: &str) -> Option<Row> {
     let request = TailRequest {
-        // The newest rows of all: what followed from it comes behind it.
+        // Read more than one row, since the rejection may be followed by rows about its effects.
         last: 64,
         action_prefix: "worker.attestation_refused".to_owned(),
         subject: id.to_owned(),
@@ -253,24 +251,25 @@ async fn newest_row(cluster: &Cluster, id: &str) -> Option<Row> {
     }
 }
 
-/// What a step before the statement leaves behind: a statement that is shown later, whether a challenge is still to
-/// be asked for, or
-/// the end of the attack.
+/// The state that an attack's preparation steps build up: an attestation to submit later, whether a new challenge is
+/// needed, and the outcome if the attack has already ended.
 struct Before {
     kept: Option<Shown>,
     open: bool,
-    came: Option<Came>,
+    outcome: Option<Outcome>,
 }
 
 impl Before {
-    /// Of steps that end the attack, or that need the operator.
+    /// Runs a preparation step. Handles the steps that end the attack or need the operator.
     async fn step(&mut self, cluster: &Cluster, attacker: &mut Attacker, step: &str) {
         let mut words = step.split(' ');
         match (words.next().unwrap(), words.next().unwrap_or_default()) {
             ("policy", "none") => {
                 let policy = cluster.client().worker_policy().await.unwrap().policy;
                 if policy.is_some_and(|policy| policy.version != 0) {
-                    self.came = Some(Came::Unsayable("this cluster has a policy by now, and keeps one"));
+                    self.outcome = Some(Outcome::Inexpressible(
+                        "this cluster has a policy by now, and keeps one",
+                    ));
                 }
             }
             ("policy", _) => {
@@ -278,17 +277,17 @@ impl Before {
                 cluster.set_policy(on_the_wire(&policy)).await;
             }
             ("session", "old") => {
-                self.came = Some(Came::Unsayable(
+                self.outcome = Some(Outcome::Inexpressible(
                     "the epoch is the replica's to say, not the node's",
                 ));
             }
             ("late", _) => {
-                self.came = Some(Came::Unsayable(
+                self.outcome = Some(Outcome::Inexpressible(
                     "a challenge is good for two minutes of real time",
                 ));
             }
-            ("as", _) => self.came = Some(in_anothers_name(cluster, attacker).await),
-            ("revoked", _) => self.came = Some(after_the_end(cluster, attacker).await),
+            ("as", _) => self.outcome = Some(in_anothers_name(cluster, attacker).await),
+            ("revoked", _) => self.outcome = Some(after_the_end(cluster, attacker).await),
             ("quarantined", how) => {
                 let request = wire::WorkerRequest {
                     id: attacker.id.clone(),
@@ -307,7 +306,7 @@ impl Before {
         }
     }
 
-    /// Of steps that the worker says itself.
+    /// Runs a preparation step that only involves the worker.
     async fn say(&mut self, cluster: &Cluster, attacker: &mut Attacker, step: &str) {
         match step {
             "admitted" => assert_eq!(attacker.attests(&[]).await, ""),
@@ -330,7 +329,7 @@ impl Before {
                 self.kept = Some(honest);
                 self.open = step == "replay open";
             }
-            // A replica shows an open challenge again; in another session there is another.
+            // A replica repeats an open challenge within a session, so a new challenge needs a new session.
             "challenge again" | "session new" => {
                 let at = attacker.challenged().await.unwrap();
                 self.kept = Some(attacker.forge(&at, &[]));
@@ -342,17 +341,17 @@ impl Before {
     }
 }
 
-/// Plays one attack.
-async fn play(cluster: &Cluster, attacker: &mut Attacker, attack: &Attack) -> Came {
+/// Runs one attack.
+async fn play(cluster: &Cluster, attacker: &mut Attacker, attack: &Attack) -> Outcome {
     let mut before = Before {
         kept: None,
         open: true,
-        came: None,
+        outcome: None,
     };
     for step in &attack.before {
         before.step(cluster, attacker, step).await;
-        if let Some(came) = before.came {
-            return came;
+        if let Some(outcome) = before.outcome {
+            return outcome;
         }
     }
     let Before { kept, open, .. } = before;
@@ -381,11 +380,11 @@ async fn play(cluster: &Cluster, attacker: &mut Attacker, attack: &Attack) -> Ca
             attack.name
         );
     }
-    Came::Refused(code, row.map(|row| row.action).unwrap_or_default())
+    Outcome::Refused(code, row.map(|row| row.action).unwrap_or_default())
 }
 
-/// What one device says in the name of another ends its stream.
-async fn in_anothers_name(cluster: &Cluster, attacker: &mut Attacker) -> Came {
+/// A message that carries another device's id closes the sender's stream.
+async fn in_anothers_name(cluster: &Cluster, attacker: &mut Attacker) -> Outcome {
     let other = palyra_client::new_ulid();
     let at = attacker.challenged().await.unwrap();
     let shown = attacker.forge(&at, &[]);
@@ -401,18 +400,18 @@ async fn in_anothers_name(cluster: &Cluster, attacker: &mut Attacker) -> Came {
     attacker.puppet.say_as(&other, body).await;
     let code = loop {
         match attacker.puppet.hear().await {
-            // A goodbye first, and then why.
+            // A goodbye message arrives first, and then the error status.
             Ok(Some(_)) => {}
             Ok(None) => break "ended".to_owned(),
             Err(status) => break refusal(&status).0,
         }
     };
     attacker.attach_again(cluster).await;
-    Came::Refused(code, String::new())
+    Outcome::Refused(code, String::new())
 }
 
-/// A revoked device has no session to say anything in.
-async fn after_the_end(cluster: &Cluster, attacker: &mut Attacker) -> Came {
+/// A revoked device cannot open a session.
+async fn after_the_end(cluster: &Cluster, attacker: &mut Attacker) -> Outcome {
     let fresh = Attacker::pair(cluster, "attacker-revoked").await;
     let old = std::mem::replace(attacker, fresh);
     let honest = attacker.challenged().await.unwrap();
@@ -428,7 +427,7 @@ async fn after_the_end(cluster: &Cluster, attacker: &mut Attacker) -> Came {
         Ok(_) => String::new(),
         Err(status) => {
             let code = refusal(&status).0;
-            // TLS itself may end it, before any code could be said.
+            // The TLS handshake may fail before the replica can send an error code.
             if code.starts_with('E') {
                 code
             } else {
@@ -437,17 +436,17 @@ async fn after_the_end(cluster: &Cluster, attacker: &mut Attacker) -> Came {
         }
     };
     *attacker = old;
-    Came::Refused(code, String::new())
+    Outcome::Refused(code, String::new())
 }
 
-/// Every attack of the table, by a device with a real key, over real connections.
-pub(crate) async fn the_attack_table_over_the_wire(cluster: &mut Cluster) {
+/// Runs every attack of the table.
+pub(crate) async fn forged_attestations_are_rejected_over_network(cluster: &mut Cluster) {
     let mut attacker = Attacker::pair(cluster, "attacker").await;
     let mut table = attack::table();
-    // What needs a cluster without a policy comes first.
+    // Attacks that need a cluster without a worker policy run first.
     table.sort_by_key(|attack| !attack.before.contains(&"policy none"));
     let base = on_the_wire(&attack::policy());
-    let (mut wrong, mut unsayable, mut has_policy) = (Vec::new(), 0, false);
+    let (mut wrong, mut inexpressible, mut has_policy) = (Vec::new(), 0, false);
     println!(
         "{:28} {:8} {:5} {:28} {:5} wire",
         "attack", "severity", "code", "journal", "apply"
@@ -458,8 +457,8 @@ pub(crate) async fn the_attack_table_over_the_wire(cluster: &mut Cluster) {
             let name = format!("attacker-{}", attack.name.len());
             let other = Attacker::pair(cluster, &name).await;
             let known = std::mem::replace(&mut attacker, other);
-            let came = play(cluster, &mut attacker, attack).await;
-            report(attack, &came, &mut wrong, &mut unsayable);
+            let outcome = play(cluster, &mut attacker, attack).await;
+            report(attack, &outcome, &mut wrong, &mut inexpressible);
             crate::dispatch::retire(cluster, &attacker.id).await;
             attacker = known;
             continue;
@@ -471,7 +470,7 @@ pub(crate) async fn the_attack_table_over_the_wire(cluster: &mut Cluster) {
             }
             attacker.reset(cluster).await;
         }
-        let came = play(cluster, &mut attacker, attack).await;
+        let outcome = play(cluster, &mut attacker, attack).await;
         if attack
             .before
             .iter()
@@ -479,16 +478,16 @@ pub(crate) async fn the_attack_table_over_the_wire(cluster: &mut Cluster) {
         {
             cluster.set_policy(base.clone()).await;
         }
-        report(attack, &came, &mut wrong, &mut unsayable);
+        report(attack, &outcome, &mut wrong, &mut inexpressible);
         let allowed = attack.before.contains(&"replay closed") || attack.before.contains(&"replay open");
         assert!(
-            allowed || !attacker.is_admitted(cluster).await || matches!(came, Came::Unsayable(_)),
+            allowed || !attacker.is_admitted(cluster).await || matches!(outcome, Outcome::Inexpressible(_)),
             "{} leaves the worker admitted",
             attack.name
         );
     }
     println!(
-        "{} attacks, {unsayable} of them cannot be said by a node",
+        "{} attacks, {inexpressible} of them cannot be said by a node",
         table.len()
     );
     assert!(wrong.is_empty(), "came out otherwise: {wrong:#?}");
@@ -501,20 +500,20 @@ pub(crate) async fn the_attack_table_over_the_wire(cluster: &mut Cluster) {
     crate::dispatch::retire(cluster, &attacker.id).await;
 }
 
-fn report(attack: &Attack, came: &Came, wrong: &mut Vec<String>, unsayable: &mut usize) {
-    let told = match came {
-        Came::Refused(code, row) if (code.as_str(), row.as_str()) == (attack.code, attack.journal) => {
+fn report(attack: &Attack, outcome: &Outcome, wrong: &mut Vec<String>, inexpressible: &mut usize) {
+    let told = match outcome {
+        Outcome::Refused(code, row) if (code.as_str(), row.as_str()) == (attack.code, attack.journal) => {
             "same".to_owned()
         }
-        Came::Refused(code, row) => {
+        Outcome::Refused(code, row) => {
             wrong.push(format!(
                 "{}: {code} {row}, not {} {}",
                 attack.name, attack.code, attack.journal
             ));
             format!("{code} {row}")
         }
-        Came::Unsayable(why) => {
-            *unsayable += 1;
+        Outcome::Inexpressible(why) => {
+            *inexpressible += 1;
             format!("cannot be said: {why}")
         }
     };

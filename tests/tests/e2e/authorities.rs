@@ -1,5 +1,4 @@
-//! The root is replaced on real replicas while nodes come and go; and lists of revoked certificates that a stranger
-//! checks.
+//! Rotation of the root CA and the intermediate CAs, and certificate revocation lists (CRLs) verified with OpenSSL.
 
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -12,7 +11,7 @@ use serde_json::Value;
 
 use crate::dispatch::{capabilities, request, working_node};
 
-/// Waits until `palyra ca status` is as wanted.
+/// Waits until the output of `palyra ca status` satisfies `wanted`.
 async fn status(cluster: &Cluster, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     eventually(what, async || {
         let answer = cluster.palyra(&["ca", "status", "--all", "-o", "json"]);
@@ -30,7 +29,7 @@ async fn advance(cluster: &Cluster, how: &[&str], to: &str) {
     let command = [&["ca", "rotate", "root", "advance", "-o", "json"], how].concat();
     let step = eventually("the step to be taken", async || {
         let answer = cluster.palyra(&command);
-        // Replicas take a moment for the step before, and the leader for the last signature.
+        // Retry while the replicas finish the previous step, or the leader makes the last signature.
         (!answer.err.contains("E0704")).then_some(answer)
     })
     .await;
@@ -48,7 +47,7 @@ async fn works(cluster: &Cluster, device_id: &str, what: &str) {
     assert_eq!(done.state, "succeeded", "{what}: {done:?}");
 }
 
-/// A node that was paired and served once, and is stopped now.
+/// Pairs a node, waits until it is online, and kills its agent.
 async fn stopped_node(cluster: &Cluster, name: &str) -> (PathBuf, String) {
     let (dir, device_id, mut agent) = working_node(cluster, name).await;
     agent.kill();
@@ -62,7 +61,7 @@ async fn comes_back(cluster: &Cluster, dir: &Path, device_id: &str) -> Agent {
     agent
 }
 
-pub(crate) async fn the_root_is_replaced_while_nodes_come_and_go(cluster: &mut Cluster) {
+pub(crate) async fn root_ca_rotates_while_nodes_connect_and_disconnect(cluster: &mut Cluster) {
     let before = status(cluster, "the replicas to be ready", replicas_ready).await;
     let (_, steady, _agent) = working_node(cluster, "steady-root").await;
     let (first_dir, first) = stopped_node(cluster, "away-in-distribute").await;
@@ -88,7 +87,7 @@ pub(crate) async fn the_root_is_replaced_while_nodes_come_and_go(cluster: &mut C
     works(cluster, &steady, "issue").await;
     let _first = comes_back(cluster, &first_dir, &first).await;
     let (third_dir, third) = stopped_node(cluster, "paired-in-issue").await;
-    // Nodes of other tests may be missing as well.
+    // The list may also contain nodes of other tests.
     status(
         cluster,
         "the node that is away to be the one of them that is missing",
@@ -112,7 +111,7 @@ pub(crate) async fn the_root_is_replaced_while_nodes_come_and_go(cluster: &mut C
     after_the_end(cluster, &before, &steady, &left, &last_dir).await;
 }
 
-/// The old root is gone: who was told goes on, who was not says why.
+/// After the old root is retired, nodes that received the new root keep working, and the others report why they cannot.
 async fn after_the_end(
     cluster: &mut Cluster,
     before: &Value,
@@ -142,20 +141,20 @@ async fn after_the_end(
     let (_, new, _new) = working_node(cluster, "paired-after").await;
     works(cluster, &new, "new").await;
 
-    // Who was away throughout says so, and how it comes back.
+    // The node that was offline throughout reports the cause, and how to pair again.
     let _last = cluster.start_node(last_dir, None);
     eventually("the node that was left behind to say why", async || {
         let status = palyra_node::service::status(last_dir).await.ok()?.agent?;
         (status.last_error.contains("N0901") && status.last_error.contains("pair --replace")).then_some(())
     })
     .await;
-    // And a replica that starts anew finds its way with what is on its disk.
+    // A restarted replica loads the new certificates from disk.
     cluster.kill(2);
     cluster.start_replica(2);
     works(cluster, steady, "restarted").await;
 }
 
-/// `GET path` from a replica's port for metrics and health.
+/// Sends `GET path` to the metrics port of replica 1, and returns the body.
 fn get(cluster: &Cluster, path: &str) -> Vec<u8> {
     let mut stream = std::net::TcpStream::connect(("127.0.0.1", cluster.port(1, 5))).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\nHost: palyra\r\n\r\n").unwrap();
@@ -170,7 +169,7 @@ fn get(cluster: &Cluster, path: &str) -> Vec<u8> {
     all.split_off(head + 4)
 }
 
-/// The number of replica 3's active authority, once it has published a list.
+/// Returns the number of replica 3's active intermediate CA, once that CA has published a CRL.
 fn listed(status: &Value) -> Option<u64> {
     let all = status["authorities"].as_array()?;
     let one = all
@@ -179,7 +178,7 @@ fn listed(status: &Value) -> Option<u64> {
     one["number"].as_u64()
 }
 
-pub(crate) async fn a_stranger_checks_the_lists_of_revoked_certificates(cluster: &mut Cluster) {
+pub(crate) async fn openssl_verifies_published_crls(cluster: &mut Cluster) {
     let (dir, device_id, mut agent) = working_node(cluster, "to-be-listed").await;
     agent.kill();
     let credential = identity(&dir).1;
@@ -189,7 +188,7 @@ pub(crate) async fn a_stranger_checks_the_lists_of_revoked_certificates(cluster:
     std::fs::write(place("leaf.pem"), pem(&chain[..1])).unwrap();
     std::fs::write(place("authorities.pem"), pem(&chain[1..])).unwrap();
     std::fs::write(place("roots.pem"), &credential.roots).unwrap();
-    // Approved at replica 3, so its authority signed it.
+    // The pairing was approved at replica 3, so that replica's intermediate CA signed the certificate.
     let now = status(cluster, "a list of replica 3", |now| listed(now).is_some()).await;
     let list = format!("/crl/r3-{}", listed(&now).unwrap());
     let listing = String::from_utf8(get(cluster, "/crl")).unwrap();
@@ -198,7 +197,7 @@ pub(crate) async fn a_stranger_checks_the_lists_of_revoked_certificates(cluster:
     std::fs::write(place("list.pem"), fetch("pem")).unwrap();
     let verify = |crl: &str| {
         let paths = ["roots.pem", "authorities.pem", crl, "leaf.pem"].map(place);
-        // The stranger's clock is a little behind.
+        // Verify with a clock that is slightly behind.
         let now = palyra_client::wall_ms() / 1000 - 200;
         let output = Command::new("openssl")
             .args(["verify", "-attime", &now.to_string(), "-crl_check", "-CAfile"])
@@ -217,7 +216,7 @@ pub(crate) async fn a_stranger_checks_the_lists_of_revoked_certificates(cluster:
         })
     };
     let Ok((good, said)) = verify("list.pem") else {
-        println!("  openssl is not installed: only the form of the lists is checked");
+        palyra_tests::runner::skip("openssl is not installed, so only the format of the CRLs is checked");
         assert_eq!(fetch("crl")[0], 0x30);
         return;
     };
@@ -237,7 +236,7 @@ pub(crate) async fn a_stranger_checks_the_lists_of_revoked_certificates(cluster:
     assert!(said.contains("revoked"), "{said}");
 }
 
-pub(crate) async fn authorities_are_replaced_one_and_all(cluster: &mut Cluster) {
+pub(crate) async fn intermediate_cas_rotate_singly_and_together(cluster: &mut Cluster) {
     let (_, device_id, _agent) = working_node(cluster, "steady-authority").await;
     let numbers = |status: &Value| -> Vec<u64> {
         let all = status["authorities"].as_array().unwrap().iter();
@@ -272,7 +271,7 @@ pub(crate) async fn authorities_are_replaced_one_and_all(cluster: &mut Cluster) 
     works(cluster, &device_id, "old certificates").await;
     let (_, fresh, _fresh) = working_node(cluster, "by-a-new-authority").await;
     works(cluster, &fresh, "new certificates").await;
-    // The keys of all of them are where a restart finds them.
+    // Each replica finds its new key after a restart.
     for id in 1..=3 {
         cluster.kill(id);
         cluster.start_replica(id);

@@ -1,4 +1,4 @@
-//! Certificates that live seconds: renewals in a row, a rotation, an end in sleep, a copied folder.
+//! Certificates with a TTL of seconds: repeated renewal, rotation, expiry during sleep, and a cloned data directory.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use palyra_proto::node::v1::{DeviceInfo, GetDeviceRequest};
 use palyra_tests::cluster::{Cluster, eventually};
 use palyra_tests::node::identity;
 
-/// Long enough for a busy machine, short enough for a test.
+/// The configuration for a certificate TTL that is short, but still long enough for a busy machine.
 const SHORT: &str = "\n[certificates]\nnode_validity = \"12s\"\nshort_lives = true\n";
 
 async fn device(cluster: &Cluster, id: &str) -> Option<DeviceInfo> {
@@ -17,7 +17,7 @@ async fn device(cluster: &Cluster, id: &str) -> Option<DeviceInfo> {
     cluster.client().get_device(request).await.ok()?.device
 }
 
-/// Waits until the device is as wanted.
+/// Waits until the device's record satisfies `wanted`.
 async fn becomes(
     cluster: &Cluster,
     id: &str,
@@ -30,7 +30,7 @@ async fn becomes(
     .await
 }
 
-/// Starts every replica anew, with or without short lives.
+/// Restarts every replica, with or without the short certificate TTL.
 fn restart(cluster: &mut Cluster, short: bool) {
     for id in cluster.running() {
         let path = format!("{}/palyrad.toml", cluster.folder(id));
@@ -54,13 +54,13 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-pub(crate) async fn certificates_that_live_seconds(cluster: &mut Cluster) {
+pub(crate) async fn short_lived_certificates_renew_rotate_and_recover(cluster: &mut Cluster) {
     restart(cluster, true);
     let dir = cluster.pair_node("brief").await;
     let (id, first) = identity(&dir);
     let mut agent = cluster.start_node(&dir, None);
     cluster.online(&id).await;
-    // Several renewals in a row, with work in between.
+    // Several renewals in a row, each followed by a job.
     for renewals in 1..=2 {
         becomes(cluster, &id, "a renewal", |seen| seen.counter >= renewals).await;
         let arguments = ["node", "invoke", &id, "echo", "--input", "{}", "--wait"];
@@ -70,7 +70,7 @@ pub(crate) async fn certificates_that_live_seconds(cluster: &mut Cluster) {
         "device", "rotate", &id, "--reason", "spring", "--wait", "-o", "json",
     ];
     assert_eq!(cluster.palyra(&arguments).ok().field("state"), "in_use");
-    // Asleep past the end, the node recovers by itself.
+    // The node sleeps until its certificate has expired, and then recovers automatically.
     agent.freeze();
     becomes(cluster, &id, "the end of the certificate", |seen| {
         !seen
@@ -83,7 +83,7 @@ pub(crate) async fn certificates_that_live_seconds(cluster: &mut Cluster) {
     let seen = becomes(cluster, &id, "the recovery", |seen| seen.recovered_at_ms > 0).await;
     assert!(seen.suspicion.is_none(), "{seen:?}");
     cluster.online(&id).await;
-    // A copy of the folder, as it was a renewal ago, on another machine.
+    // Start a copy of the data directory that is one renewal out of date.
     let elsewhere = cluster.path().join("copied");
     agent.kill();
     copy(&dir, &elsewhere);

@@ -1,4 +1,4 @@
-//! The console in a real browser: an operator's day by clicking. The modules hold what `tests/console` adds.
+//! The web console in a real browser. This file tests the main workflow; `tests/desk` runs the submodules' tests.
 
 pub(crate) mod faults;
 pub(crate) mod fronts;
@@ -10,8 +10,8 @@ use palyra_tests::browser::Browser;
 use palyra_tests::cluster::{Cluster, binary};
 use palyra_tests::hands::{Agent, Hands, item, text};
 
-/// An operator with a browser and a command line, at a cluster of its own.
-struct Desk {
+/// An operator's browser and CLI, and their own cluster.
+struct Console {
     browser: Browser,
     hands: Hands,
     cluster: Cluster,
@@ -21,22 +21,22 @@ fn example(file: &str) -> String {
     text(&std::fs::canonicalize("../cluster/example").unwrap().join(file))
 }
 
-impl Desk {
-    fn new(replicas: u64, javascript: bool) -> Option<Desk> {
+impl Console {
+    fn new(replicas: u64, javascript: bool) -> Option<Console> {
         let browser = Browser::start(javascript)?;
         let cluster = Cluster::bootstrap(replicas);
         let hands = Hands::of(&cluster, binary("palyra"), cluster.path().to_owned());
         hands.until(&["cluster", "status"], |status| {
             status["voters"] == replicas && status["feature_level"].as_u64() >= Some(4)
         });
-        Some(Desk {
+        Some(Console {
             browser,
             hands,
             cluster,
         })
     }
 
-    /// Replicas call each other 127.0.0.1, so that a cookie of this name does not reach another one by itself.
+    /// Uses `localhost` while replicas link to 127.0.0.1, so the browser does not send this cookie to other replicas.
     fn origin(&self, replica: u64) -> String {
         format!("https://localhost:{}", self.cluster.port(replica, 0))
     }
@@ -58,7 +58,7 @@ impl Desk {
         printed.ok().out.trim().to_owned()
     }
 
-    /// Pastes a link, which works without JavaScript too.
+    /// Signs in by pasting a link, which also works without JavaScript.
     fn sign_in(&self, replica: u64, role: &str) {
         self.open(replica, "sign-in");
         self.browser.fill("secret", &(self.link(replica, role) + "\n"));
@@ -70,7 +70,7 @@ impl Desk {
         self.browser.sees("h1", title);
     }
 
-    /// Clicks the button of an action, fills its form in, and sends it.
+    /// Clicks an action's button, fills in its form, and submits it.
     fn act(&self, action: &str, fields: &[(&str, &str)]) {
         self.browser
             .click(&format!("a[href*='do/{action}'], [formaction*='do/{action}']"));
@@ -84,7 +84,7 @@ impl Desk {
         self.browser.click("#submit");
     }
 
-    /// Mints a PIN, starts a machine with it, and approves that by its check digits.
+    /// Creates a PIN, starts an agent with it, and approves the pairing with the check digits.
     fn pair(&self, kind: &str, name: &str, more: &[&str]) -> Agent {
         self.go("approvals", "Pairing");
         self.act("mint-pin", &[("device_name", name)]);
@@ -116,7 +116,7 @@ impl Desk {
         machine
     }
 
-    /// Pairs the example's worker, allows a run of its tool, and has it run.
+    /// Pairs the example worker, approves a grant for its tool, and starts the run.
     fn work(&self) -> Agent {
         let (config, policy) = (example("worker.toml"), text(&self.hands.dir.join("policy.toml")));
         std::fs::write(
@@ -150,9 +150,9 @@ impl Desk {
     }
 }
 
-/// The story of `cluster/up --demo`. The replica that is killed both leads and serves the page.
-pub(crate) fn a_day_goes_by_in_the_console() {
-    let Some(mut desk) = Desk::new(3, true) else {
+/// Follows the steps of `cluster/up --demo`. The killed replica is both the leader and the one that serves the page.
+pub(crate) fn demo_workflow_works_in_browser() {
+    let Some(mut desk) = Console::new(3, true) else {
         return;
     };
     let leader = desk.hands.ask(&["cluster", "status"])["leader_id"]
@@ -179,7 +179,7 @@ pub(crate) fn a_day_goes_by_in_the_console() {
     desk.browser.sees("#s-result", "\"matches\": 3");
     desk.go("", "Overview");
     desk.browser
-        .sees("#s-needs-you", &format!("r{leader} does not answer"));
+        .sees("#s-needs-attention", &format!("r{leader} is not responding"));
     desk.cluster.start_replica(leader);
     desk.browser.sees("#s-figures", "1 of 3 replicas");
 
@@ -197,7 +197,7 @@ pub(crate) fn a_day_goes_by_in_the_console() {
     desk.browser.sees("#filters", "1 of 1");
     desk.browser.click("tbody a.name");
     desk.act("revoke", &[("reason", "sold"), ("confirm", "forge-1")]);
-    desk.browser.sees("#s-refused", "another one");
+    desk.browser.sees("#s-refused", "does not match");
     desk.send(&[("confirm", "mill")]);
     assert!(
         desk.browser
@@ -206,7 +206,7 @@ pub(crate) fn a_day_goes_by_in_the_console() {
     );
     assert_eq!(node.end().0, 3);
     desk.browser.click("#s-journal li a");
-    assert!(!desk.browser.sees("#s-proof", "holds").contains("does not hold"));
+    assert!(!desk.browser.sees("#s-proof", "verified").contains("mismatch"));
     desk.browser.click("[href$='journal/verify']");
     desk.browser.sees("#head", "intact");
     assert_eq!(desk.browser.complaints(), [""; 0]);

@@ -1,4 +1,4 @@
-//! Data folders that must not run any more: an older copy, and that of a removed replica.
+//! Data directories that must not run again: an outdated copy, and the directory of a removed replica.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use palyra_tests::cluster::{Answer, Cluster};
 use crate::damage::copy_folder;
 use crate::faults::caught_up;
 
-/// Runs a replica until it ends by itself.
+/// Runs a replica in the foreground until it exits.
 fn run(cluster: &Cluster, id: u64) -> Answer {
     cluster.palyrad(&["run", "--config", &format!("{}/palyrad.toml", cluster.folder(id))])
 }
@@ -19,7 +19,7 @@ fn token(cluster: &Cluster, name: &str) -> String {
     minted.field("token").as_str().unwrap().to_owned()
 }
 
-pub(crate) async fn an_old_copy_takes_no_part(cluster: &mut Cluster) {
+pub(crate) async fn outdated_copy_of_replica_cannot_rejoin(cluster: &mut Cluster) {
     let [folder, newest, old] = ["", "-newest", "-old"].map(|name| cluster.folder(3) + name);
     cluster.terminate(3);
     copy_folder(folder.as_ref(), old.as_ref());
@@ -36,7 +36,7 @@ pub(crate) async fn an_old_copy_takes_no_part(cluster: &mut Cluster) {
     let status = cluster.palyra(&["cluster", "status", "-o", "json"]).ok();
     assert_eq!(status.field("failures_tolerated"), 0, "{}", status.out);
 
-    // An old database in the newest folder is recognised before anybody is asked.
+    // An old database in the current directory is detected locally, before the replica contacts its peers.
     fs::copy(format!("{newest}/started"), format!("{folder}/started")).unwrap();
     let refused = run(cluster, 3);
     assert!(refused.err.contains("is an old copy"), "{}", refused.err);
@@ -47,7 +47,7 @@ pub(crate) async fn an_old_copy_takes_no_part(cluster: &mut Cluster) {
     caught_up(cluster).await;
 }
 
-pub(crate) async fn a_removed_replica_is_told_so(cluster: &mut Cluster) {
+pub(crate) async fn removed_replica_reports_its_removal(cluster: &mut Cluster) {
     let name = "leaves";
     let joined = cluster.join(&token(cluster, name), name, 5);
     assert_eq!(joined.code, 0, "{}", joined.err);

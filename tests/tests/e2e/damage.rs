@@ -1,4 +1,4 @@
-//! What happens to data folders: a byte changes, a disk is full, a database is lost, a later release has been there.
+//! Damaged data directories: a changed byte, a full disk, a lost database, and data written by a newer release.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ pub(crate) fn copy_folder(from: &Path, to: &Path) {
     assert!(copied.success());
 }
 
-/// Flips one bit of the first place where `text` stands in a file of the database. Answers whether it stood anywhere.
+/// Flips one bit of the first occurrence of `text` in the database files. Returns whether it was found.
 fn change_a_byte(db: &Path, text: &str) -> bool {
     let mut files: Vec<PathBuf> = std::fs::read_dir(db)
         .unwrap()
@@ -36,13 +36,13 @@ fn change_a_byte(db: &Path, text: &str) -> bool {
     false
 }
 
-pub(crate) async fn one_changed_byte_is_found(cluster: &mut Cluster) {
+pub(crate) async fn journal_verify_detects_one_changed_byte(cluster: &mut Cluster) {
     let (device_id, _) = identity(&cluster.pair_node("remembered").await);
     let reason = "a reason that stands in the journal";
     let _ = cluster
         .palyra(&["device", "revoke", &device_id, "--reason", reason])
         .ok();
-    // As somebody does who wants to look into it: the replica is stopped while its folder is copied.
+    // Stop the replica while its directory is copied, as an auditor would.
     cluster.terminate(1);
     let copy = cluster.path().join("copy");
     copy_folder(Path::new(&cluster.folder(1)), &copy);
@@ -62,7 +62,7 @@ pub(crate) async fn one_changed_byte_is_found(cluster: &mut Cluster) {
     caught_up(cluster).await;
 }
 
-pub(crate) async fn a_folder_from_the_future_is_refused(cluster: &mut Cluster) {
+pub(crate) async fn data_directory_of_newer_release_is_rejected(cluster: &mut Cluster) {
     cluster.terminate(2);
     let folder = PathBuf::from(cluster.folder(2));
     let format = folder.join("db/FORMAT");
@@ -80,7 +80,7 @@ pub(crate) async fn a_folder_from_the_future_is_refused(cluster: &mut Cluster) {
     caught_up(cluster).await;
 }
 
-pub(crate) async fn a_replica_without_its_database_stays_out(cluster: &mut Cluster) {
+pub(crate) async fn replica_without_database_cannot_rejoin(cluster: &mut Cluster) {
     cluster.terminate(3);
     let folder = PathBuf::from(cluster.folder(3));
     let aside = cluster.path().join("db-aside");
@@ -102,11 +102,11 @@ pub(crate) async fn a_replica_without_its_database_stays_out(cluster: &mut Clust
     caught_up(cluster).await;
 }
 
-/// A small file system of its own; gone with the test.
+/// A small tmpfs. Dropping the value unmounts it.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// `None` where this user may not mount.
+    /// Returns `None` if this user cannot mount.
     fn mount(at: &Path, size: &str) -> Option<Self> {
         std::fs::create_dir_all(at).unwrap();
         let options = format!("size={size},mode=0700");
@@ -119,13 +119,13 @@ impl SmallDisk {
             .then(|| SmallDisk(at.to_path_buf()))
     }
 
-    /// Writes until nothing more goes in.
+    /// Fills the file system completely.
     fn fill(&self) {
         let mut ballast = std::fs::File::create(self.0.join("ballast")).unwrap();
         while ballast.write_all(&[7; 4096]).is_ok() {}
     }
 
-    /// Fills it but for so many MiB.
+    /// Fills the file system until `mib` MiB are left.
     fn leave(&self, mib: u64) {
         let found = nix::sys::statvfs::statvfs(&self.0).unwrap();
         let mut ballast = std::fs::File::create_new(self.0.join("ballast")).unwrap();
@@ -146,7 +146,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Waits until replica 3 has the condition, or has it no more.
+/// Waits until replica 3 reports the condition `name`, or stops reporting it if `holds` is false.
 async fn condition(cluster: &Cluster, name: &str, holds: bool) {
     cluster
         .becomes(name, |status| {
@@ -159,7 +159,7 @@ async fn condition(cluster: &Cluster, name: &str, holds: bool) {
         .await;
 }
 
-/// Replica 3 warns, then takes no new work and reads on, and takes work again when there is room.
+/// Replica 3 first warns, then rejects new work but serves reads, and accepts work again once space is free.
 async fn fills_up(cluster: &Cluster, disk: &SmallDisk, device_id: &str) {
     disk.leave(30);
     condition(cluster, "DiskLow", true).await;
@@ -181,13 +181,13 @@ async fn fills_up(cluster: &Cluster, disk: &SmallDisk, device_id: &str) {
     );
 }
 
-pub(crate) async fn a_full_disk_stops_one_replica(cluster: &mut Cluster) {
+pub(crate) async fn full_disk_stops_only_its_replica(cluster: &mut Cluster) {
     let folder = PathBuf::from(cluster.folder(3));
     let aside = cluster.path().join("r3-aside");
     cluster.terminate(3);
     std::fs::rename(&folder, &aside).unwrap();
     let Some(disk) = SmallDisk::mount(&folder, "256m") else {
-        println!("  left out: a small disk needs the right to mount");
+        palyra_tests::runner::skip("this user cannot mount a tmpfs");
         std::fs::remove_dir(&folder).unwrap();
         std::fs::rename(&aside, &folder).unwrap();
         cluster.start_replica(3);
@@ -201,7 +201,7 @@ pub(crate) async fn a_full_disk_stops_one_replica(cluster: &mut Cluster) {
     disk.fill();
     let payload = format!("\"{}\"", "x".repeat(100 * 1024));
     let ended = loop {
-        // The majority goes on: each of these is accepted and answered.
+        // The other two replicas are a majority, so every job succeeds.
         let done = invoke(cluster, 1, request(&device_id, "echo", &payload)).await;
         assert_eq!(done.state, "succeeded", "{done:?}");
         if let Some(ended) = cluster.ended(3) {

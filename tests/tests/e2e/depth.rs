@@ -1,5 +1,5 @@
-//! Dispatches at depth, on real nodes: slots and queues, attempts, what programs write, and what becomes of work that
-//! is under way when a replica dies, when the node does, and when both do.
+//! Jobs on real nodes in detail: slots, queues, retries, output, and jobs in flight when a replica, the node or both
+//! crash.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use palyra_tests::node::{Agent, Puppet, identity};
 
 use crate::dispatch::{invoke, lines, request, retire};
 
-/// `once` and `again` note each run, say that they are up, and end when the file `go` is there.
+/// `once` and `again` append a line to a file at each start, and exit when the file `go` exists.
 const CAPABILITIES: &str = r#"
 [[capability]]
 name = "once"
@@ -65,7 +65,7 @@ async fn node(cluster: &Cluster, name: &str) -> (PathBuf, String, Agent) {
     (dir, device_id, agent)
 }
 
-/// Submits without a wait for the end.
+/// Submits a job without waiting for its result.
 async fn submit(cluster: &Cluster, at: u64, device_id: &str, capability: &str) -> DispatchInfo {
     let mut job = request(device_id, capability, "{}");
     (job.wait_ms, job.timeout_ms) = (0, 300_000);
@@ -89,7 +89,7 @@ async fn begun(dir: &Path, file: &str, count: usize) {
     .await;
 }
 
-pub(crate) async fn what_a_program_writes_is_seen(cluster: &mut Cluster) {
+pub(crate) async fn job_output_is_visible_at_every_replica(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = node(cluster, "chatty").await;
     let job = submit(cluster, 1, &device_id, "chats").await;
     for at in 1..=3 {
@@ -131,7 +131,7 @@ pub(crate) async fn what_a_program_writes_is_seen(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn what_fails_for_a_while_is_tried_again(cluster: &mut Cluster) {
+pub(crate) async fn temporary_failure_is_retried(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = node(cluster, "flaky").await;
     let mut job = request(&device_id, "flaky", "{}");
     job.max_attempts = 2;
@@ -156,7 +156,7 @@ pub(crate) async fn what_fails_for_a_while_is_tried_again(cluster: &mut Cluster)
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn slots_and_queues_are_kept(cluster: &mut Cluster) {
+pub(crate) async fn concurrency_and_queue_limits_are_enforced(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = node(cluster, "narrow").await;
     let job = |payload: &str, priority: &str| {
         let mut job = request(&device_id, "narrow", payload);
@@ -178,7 +178,7 @@ pub(crate) async fn slots_and_queues_are_kept(cluster: &mut Cluster) {
     let refused = cluster.client_at(1).invoke(job("4", "high")).await.unwrap_err();
     assert_eq!(refused.code, "E0615");
     assert!(
-        refused.message.contains("2 dispatches wait while 1 are with it"),
+        refused.message.contains("2 jobs are waiting and 1 are assigned"),
         "{refused}"
     );
     let told = cluster
@@ -212,7 +212,7 @@ pub(crate) async fn slots_and_queues_are_kept(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-/// What dies while work is under way.
+/// The process that crashes while jobs are in flight.
 #[derive(Clone, Copy, PartialEq)]
 enum Dies {
     Replica,
@@ -220,7 +220,7 @@ enum Dies {
     Both,
 }
 
-pub(crate) async fn work_in_flight_ends_right(cluster: &mut Cluster) {
+pub(crate) async fn in_flight_jobs_finish_correctly_after_crashes(cluster: &mut Cluster) {
     for (dies, name) in [
         (Dies::Replica, "flight-r"),
         (Dies::Node, "flight-n"),
@@ -232,7 +232,7 @@ pub(crate) async fn work_in_flight_ends_right(cluster: &mut Cluster) {
     Box::pin(delivered(cluster)).await;
 }
 
-/// Kills what dies, and brings it back.
+/// Kills the replica, the agent or both, and restarts a killed agent.
 fn strike(cluster: &mut Cluster, dies: Dies, holder: u64, dir: &Path, agent: Agent) -> Agent {
     let mut agent = agent;
     if dies != Dies::Node {
@@ -245,7 +245,7 @@ fn strike(cluster: &mut Cluster, dies: Dies, holder: u64, dir: &Path, agent: Age
     agent
 }
 
-/// Programs run when it happens.
+/// The crash happens while the jobs are running.
 async fn running(cluster: &mut Cluster, dies: Dies, name: &str) {
     let (dir, device_id, agent) = node(cluster, name).await;
     let once = submit(cluster, 1, &device_id, "once").await;
@@ -281,7 +281,7 @@ async fn running(cluster: &mut Cluster, dies: Dies, name: &str) {
     retire(cluster, &device_id).await;
 }
 
-/// Programs have ended while the node's replica was frozen: it knows of no result.
+/// The jobs finish while the node's replica is frozen, so the replica has no results when the crash happens.
 async fn finished(cluster: &mut Cluster, dies: Dies, name: &str) {
     let (dir, device_id, agent) = node(cluster, name).await;
     let once = submit(cluster, 1, &device_id, "once").await;
@@ -315,7 +315,7 @@ async fn finished(cluster: &mut Cluster, dies: Dies, name: &str) {
     retire(cluster, &device_id).await;
 }
 
-/// Delivered and not acknowledged: the node comes back without it.
+/// The jobs were delivered but not acknowledged, and the node reconnects without them.
 async fn delivered(cluster: &mut Cluster) {
     let dir = cluster.pair_node("flight-d").await;
     let mut puppet = Puppet::attach(&dir, &cluster.node_addr(1), vec![]).await.unwrap();

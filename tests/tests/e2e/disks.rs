@@ -1,5 +1,5 @@
-//! Disks that may be well again: not mounted yet, full at the start, or hanging. A supervisor starts the replica again,
-//! and nobody calls its folder damaged.
+//! Temporary disk faults: not mounted yet, full at startup, or hanging. The replica must let a supervisor restart it,
+//! and must not report its data directory as damaged.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,14 +11,14 @@ use palyra_tests::cluster::{Answer, Cluster, eventually};
 use crate::dispatch::{invoke, request, working_node};
 use crate::faults::caught_up;
 
-/// A disk of its own for one folder, which can be filled and frozen; gone with the test.
+/// A loop-mounted file system that can be filled and frozen. Dropping the value unmounts it.
 struct Disk {
     at: PathBuf,
     is_frozen: bool,
 }
 
 impl Disk {
-    /// `None` where this user may not mount.
+    /// Returns `None` if this user cannot mount.
     fn mount(at: &Path) -> Option<Disk> {
         let image = at.with_extension("image");
         std::fs::File::create(&image).unwrap().set_len(192 << 20).unwrap();
@@ -32,7 +32,7 @@ impl Disk {
         })
     }
 
-    /// Writes until nothing more goes in.
+    /// Fills the file system completely.
     fn fill(&self) {
         let mut ballast = std::fs::File::create(self.at.join("ballast")).unwrap();
         for block in [1 << 20, 4096, 1] {
@@ -41,7 +41,7 @@ impl Disk {
         }
     }
 
-    /// From now on, whoever writes waits.
+    /// Freezes the file system, so that all writes block.
     fn freeze(&mut self) {
         self.is_frozen = true;
         let frozen = Command::new("fsfreeze").arg("-f").arg(&self.at).status().unwrap();
@@ -63,7 +63,7 @@ impl Drop for Disk {
     }
 }
 
-/// Copies what is in a folder.
+/// Copies the contents of a directory.
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status();
     assert!(copied.unwrap().success());
@@ -77,7 +77,7 @@ fn start(cluster: &Cluster, folder: &Path) -> Answer {
     ])
 }
 
-/// What a page of the metrics port says.
+/// Returns the HTTP response for `path` on a replica's metrics port.
 pub(crate) fn page(cluster: &Cluster, id: u64, path: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", cluster.port(id, 5))).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
@@ -86,7 +86,7 @@ pub(crate) fn page(cluster: &Cluster, id: u64, path: &str) -> String {
     said
 }
 
-pub(crate) async fn a_disk_may_be_well_again(cluster: &mut Cluster) {
+pub(crate) async fn temporary_disk_fault_is_not_reported_as_damage(cluster: &mut Cluster) {
     cluster.terminate(3);
     let folder = PathBuf::from(cluster.folder(3));
     let aside = cluster.path().join("r3-aside");
@@ -107,12 +107,12 @@ pub(crate) async fn a_disk_may_be_well_again(cluster: &mut Cluster) {
         full_at_the_start(cluster, &disk);
         hangs(cluster, &mut disk).await;
         cluster.terminate(3);
-        // Not as it was before: a replica must not forget what it has acknowledged.
+        // Keep the current data, not the earlier copy: a replica must not lose writes that it has acknowledged.
         std::fs::remove_dir_all(&aside).unwrap();
         std::fs::create_dir(&aside).unwrap();
         copy(&folder, &aside);
     } else {
-        println!("  left out: a disk of its own needs the right to mount");
+        palyra_tests::runner::skip("this user cannot mount a disk image");
     }
     std::fs::remove_dir(&folder).unwrap();
     std::fs::rename(&aside, &folder).unwrap();
@@ -140,7 +140,7 @@ async fn hangs(cluster: &mut Cluster, disk: &mut Disk) {
     disk.freeze();
     let done = invoke(cluster, 1, request(&device_id, "echo", "1")).await;
     assert_eq!(done.state, "succeeded", "the majority goes on: {done:?}");
-    let trouble = "the disk does not answer";
+    let trouble = "the disk is not responding";
     eventually("a replica that is not ready", async || {
         page(cluster, 3, "/health/ready").contains(trouble).then_some(())
     })

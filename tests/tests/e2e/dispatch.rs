@@ -1,4 +1,4 @@
-//! What operators have nodes do, through any replica.
+//! Jobs that operators submit to nodes, through any replica.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -55,7 +55,7 @@ effect = "once"
 local_mediation = true
 "#;
 
-/// Writes the capability file and its program. Answers the file's path.
+/// Writes the capability file and its program. Returns the file's path.
 pub(crate) fn capabilities(cluster: &Cluster) -> PathBuf {
     let dir = cluster.path().join("capabilities");
     std::fs::create_dir_all(&dir).unwrap();
@@ -73,7 +73,7 @@ pub(crate) fn capabilities(cluster: &Cluster) -> PathBuf {
     file
 }
 
-/// Pairs and starts a node with these capabilities; waits until it is online.
+/// Pairs and starts a node with the test capabilities, and waits until it is online.
 pub(crate) async fn working_node(cluster: &Cluster, name: &str) -> (PathBuf, String, Agent) {
     let dir = cluster.pair_node(name).await;
     let (device_id, _) = identity(&dir);
@@ -82,7 +82,7 @@ pub(crate) async fn working_node(cluster: &Cluster, name: &str) -> (PathBuf, Str
     (dir, device_id, agent)
 }
 
-/// Revokes a test's node, so that the next test begins without it.
+/// Revokes a test's node, so that it does not affect later tests.
 pub(crate) async fn retire(cluster: &Cluster, device_id: &str) {
     let revoke = RevokeDeviceRequest {
         device_id: device_id.to_owned(),
@@ -117,7 +117,7 @@ pub(crate) fn lines(path: &Path) -> usize {
     std::fs::read_to_string(path).unwrap_or_default().lines().count()
 }
 
-pub(crate) async fn every_replica_reaches_the_node(cluster: &mut Cluster) {
+pub(crate) async fn job_reaches_node_through_any_replica(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = working_node(cluster, "worker").await;
     let info = cluster.online(&device_id).await;
     assert!(
@@ -140,7 +140,7 @@ pub(crate) async fn every_replica_reaches_the_node(cluster: &mut Cluster) {
     }
     let notes = std::fs::read_to_string(dir.join("notes")).unwrap();
     assert_eq!(notes, "{\"from\":1}\n{\"from\":2}\n{\"from\":3}\n");
-    // The same request at another replica is answered, not done again.
+    // The same request at another replica is deduplicated: the job does not run again.
     let mut same = request(&device_id, "notes.append", "{\"once\":1}");
     same.request_id = palyra_client::new_ulid();
     let first = invoke(cluster, 1, same.clone()).await;
@@ -174,7 +174,7 @@ pub(crate) async fn every_replica_reaches_the_node(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn failures_say_what_failed(cluster: &mut Cluster) {
+pub(crate) async fn failed_job_reports_cause(cluster: &mut Cluster) {
     let (_dir, device_id, _agent) = working_node(cluster, "failing").await;
     for (capability, code, words) in [
         ("fails", "program_failed", "the cause"),
@@ -200,7 +200,7 @@ pub(crate) async fn failures_say_what_failed(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn bad_requests_are_refused(cluster: &mut Cluster) {
+pub(crate) async fn invalid_requests_are_rejected_without_side_effects(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = working_node(cluster, "strict").await;
     let client = cluster.client_at(2);
     let refuse = async |request: InvokeRequest| client.invoke(request).await.unwrap_err();
@@ -225,7 +225,7 @@ pub(crate) async fn bad_requests_are_refused(cluster: &mut Cluster) {
     let mut long = request(&device_id, "echo", "{}");
     long.timeout_ms = 25 * 3_600_000;
     assert_eq!(refuse(long).await.code, "E0612");
-    // A gigantic message is refused by its size, and the connection's others go on.
+    // An oversized message is rejected, and other calls on the same connection still succeed.
     let huge = format!("\"{}\"", "x".repeat(8 << 20));
     let (refused, fine) = tokio::join!(refuse(request(&device_id, "echo", &huge)), client.status());
     assert!(refused.exit_code() != 0 && fine.is_ok(), "{refused}");
@@ -238,7 +238,7 @@ pub(crate) async fn bad_requests_are_refused(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn the_person_at_the_machine_is_asked(cluster: &mut Cluster) {
+pub(crate) async fn mediated_job_waits_for_local_user(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = working_node(cluster, "attended").await;
     for (allow, state) in [(true, "succeeded"), (false, "rejected")] {
         let client = cluster.client();
@@ -276,7 +276,7 @@ pub(crate) async fn the_person_at_the_machine_is_asked(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn a_cancelled_job_ends_on_the_node(cluster: &mut Cluster) {
+pub(crate) async fn cancelled_job_is_stopped_on_node(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = working_node(cluster, "cancelled").await;
     let mut slow = request(&device_id, "slow", "{}");
     slow.wait_ms = 0;
@@ -321,7 +321,7 @@ pub(crate) async fn a_cancelled_job_ends_on_the_node(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-pub(crate) async fn a_once_job_is_not_run_again(cluster: &mut Cluster) {
+pub(crate) async fn once_job_is_not_repeated_after_agent_restart(cluster: &mut Cluster) {
     let (dir, device_id, mut agent) = working_node(cluster, "crashing").await;
     let mut slow = request(&device_id, "slow", "{}");
     (slow.wait_ms, slow.timeout_ms) = (0, 120_000);
@@ -339,7 +339,7 @@ pub(crate) async fn a_once_job_is_not_run_again(cluster: &mut Cluster) {
         .unwrap()
         .dispatch
         .unwrap();
-    // Told by the new agent, or by the control plane if the new session came without it.
+    // The new agent reports the failure, or the control plane does if the new session lacks the job.
     let told = (ended.state.as_str(), ended.error_code.as_str());
     assert_eq!(told, ("failed", "agent_restarted"), "{ended:?}");
     assert_eq!(lines(&dir.join("slow")), 1, "it ran once");
@@ -349,7 +349,7 @@ pub(crate) async fn a_once_job_is_not_run_again(cluster: &mut Cluster) {
     retire(cluster, &device_id).await;
 }
 
-/// A mistake in the file keeps a new agent from starting, and the one that runs from being ended.
+/// With an invalid capability file, a new agent does not start, and a restart leaves the old agent running.
 fn a_mistake_changes_nothing(file: &str, node: &dyn Fn(&str, &[&str]) -> Answer) {
     std::fs::write(file, format!("{CAPABILITIES}\n[[capability]]\ncolour = 1\n")).unwrap();
     let refused = node("restart", &[]);
@@ -371,7 +371,7 @@ fn a_mistake_changes_nothing(file: &str, node: &dyn Fn(&str, &[&str]) -> Answer)
     );
 }
 
-pub(crate) async fn the_agent_runs_in_the_background(cluster: &mut Cluster) {
+pub(crate) async fn agent_runs_in_background(cluster: &mut Cluster) {
     let dir = cluster.pair_node("background").await;
     let (device_id, _) = identity(&dir);
     let folder = dir.display().to_string();
@@ -399,7 +399,7 @@ pub(crate) async fn the_agent_runs_in_the_background(cluster: &mut Cluster) {
     let done = invoke(cluster, 1, request(&device_id, "notes.append", "\"from behind\"")).await;
     assert_eq!(done.state, "succeeded", "{done:?}");
     let pid = status.field("pid").as_u64().unwrap();
-    // A restart reads the files again and keeps the options of the start.
+    // A restart reloads the files and keeps the original options.
     std::fs::write(&file, CAPABILITIES.replace("notes.append", "notes.add")).unwrap();
     let _ = node("restart", &[]).ok();
     let status = node("status", &["-o", "json"]).ok();

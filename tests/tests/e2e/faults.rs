@@ -1,4 +1,4 @@
-//! What breaks: replicas are killed, devices revoked.
+//! Jobs and nodes under faults: killed or frozen replicas, and revoked devices.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use palyra_tests::node::{dial, identity, refusal, registration};
 
 use crate::dispatch::{capabilities, invoke, request, working_node};
 
-pub(crate) async fn a_node_survives_each_replica_in_turn(cluster: &mut Cluster) {
+pub(crate) async fn node_reconnects_after_each_replica_crash(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = working_node(cluster, "wanderer").await;
     for round in 1..=3u64 {
         let holder = cluster.online(&device_id).await.session_replica;
@@ -53,12 +53,12 @@ pub(crate) async fn caught_up(cluster: &Cluster) {
         .await;
 }
 
-pub(crate) async fn work_goes_on_after_the_leader_is_killed(cluster: &mut Cluster) {
+pub(crate) async fn jobs_continue_after_leader_crash(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = working_node(cluster, "steady").await;
     let leader = cluster.client().status().await.unwrap().leader_id;
     cluster.kill(leader);
     let begun = Instant::now();
-    // Idempotent: one that is bound to the dead replica's session moves to the next, where `once` ends as lost.
+    // An idempotent job assigned to the dead replica's session moves to the new session. A `once` job would be lost.
     let again = request(&device_id, "echo", "\"after\"");
     let done = cluster.client().invoke(again).await.unwrap().dispatch.unwrap();
     assert_eq!(
@@ -66,7 +66,7 @@ pub(crate) async fn work_goes_on_after_the_leader_is_killed(cluster: &mut Cluste
         ("succeeded", &b"\"after\""[..]),
         "{done:?}"
     );
-    // `cluster/measure failover` is where this time is held to a limit.
+    // This time is only printed. `cluster/measure failover` checks it against a limit.
     println!(
         "  from SIGKILL of the leader to a result: {} ms",
         begun.elapsed().as_millis()
@@ -84,7 +84,7 @@ pub(crate) async fn work_goes_on_after_the_leader_is_killed(cluster: &mut Cluste
     assert_eq!(done.state, "succeeded", "the restarted replica serves");
 }
 
-pub(crate) async fn a_frozen_replica_is_left(cluster: &mut Cluster) {
+pub(crate) async fn node_moves_away_from_frozen_replica(cluster: &mut Cluster) {
     let (dir, device_id, _agent) = working_node(cluster, "patient").await;
     let holder = cluster.online(&device_id).await.session_replica;
     cluster.freeze(holder);
@@ -106,13 +106,13 @@ pub(crate) async fn a_frozen_replica_is_left(cluster: &mut Cluster) {
     assert_eq!(done.dispatch.unwrap().state, "succeeded");
     cluster.thaw(holder);
     caught_up(cluster).await;
-    // What wakes up has been left: it must not take the session back, nor end the new one.
+    // The resumed replica must not take the session back or close the new one.
     let done = invoke(cluster, holder, request(&device_id, "notes.append", "2")).await;
     assert_eq!(done.state, "succeeded", "{done:?}");
     assert_eq!(std::fs::read_to_string(dir.join("notes")).unwrap(), "1\n2\n");
 }
 
-pub(crate) async fn a_revoked_device_is_out_everywhere(cluster: &mut Cluster) {
+pub(crate) async fn revoked_device_is_rejected_by_every_replica(cluster: &mut Cluster) {
     let (dir, device_id, mut agent) = working_node(cluster, "leaver").await;
     let mut slow = request(&device_id, "slow", "{}");
     slow.wait_ms = 0;

@@ -1,4 +1,4 @@
-//! Nodes that don't behave: they get a stable code, and nobody else notices.
+//! Misbehaving nodes: they receive a stable error code, and other nodes are unaffected.
 
 use palyra_client::{ConnectOptions, connect};
 use palyra_pki::tls::SeenServer;
@@ -25,7 +25,7 @@ fn queued(device_id: &str) -> palyra_proto::dispatch::v1::InvokeRequest {
 }
 
 #[allow(clippy::too_many_lines)] // one story
-pub(crate) async fn results_late_foreign_or_twice(cluster: &mut Cluster) {
+pub(crate) async fn late_foreign_or_duplicate_result_changes_nothing(cluster: &mut Cluster) {
     let (mine, theirs) = (
         cluster.pair_node("puppet-a").await,
         cluster.pair_node("puppet-b").await,
@@ -76,14 +76,14 @@ pub(crate) async fn results_late_foreign_or_twice(cluster: &mut Cluster) {
         .dispatch
         .unwrap();
     assert_eq!(ended.state, "timed_out");
-    // Noted once, so that people hear of it and the node forgets it; its end stays.
+    // The late result is recorded once, so operators see it and the node can drop it. The job stays timed out.
     let noted = a.report(a.result(&late.id, "1")).await;
     assert!(noted.accepted && noted.late, "{noted:?}");
     let again = a.report(a.result(&late.id, "2")).await;
     assert_eq!((again.accepted, again.error_code.as_str()), (false, "E0607"));
     let shown = cluster.palyra(&["job", "get", &late.id]).ok();
     assert!(
-        shown.out.contains("timed_out") && shown.out.contains("the node said: succeeded"),
+        shown.out.contains("timed_out") && shown.out.contains("reported: succeeded"),
         "{}",
         shown.out
     );
@@ -104,7 +104,7 @@ pub(crate) async fn results_late_foreign_or_twice(cluster: &mut Cluster) {
     );
 }
 
-pub(crate) async fn messages_in_anothers_name(cluster: &mut Cluster) {
+pub(crate) async fn message_with_other_device_id_closes_stream(cluster: &mut Cluster) {
     let (mine, theirs) = (cluster.pair_node("liar").await, cluster.pair_node("victim").await);
     let address = cluster.node_addr(3);
     let mut victim = Puppet::attach(&theirs, &cluster.node_addr(1), vec![])
@@ -142,11 +142,11 @@ pub(crate) async fn messages_in_anothers_name(cluster: &mut Cluster) {
         "E1041",
         "the first message must be Attach: {status}"
     );
-    // The victim's session is what it was.
+    // The victim's session is unaffected.
     let done = invoke(cluster, 2, queued(&victim.device_id)).await;
     assert_eq!(victim.assigned().await.dispatch_id, done.id);
     assert!(victim.report(victim.result(&done.id, "1")).await.accepted);
-    // A second session of the same device ends the first, and says so.
+    // A second session of the same device closes the first with a goodbye message.
     let _second = Puppet::attach(&theirs, &cluster.node_addr(2), vec![])
         .await
         .unwrap();
@@ -160,7 +160,7 @@ pub(crate) async fn messages_in_anothers_name(cluster: &mut Cluster) {
     assert_eq!(goodbye.code, "superseded");
 }
 
-pub(crate) async fn certificates_for_their_role_only(cluster: &mut Cluster) {
+pub(crate) async fn certificate_is_valid_only_for_its_role(cluster: &mut Cluster) {
     let dir = cluster.pair_node("climber").await;
     let (device_id, node) = identity(&dir);
     let operator = cluster.operator();
@@ -177,12 +177,12 @@ pub(crate) async fn certificates_for_their_role_only(cluster: &mut Cluster) {
         .await
         .unwrap_err();
     assert_eq!(refusal(&status).0, "E1001", "a node is no operator: {status}");
-    // The port between replicas doesn't even complete a handshake with either.
+    // The peer port rejects both certificates in the TLS handshake.
     for credential in [&node, &operator] {
         let peers = format!("127.0.0.1:{}", cluster.port(1, 4));
         let refused = match dial(credential, &peers).await {
             Err(_) => true,
-            // In TLS 1.3 the client learns of it with the first answer.
+            // In TLS 1.3, the client only sees the rejection at its first request.
             Ok(channel) => FleetServiceClient::new(channel)
                 .list_nodes(list_nodes())
                 .await
@@ -196,7 +196,7 @@ fn list_nodes() -> Request<wire::ListNodesRequest> {
     Request::new(wire::ListNodesRequest::default())
 }
 
-pub(crate) async fn another_clusters_certificate(cluster: &mut Cluster) {
+pub(crate) async fn certificate_of_other_cluster_is_rejected(cluster: &mut Cluster) {
     let dir = cluster.pair_node("original").await;
     let (device_id, real) = identity(&dir);
     let credential = forged(&device_id, &real);
@@ -215,7 +215,7 @@ pub(crate) async fn another_clusters_certificate(cluster: &mut Cluster) {
     Puppet::attach(&dir, &cluster.node_addr(1), vec![]).await.unwrap();
 }
 
-pub(crate) async fn a_reader_that_stalls_holds_up_nobody(cluster: &mut Cluster) {
+pub(crate) async fn stalled_node_does_not_block_others(cluster: &mut Cluster) {
     let (stalled, lively) = (
         cluster.pair_node("stalled").await,
         cluster.pair_node("lively").await,
@@ -243,7 +243,7 @@ pub(crate) async fn a_reader_that_stalls_holds_up_nobody(cluster: &mut Cluster) 
         .dispatch
         .unwrap();
     assert_eq!(ended.state, "succeeded");
-    // All that while the other's work has stood still: nobody waited for it.
+    // The stalled node's jobs are still open, so they did not block the other node's.
     let list = ListRequest {
         device_id: asleep.device_id.clone(),
         ..Default::default()
@@ -267,7 +267,7 @@ async fn enrol(cluster: &Cluster) -> EnrolServiceClient<Channel> {
     )
 }
 
-pub(crate) async fn pairing_messages_out_of_order(cluster: &mut Cluster) {
+pub(crate) async fn out_of_order_pairing_messages_are_rejected(cluster: &mut Cluster) {
     let mut client = enrol(cluster).await;
     let finish = pairing::FinishPinRequest {
         attempt_id: palyra_client::new_ulid(),
@@ -315,7 +315,7 @@ pub(crate) async fn pairing_messages_out_of_order(cluster: &mut Cluster) {
     assert!(client.begin_pin(oversized).await.is_err());
 }
 
-pub(crate) async fn a_nonce_on_another_connection(cluster: &mut Cluster) {
+pub(crate) async fn nonce_is_invalid_on_other_connection(cluster: &mut Cluster) {
     let mut first = enrol(cluster).await;
     let nonce = first
         .hello(pairing::HelloRequest {})
@@ -339,7 +339,7 @@ pub(crate) async fn a_nonce_on_another_connection(cluster: &mut Cluster) {
     };
     let status = enrol(cluster).await.prove_ticket(ticket).await.unwrap_err();
     assert_eq!(refusal(&status).0, "E1023", "{status}");
-    // Whoever asks for an outcome with a wrong token learns nothing, and the listener goes on.
+    // A fetch with a wrong token reveals nothing, and the listener keeps serving.
     let fetch = pairing::FetchRequest {
         pairing_id: palyra_client::new_ulid(),
         fetch_token: vec![0; 32].into(),
@@ -353,7 +353,7 @@ pub(crate) async fn a_nonce_on_another_connection(cluster: &mut Cluster) {
     .await;
 }
 
-pub(crate) async fn a_node_without_streams_polls(cluster: &mut Cluster) {
+pub(crate) async fn node_can_poll_instead_of_streaming(cluster: &mut Cluster) {
     let dir = cluster.pair_node("poller").await;
     let (device_id, credential) = identity(&dir);
     let mut client = NodeServiceClient::new(dial(&credential, &cluster.node_addr(2)).await.unwrap());
@@ -366,7 +366,7 @@ pub(crate) async fn a_node_without_streams_polls(cluster: &mut Cluster) {
     let poll = |epoch: u64, attach: Option<wire::Attach>| wire::PollRequest {
         device_id: device_id.clone(),
         epoch,
-        // Attaching waits for work as well; there is none yet.
+        // A poll that attaches would also wait for jobs, and there are none yet.
         wait_ms: if attach.is_some() { 0 } else { 5_000 },
         attach,
         leave: false,
@@ -422,8 +422,8 @@ pub(crate) async fn a_node_without_streams_polls(cluster: &mut Cluster) {
     assert!(!refusal(&stale).0.is_empty(), "{stale}");
 }
 
-/// Both work until the new one is first used; then the old one is refused, by every replica.
-pub(crate) async fn a_renewed_certificate_works_beside_the_old(cluster: &mut Cluster) {
+/// Both certificates work until the new one is first used. Then every replica rejects the old one.
+pub(crate) async fn old_certificate_works_until_renewed_one_is_used(cluster: &mut Cluster) {
     let dir = cluster.pair_node("renewer").await;
     let (device_id, old) = identity(&dir);
     let mut client = NodeServiceClient::new(dial(&old, &cluster.node_addr(1)).await.unwrap());

@@ -1,4 +1,4 @@
-//! What an operator finds in lists: the same things in each format, under names that other commands take.
+//! List commands: each format shows the same items, under names that other commands accept.
 
 use std::net::TcpListener;
 use std::process::Command;
@@ -6,13 +6,13 @@ use std::process::Command;
 use palyra_tests::cluster::{Cluster, binary};
 use palyra_tests::node::identity;
 
-/// Nouns whose things have names or ids of their own.
+/// The CLI nouns whose items have a name or an id.
 const NOUNS: [&str; 13] = [
     "node", "device", "pairing", "job", "run", "lease", "worker", "grant", "approval", "operator", "token",
     "context", "config",
 ];
 
-/// What the shell is offered for the last word.
+/// Returns the shell completions for the last word.
 fn completed(cluster: &Cluster, words: &[&str]) -> Vec<String> {
     let said = Command::new(binary("palyra"))
         .args(["--", "palyra"])
@@ -30,7 +30,7 @@ fn completed(cluster: &Cluster, words: &[&str]) -> Vec<String> {
         .collect()
 }
 
-/// A machine, a job that waits for it, and a grant that waits for a person.
+/// Creates a device, a pairing code and a pending grant. Returns the device's id.
 async fn furnish(cluster: &Cluster, name: &str) -> String {
     let dir = cluster.pair_node(name).await;
     let _ = cluster.palyra(&["pairing", "code", "--name", "nobody-yet"]).ok();
@@ -40,7 +40,7 @@ async fn furnish(cluster: &Cluster, name: &str) -> String {
     identity(&dir).0
 }
 
-pub(crate) async fn a_list_names_what_other_commands_take(cluster: &mut Cluster) {
+pub(crate) async fn listed_names_are_accepted_by_get_and_describe(cluster: &mut Cluster) {
     let device = furnish(cluster, "listed").await;
     let end = &device[device.len() - 8..];
     let found = cluster.palyra(&["device", "get", end]).ok();
@@ -53,7 +53,7 @@ pub(crate) async fn a_list_names_what_other_commands_take(cluster: &mut Cluster)
         let names = cluster.palyra(&[noun, "list", "-o", "name"]).ok().out;
         let wide = cluster.palyra(&[noun, "ls", "-o", "wide"]).ok().out;
         for name in names.lines() {
-            // Rows of the journal come while we look.
+            // New journal rows may appear between the two commands.
             let shown = noun == "journal" || wide.contains(name);
             assert!(!name.is_empty() && shown, "{noun} {name:?} is not in\n{wide}");
         }
@@ -72,7 +72,7 @@ pub(crate) async fn a_list_names_what_other_commands_take(cluster: &mut Cluster)
     }
 }
 
-pub(crate) async fn the_journal_says_who_did_what(cluster: &mut Cluster) {
+pub(crate) async fn journal_records_actor_and_action(cluster: &mut Cluster) {
     let device = furnish(cluster, "recorded").await;
     let rows = |words: &[&str]| {
         let words = [&["journal"][..], words, &["-o", "jsonl"]].concat();
@@ -99,7 +99,7 @@ pub(crate) async fn the_journal_says_who_did_what(cluster: &mut Cluster) {
     assert_eq!(refused.code, 2, "{}", refused.err);
 }
 
-pub(crate) async fn the_shell_is_told_what_there_is(cluster: &mut Cluster) {
+pub(crate) async fn shell_completion_offers_existing_names(cluster: &mut Cluster) {
     let _ = furnish(cluster, "completed").await;
     assert!(completed(cluster, &["device", "describe", ""]).contains(&"completed".to_owned()));
     assert!(completed(cluster, &["journal", "tail", "--actor", "ad"]).contains(&"admin".to_owned()));
@@ -107,7 +107,7 @@ pub(crate) async fn the_shell_is_told_what_there_is(cluster: &mut Cluster) {
         completed(cluster, &["device", "ls", "--status", "re"]),
         ["revoked", "removed"]
     );
-    // It takes connections and never says a word.
+    // This endpoint accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     let offered = completed(cluster, &["--endpoint", &address, "device", "describe", ""]);

@@ -1,4 +1,4 @@
-//! Where nodes stand while their replicas stop or die and their agents go, hang or come back.
+//! Node status while replicas stop or crash, and while agents stop, hang or reconnect.
 
 use palyra_proto::node::v1::fleet_service_client::FleetServiceClient;
 use palyra_proto::node::v1::get_nodes_response::Answer;
@@ -9,7 +9,7 @@ use palyra_tests::node::{Puppet, dial};
 use crate::dispatch::{invoke, request, working_node};
 use crate::faults::caught_up;
 
-/// A node as one replica shows it, when it is as wanted.
+/// Waits until the node's record at replica `at` satisfies `wanted`.
 async fn node_at(
     cluster: &Cluster,
     at: u64,
@@ -28,7 +28,7 @@ async fn node_at(
     .await
 }
 
-pub(crate) async fn every_look_of_a_stream_is_answered(cluster: &mut Cluster) {
+pub(crate) async fn every_lookup_on_stream_gets_response(cluster: &mut Cluster) {
     let dir = cluster.pair_node("looked-at").await;
     let node = Puppet::attach(&dir, &cluster.node_addr(1), vec![]).await.unwrap();
     let id = node.device_id.as_str();
@@ -50,8 +50,8 @@ pub(crate) async fn every_look_of_a_stream_is_answered(cluster: &mut Cluster) {
     assert_eq!(heard, ["not_found", id, "invalid", id]);
 }
 
-/// What the journal says of a node, oldest first: the action, and the status that it led to.
-fn story(cluster: &Cluster, device_id: &str) -> Vec<(String, String)> {
+/// Returns the node's journal rows, oldest first, as pairs of action and resulting status.
+fn history(cluster: &Cluster, device_id: &str) -> Vec<(String, String)> {
     let answer = cluster
         .palyra(&["journal", "tail", "--last", "400", "-o", "json"])
         .ok();
@@ -67,7 +67,7 @@ fn story(cluster: &Cluster, device_id: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-pub(crate) async fn a_replica_that_stops_moves_its_nodes(cluster: &mut Cluster) {
+pub(crate) async fn replica_shutdown_moves_its_nodes(cluster: &mut Cluster) {
     let (_dir, device_id, _agent) = working_node(cluster, "mover").await;
     let holder = cluster.online(&device_id).await.session_replica;
     cluster.terminate(holder);
@@ -82,7 +82,7 @@ pub(crate) async fn a_replica_that_stops_moves_its_nodes(cluster: &mut Cluster) 
     )
     .await;
     assert_eq!(moved.status, "online");
-    let told = story(cluster, &device_id);
+    let told = history(cluster, &device_id);
     assert!(
         told.iter()
             .all(|(action, status)| status != "suspect" && action != "node.offline"),
@@ -94,7 +94,7 @@ pub(crate) async fn a_replica_that_stops_moves_its_nodes(cluster: &mut Cluster) 
     caught_up(cluster).await;
 }
 
-pub(crate) async fn a_lost_node_is_suspect_and_comes_back_elsewhere(cluster: &mut Cluster) {
+pub(crate) async fn node_of_dead_replica_is_suspect_until_it_reconnects(cluster: &mut Cluster) {
     let (_dir, device_id, agent) = working_node(cluster, "sleeper").await;
     let holder = cluster.online(&device_id).await.session_replica;
     let other = holder % 3 + 1;
@@ -121,7 +121,7 @@ pub(crate) async fn a_lost_node_is_suspect_and_comes_back_elsewhere(cluster: &mu
     })
     .await;
     assert_ne!(back.session_replica, holder);
-    let told = story(cluster, &device_id);
+    let told = history(cluster, &device_id);
     assert!(
         told.iter().all(|(action, _)| action != "node.offline"),
         "{told:?}"
@@ -130,7 +130,7 @@ pub(crate) async fn a_lost_node_is_suspect_and_comes_back_elsewhere(cluster: &mu
     caught_up(cluster).await;
 }
 
-pub(crate) async fn an_agent_that_stops_is_offline_at_once(cluster: &mut Cluster) {
+pub(crate) async fn stopped_agent_is_offline_immediately(cluster: &mut Cluster) {
     let (_dir, device_id, mut agent) = working_node(cluster, "leaver-by-word").await;
     agent.terminate();
     assert_eq!(agent.ended().await, 0);

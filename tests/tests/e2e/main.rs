@@ -1,5 +1,4 @@
-//! End to end: three real `palyrad` processes with real TLS and real disks, the real `palyra`, and nodes that
-//! behave and nodes that don't.
+//! End-to-end tests: real `palyrad` processes with TLS and disks, the real `palyra`, and real and simulated nodes.
 #![allow(clippy::unwrap_used)]
 
 mod admins;
@@ -24,346 +23,162 @@ mod operations;
 mod pairing;
 mod policy;
 mod quic;
+mod recovery;
 mod replace;
 mod revocation;
 mod sandboxes;
+mod schedules;
+mod search;
 mod selections;
+mod tasks;
 mod unclean;
 mod vault;
 mod workers;
 
 use palyra_tests::runner::{self, Test};
+use palyra_tests::tests;
 
-/// A cluster of three and its machines take a quarter of a processor.
+/// The number of parallel runners. A cluster of three and its agents use about a quarter of a core.
 const CLUSTERS: usize = 4;
 
-/// In this order: what breaks replicas comes last.
-const TESTS: &[Test] = &[
-    ("birth_gives_three_voters", |c| {
-        Box::pin(operations::birth_gives_three_voters(c))
-    }),
-    ("a_foreign_data_folder_is_refused", |c| {
-        Box::pin(async { operations::a_foreign_data_folder_is_refused(c) })
-    }),
-    ("an_unknown_key_in_a_config_is_named", |c| {
-        Box::pin(async { operations::an_unknown_key_in_a_config_is_named(c) })
-    }),
-    ("a_port_in_use_is_named", |c| {
-        Box::pin(async { operations::a_port_in_use_is_named(c) })
-    }),
-    ("a_pin_pairs_across_three_replicas", |c| {
-        Box::pin(pairing::a_pin_pairs_across_three_replicas(c))
-    }),
-    ("a_day_goes_by_in_the_console", |_| {
-        Box::pin(async { console::a_day_goes_by_in_the_console() })
-    }),
-    ("a_secret_stays_sealed_through_rekeys", |_| {
-        Box::pin(vault::a_secret_stays_sealed_through_rekeys())
-    }),
-    ("a_ticket_pairs", |c| Box::pin(pairing::a_ticket_pairs(c))),
-    ("a_pairing_goes_on_after_an_interruption", |c| {
-        Box::pin(pairing::a_pairing_goes_on_after_an_interruption(c))
-    }),
-    ("a_rejected_machine_hears_why", |c| {
-        Box::pin(pairing::a_rejected_machine_hears_why(c))
-    }),
-    ("wrong_pins_burn_the_code", |c| {
-        Box::pin(pairing::wrong_pins_burn_the_code(c))
-    }),
-    ("grants_are_asked_for_and_decided_by_others", |c| {
-        Box::pin(approvals::grants_are_asked_for_and_decided_by_others(c))
-    }),
-    ("a_pairing_is_decided_by_another_operator", |c| {
-        Box::pin(approvals::a_pairing_is_decided_by_another_operator(c))
-    }),
-    ("what_nobody_decides_ends_in_time", |c| {
-        Box::pin(async { approvals::what_nobody_decides_ends_in_time(c) })
-    }),
-    ("curl_does_what_palyra_does", |c| {
-        Box::pin(api::curl_does_what_palyra_does(c))
-    }),
-    ("a_policy_is_tried_set_explained_and_removed", |c| {
-        Box::pin(policy::a_policy_is_tried_set_explained_and_removed(c))
-    }),
-    ("a_list_names_what_other_commands_take", |c| {
-        Box::pin(lists::a_list_names_what_other_commands_take(c))
-    }),
-    ("the_journal_says_who_did_what", |c| {
-        Box::pin(lists::the_journal_says_who_did_what(c))
-    }),
-    ("nodes_are_found_and_cordoned", |c| {
-        Box::pin(selections::nodes_are_found_and_cordoned(c))
-    }),
-    ("the_shell_is_told_what_there_is", |c| {
-        Box::pin(lists::the_shell_is_told_what_there_is(c))
-    }),
-    ("one_code_pairs_one_of_two_machines", |c| {
-        Box::pin(pairing::one_code_pairs_one_of_two_machines(c))
-    }),
-    ("expired_and_revoked_codes_are_refused", |c| {
-        Box::pin(pairing::expired_and_revoked_codes_are_refused(c))
-    }),
-    ("frames_that_are_no_messages_get_a_code", |c| {
-        Box::pin(pairing::frames_that_are_no_messages_get_a_code(c))
-    }),
-    ("every_replica_reaches_the_node", |c| {
-        Box::pin(dispatch::every_replica_reaches_the_node(c))
-    }),
-    ("failures_say_what_failed", |c| {
-        Box::pin(dispatch::failures_say_what_failed(c))
-    }),
-    ("bad_requests_are_refused_and_leave_nothing", |c| {
-        Box::pin(dispatch::bad_requests_are_refused(c))
-    }),
-    ("the_person_at_the_machine_is_asked", |c| {
-        Box::pin(dispatch::the_person_at_the_machine_is_asked(c))
-    }),
-    ("a_cancelled_job_ends_on_the_node", |c| {
-        Box::pin(dispatch::a_cancelled_job_ends_on_the_node(c))
-    }),
-    ("a_once_job_is_not_run_again_by_a_new_agent", |c| {
-        Box::pin(dispatch::a_once_job_is_not_run_again(c))
-    }),
-    ("what_a_program_writes_is_seen_at_every_replica", |c| {
-        Box::pin(depth::what_a_program_writes_is_seen(c))
-    }),
-    ("what_fails_for_a_while_is_tried_again", |c| {
-        Box::pin(depth::what_fails_for_a_while_is_tried_again(c))
-    }),
-    ("slots_and_queues_are_kept", |c| {
-        Box::pin(depth::slots_and_queues_are_kept(c))
-    }),
-    ("results_late_foreign_or_twice_change_nothing", |c| {
-        Box::pin(hostile::results_late_foreign_or_twice(c))
-    }),
-    ("messages_in_anothers_name_end_the_stream", |c| {
-        Box::pin(hostile::messages_in_anothers_name(c))
-    }),
-    ("certificates_are_good_for_their_role_only", |c| {
-        Box::pin(hostile::certificates_for_their_role_only(c))
-    }),
-    ("a_certificate_of_another_cluster_is_refused", |c| {
-        Box::pin(hostile::another_clusters_certificate(c))
-    }),
-    ("a_reader_that_stalls_holds_up_nobody", |c| {
-        Box::pin(hostile::a_reader_that_stalls_holds_up_nobody(c))
-    }),
-    ("pairing_messages_out_of_order_are_refused", |c| {
-        Box::pin(hostile::pairing_messages_out_of_order(c))
-    }),
-    ("a_nonce_is_worth_nothing_on_another_connection", |c| {
-        Box::pin(hostile::a_nonce_on_another_connection(c))
-    }),
-    ("a_node_without_streams_polls", |c| {
-        Box::pin(hostile::a_node_without_streams_polls(c))
-    }),
-    ("a_renewed_certificate_works_beside_the_old", |c| {
-        Box::pin(hostile::a_renewed_certificate_works_beside_the_old(c))
-    }),
-    ("certificates_that_live_seconds", |c| {
-        Box::pin(certificates::certificates_that_live_seconds(c))
-    }),
-    ("copies_of_a_credential_all_work", |c| {
-        Box::pin(admins::copies_of_a_credential_all_work(c))
-    }),
-    ("the_last_admin_does_not_leave_unasked", |c| {
-        Box::pin(async { admins::the_last_admin_does_not_leave_unasked(c) })
-    }),
-    ("an_admin_is_let_in_from_a_replicas_machine", |c| {
-        Box::pin(admins::an_admin_is_let_in_from_a_replicas_machine(c))
-    }),
-    ("a_node_lives_on_quic_alone", |c| {
-        Box::pin(quic::a_node_lives_on_quic_alone(c))
-    }),
-    ("without_udp_a_node_falls_back_and_says_so", |c| {
-        Box::pin(quic::without_udp_a_node_falls_back_and_says_so(c))
-    }),
-    ("a_session_survives_a_change_of_address", |c| {
-        Box::pin(quic::a_session_survives_a_change_of_address(c))
-    }),
-    ("the_agent_runs_in_the_background", |c| {
-        Box::pin(dispatch::the_agent_runs_in_the_background(c))
-    }),
-    ("an_agent_is_started_as_before", |c| {
-        Box::pin(agents::an_agent_is_started_as_before(c))
-    }),
-    ("a_job_restarts_its_own_agent", |c| {
-        Box::pin(agents::a_job_restarts_its_own_agent(c))
-    }),
-    ("a_ticket_pairs_at_the_address_given", |c| {
-        Box::pin(async { agents::a_ticket_pairs_at_the_address_given(c) })
-    }),
-    ("a_node_is_told_where_its_cluster_is", |c| {
-        Box::pin(agents::a_node_is_told_where_its_cluster_is(c))
-    }),
-    // First of those about workers: the cluster has no policy until then.
-    ("the_attack_table_over_the_wire", |c| {
-        Box::pin(attacks::the_attack_table_over_the_wire(c))
-    }),
-    ("old_fences_and_failed_cleanups", |c| {
-        Box::pin(unclean::old_fences_and_failed_cleanups(c))
-    }),
-    ("a_policy_is_changed_by_what_was_shown", |c| {
-        Box::pin(workers::a_policy_is_changed_by_what_was_shown(c))
-    }),
-    ("a_runs_lines_are_followed", |c| {
-        Box::pin(workers::a_runs_lines_are_followed(c))
-    }),
-    ("operators_hold_a_worker", |c| {
-        Box::pin(workers::operators_hold_a_worker(c))
-    }),
-    ("workers_are_held_by_selection", |c| {
-        Box::pin(selections::workers_are_held_by_selection(c))
-    }),
-    ("a_changed_tool_is_never_run", |c| {
-        Box::pin(workers::a_changed_tool_is_never_run(c))
-    }),
-    ("a_revoked_worker_has_nothing", |c| {
-        Box::pin(workers::a_revoked_worker_has_nothing(c))
-    }),
-    ("a_dead_workers_run_goes_on_elsewhere", |c| {
-        Box::pin(workers::a_dead_workers_run_goes_on_elsewhere(c))
-    }),
-    ("runs_succeed_on_ordinary_machines", |c| {
-        Box::pin(sandboxes::runs_succeed_on_ordinary_machines(c))
-    }),
-    ("who_cannot_begin_a_run_gets_none", |c| {
-        Box::pin(sandboxes::who_cannot_begin_a_run_gets_none(c))
-    }),
-    ("a_run_survives_the_leader", |c| {
-        Box::pin(workers::a_run_survives_the_leader(c))
-    }),
-    ("a_node_survives_each_replica_in_turn", |c| {
-        Box::pin(faults::a_node_survives_each_replica_in_turn(c))
-    }),
-    ("work_in_flight_ends_right", |c| {
-        Box::pin(depth::work_in_flight_ends_right(c))
-    }),
-    ("work_goes_on_after_the_leader_is_killed", |c| {
-        Box::pin(faults::work_goes_on_after_the_leader_is_killed(c))
-    }),
-    ("a_frozen_replica_is_left", |c| {
-        Box::pin(faults::a_frozen_replica_is_left(c))
-    }),
-    ("every_look_of_a_stream_is_answered", |c| {
-        Box::pin(liveness::every_look_of_a_stream_is_answered(c))
-    }),
-    ("a_replica_that_stops_moves_its_nodes", |c| {
-        Box::pin(liveness::a_replica_that_stops_moves_its_nodes(c))
-    }),
-    ("a_lost_node_is_suspect_and_comes_back_elsewhere", |c| {
-        Box::pin(liveness::a_lost_node_is_suspect_and_comes_back_elsewhere(c))
-    }),
-    ("an_agent_that_stops_is_offline_at_once", |c| {
-        Box::pin(liveness::an_agent_that_stops_is_offline_at_once(c))
-    }),
-    ("replicas_that_move_are_found", |c| {
-        Box::pin(moves::replicas_that_move_are_found(c))
-    }),
-    ("replicas_that_all_move_are_told_once", |c| {
-        Box::pin(moves::replicas_that_all_move_are_told_once(c))
-    }),
-    ("a_revoked_device_is_out_everywhere", |c| {
-        Box::pin(faults::a_revoked_device_is_out_everywhere(c))
-    }),
-    ("a_woken_replica_serves_no_revoked_request", |c| {
-        Box::pin(revocation::a_woken_replica_serves_no_revoked_request(c))
-    }),
-    ("a_device_is_revoked_removed_and_purged", |c| {
-        Box::pin(revocation::a_device_is_revoked_removed_and_purged(c))
-    }),
-    ("a_feed_hops_between_replicas", |c| {
-        Box::pin(revocation::a_feed_hops_between_replicas(c))
-    }),
-    // After the revocations: they have to reach a replica that was removed a moment ago, and would wait for this one.
-    ("a_join_token_is_good_once", |c| {
-        Box::pin(operations::a_join_token_is_good_once(c))
-    }),
-    ("every_format_is_what_it_says", |c| {
-        Box::pin(async { operations::every_format_is_what_it_says(c) })
-    }),
-    ("commands_leave_a_frozen_replica", |c| {
-        Box::pin(operations::commands_leave_a_frozen_replica(c))
-    }),
-    ("a_watch_goes_on_elsewhere", |c| {
-        Box::pin(operations::a_watch_goes_on_elsewhere(c))
-    }),
-    ("authorities_are_replaced_one_and_all", |c| {
-        Box::pin(authorities::authorities_are_replaced_one_and_all(c))
-    }),
-    ("a_stranger_checks_the_lists_of_revoked_certificates", |c| {
-        Box::pin(authorities::a_stranger_checks_the_lists_of_revoked_certificates(
-            c,
-        ))
-    }),
-    ("the_root_is_replaced_while_nodes_come_and_go", |c| {
-        Box::pin(authorities::the_root_is_replaced_while_nodes_come_and_go(c))
-    }),
-    ("the_journal_holds", |c| {
-        Box::pin(async { operations::the_journal_holds(c) })
-    }),
-    ("one_changed_byte_is_found", |c| {
-        Box::pin(damage::one_changed_byte_is_found(c))
-    }),
-    ("an_old_copy_takes_no_part", |c| {
-        Box::pin(copies::an_old_copy_takes_no_part(c))
-    }),
-    ("a_removed_replica_is_told_so", |c| {
-        Box::pin(copies::a_removed_replica_is_told_so(c))
-    }),
-    ("a_replica_that_differs_is_replaced", |c| {
-        Box::pin(replace::a_replica_that_differs_is_replaced(c))
-    }),
-    ("a_folder_from_the_future_is_refused", |c| {
-        Box::pin(damage::a_folder_from_the_future_is_refused(c))
-    }),
-    ("a_replica_without_its_database_stays_out", |c| {
-        Box::pin(damage::a_replica_without_its_database_stays_out(c))
-    }),
-    ("a_disk_may_be_well_again", |c| {
-        Box::pin(disks::a_disk_may_be_well_again(c))
-    }),
-    ("a_full_disk_stops_one_replica", |c| {
-        Box::pin(damage::a_full_disk_stops_one_replica(c))
-    }),
-];
+/// Tests start in this order. Those that damage the shared cluster's replicas come last.
+const TESTS: &[Test] = tests! {
+    own recovery::backup_restores_into_new_cluster_and_nodes_reconnect;
+    own recovery::backups::backup_works_through_pipes_and_cleans_up_after_signals;
+    own recovery::backups::restore_drill_keeps_current_context;
+    own recovery::backups::scheduled_backups_check_their_target_and_prune_old_files;
+    own recovery::backups::golden_backups_and_released_directories_become_clusters;
+    own recovery::backups::pod_script_restores_and_recovers_under_pod_name;
+    slow recovery::backups::scheduled_backups_go_to_s3;
+    slow recovery::backups::replica_with_low_disk_leaves_backups_to_others;
+    slow recovery::backups::directory_on_full_or_read_only_disk_is_not_reported_as_damaged;
+    slow recovery::majority::cluster_is_recovered_from_surviving_directories;
+    slow recovery::restored_cluster_accepts_later_certificates_and_rotates_its_root;
+    slow recovery::node_with_expired_certificate_recovers_after_restore;
+    slow recovery::upgrade_is_rolled_back_from_directory_copies;
+    own schedules::valid_schedule_starts_jobs_and_invalid_ones_are_rejected;
+    own schedules::scheduled_run_needs_approval_and_pauses_after_failure;
+    own schedules::status_doctor_and_metrics_report_blocked_schedules;
+    slow schedules::schedule_survives_failover_and_backfills_paused_occurrences;
+    slow schedules::access_policy_is_checked_at_each_occurrence;
+    own search::each_replica_finds_output_and_journal_rows;
+    own tasks::task_survives_loss_of_its_driver_and_its_tape_verifies;
+    own tasks::lost_model_call_is_repeated_and_task_can_be_cancelled;
+    own tasks::limits_and_invalid_tool_calls_are_reported;
+    own tasks::viewer_cannot_read_tape_and_access_policy_applies_to_each_call;
+    shared operations::bootstrap_creates_three_voters;
+    shared_sync operations::foreign_data_directory_is_rejected;
+    shared_sync operations::unknown_config_key_is_reported;
+    shared_sync operations::port_in_use_is_reported;
+    shared pairing::pin_pairing_works_across_three_replicas;
+    own console::demo_workflow_works_in_browser;
+    own_async vault::secret_never_appears_in_plaintext_during_rekeys;
+    shared pairing::node_pairs_with_ticket;
+    shared pairing::interrupted_pairing_resumes;
+    shared pairing::rejected_machine_receives_reason;
+    shared pairing::five_wrong_pins_invalidate_code;
+    shared approvals::four_eyes_grant_needs_second_operator;
+    shared approvals::pairing_is_approved_by_second_operator;
+    shared_sync approvals::undecided_approval_expires;
+    shared api::http_api_works_with_curl_and_token;
+    shared policy::access_policy_is_tested_set_explained_and_removed;
+    shared lists::listed_names_are_accepted_by_get_and_describe;
+    shared lists::journal_records_actor_and_action;
+    shared selections::nodes_are_selected_by_label_and_cordoned;
+    shared lists::shell_completion_offers_existing_names;
+    shared pairing::code_pairs_only_one_of_two_machines;
+    shared pairing::expired_and_revoked_codes_are_rejected;
+    shared pairing::malformed_frames_get_error_code;
+    shared dispatch::job_reaches_node_through_any_replica;
+    shared dispatch::failed_job_reports_cause;
+    shared dispatch::invalid_requests_are_rejected_without_side_effects;
+    shared dispatch::mediated_job_waits_for_local_user;
+    shared dispatch::cancelled_job_is_stopped_on_node;
+    shared dispatch::once_job_is_not_repeated_after_agent_restart;
+    shared depth::job_output_is_visible_at_every_replica;
+    shared depth::temporary_failure_is_retried;
+    shared depth::concurrency_and_queue_limits_are_enforced;
+    shared hostile::late_foreign_or_duplicate_result_changes_nothing;
+    shared hostile::message_with_other_device_id_closes_stream;
+    shared hostile::certificate_is_valid_only_for_its_role;
+    shared hostile::certificate_of_other_cluster_is_rejected;
+    shared hostile::stalled_node_does_not_block_others;
+    shared hostile::out_of_order_pairing_messages_are_rejected;
+    shared hostile::nonce_is_invalid_on_other_connection;
+    shared hostile::node_can_poll_instead_of_streaming;
+    shared hostile::old_certificate_works_until_renewed_one_is_used;
+    shared certificates::short_lived_certificates_renew_rotate_and_recover;
+    shared admins::copied_credential_works_on_both_machines;
+    own admins::removing_last_admin_context_needs_confirmation;
+    own_async admins::admin_recover_issues_credential_on_replica_host;
+    shared quic::node_works_over_quic_only;
+    shared quic::node_without_udp_falls_back_to_grpc_and_reports_it;
+    shared quic::session_survives_address_change;
+    shared dispatch::agent_runs_in_background;
+    shared agents::restart_keeps_agent_options;
+    shared agents::job_can_restart_its_own_agent;
+    shared_sync agents::ticket_pairing_uses_given_address;
+    shared agents::node_finds_moved_cluster_from_given_address;
+    // This must be the first worker test, because some of its cases need a cluster without a worker policy.
+    shared attacks::forged_attestations_are_rejected_over_network;
+    shared unclean::stale_fencing_token_is_rejected_and_failed_cleanup_blocks_work;
+    shared workers::worker_policy_round_trips_through_file;
+    shared workers::run_logs_can_be_followed;
+    shared workers::worker_is_drained_quarantined_and_released;
+    shared selections::bulk_action_applies_to_selected_workers;
+    shared workers::modified_tool_is_never_run;
+    shared workers::revoked_worker_loses_its_lease;
+    shared workers::run_of_dead_worker_is_retried_on_another;
+    shared sandboxes::run_succeeds_with_strict_umask_or_single_user;
+    shared sandboxes::worker_that_cannot_start_runs_is_unavailable;
+    shared workers::run_survives_leader_crash;
+    shared faults::node_reconnects_after_each_replica_crash;
+    shared depth::in_flight_jobs_finish_correctly_after_crashes;
+    shared faults::jobs_continue_after_leader_crash;
+    shared faults::node_moves_away_from_frozen_replica;
+    shared liveness::every_lookup_on_stream_gets_response;
+    shared liveness::replica_shutdown_moves_its_nodes;
+    shared liveness::node_of_dead_replica_is_suspect_until_it_reconnects;
+    shared liveness::stopped_agent_is_offline_immediately;
+    shared moves::replica_with_new_address_rejoins;
+    shared moves::all_replicas_can_change_address_with_peers_flag;
+    shared faults::revoked_device_is_rejected_by_every_replica;
+    shared revocation::resumed_replica_rejects_buffered_requests_of_revoked_device;
+    shared revocation::device_is_revoked_removed_and_purged;
+    shared revocation::event_feed_resumes_at_other_replica;
+    // After the revocation tests: a revocation would wait for the replica that this test has just removed.
+    shared operations::join_token_is_single_use;
+    shared operations::every_output_format_is_well_formed;
+    shared operations::cli_fails_over_from_frozen_replica;
+    shared operations::watch_resumes_at_other_replica;
+    shared authorities::intermediate_cas_rotate_singly_and_together;
+    shared authorities::openssl_verifies_published_crls;
+    shared authorities::root_ca_rotates_while_nodes_connect_and_disconnect;
+    shared operations::journal_verifies_and_records_pairing;
+    shared damage::journal_verify_detects_one_changed_byte;
+    shared copies::outdated_copy_of_replica_cannot_rejoin;
+    shared copies::removed_replica_reports_its_removal;
+    shared replace::diverged_replica_is_detected_and_replaced;
+    shared damage::data_directory_of_newer_release_is_rejected;
+    shared damage::replica_without_database_cannot_rejoin;
+    shared disks::temporary_disk_fault_is_not_reported_as_damage;
+    shared damage::full_disk_stops_only_its_replica;
+};
 
 /// The tests that `tests/console` runs.
-const CONSOLE: &[Test] = &[
-    ("groups_of_the_company_decide_the_role", |_| {
-        Box::pin(async { console::sign_in::groups_of_the_company_decide_the_role() })
-    }),
-    ("a_company_sign_in_outlives_replicas_and_keys", |_| {
-        Box::pin(async { console::sign_in::a_company_sign_in_outlives_replicas_and_keys() })
-    }),
-    ("a_login_outlives_its_replica", |_| {
-        Box::pin(async { console::sign_in::a_login_outlives_its_replica() })
-    }),
-    ("all_of_it_works_behind_nginx", |_| {
-        Box::pin(async { console::fronts::all_of_it_works_behind_nginx() })
-    }),
-    ("one_dns_name_carries_a_page_over", |_| {
-        Box::pin(async { console::fronts::one_dns_name_carries_a_page_over() })
-    }),
-    ("hostile_text_stays_text_without_javascript", |_| {
-        Box::pin(async { console::pages::hostile_text_stays_text_without_javascript() })
-    }),
-    ("axe_finds_nothing_in_either_theme", |_| {
-        Box::pin(async { console::pages::axe_finds_nothing_in_either_theme() })
-    }),
-    ("a_page_of_a_large_fleet_keeps_its_budget", |_| {
-        Box::pin(async { console::pages::a_page_of_a_large_fleet_keeps_its_budget() })
-    }),
-    ("a_page_outlives_its_replica_and_says_what_it_lacks", |_| {
-        Box::pin(async { console::faults::a_page_outlives_its_replica_and_says_what_it_lacks() })
-    }),
-    ("an_ended_session_leads_back_to_what_was_typed", |_| {
-        Box::pin(async { console::faults::an_ended_session_leads_back_to_what_was_typed() })
-    }),
-    ("every_other_action_is_carried_out", |_| {
-        Box::pin(async { console::faults::every_other_action_is_carried_out() })
-    }),
-];
+const CONSOLE: &[Test] = tests! {
+    own console::sign_in::oidc_groups_determine_role;
+    own console::sign_in::oidc_sign_in_survives_replica_loss_and_key_change;
+    own console::sign_in::cli_login_survives_replica_loss;
+    own console::fronts::console_works_behind_nginx;
+    own console::fronts::page_fails_over_behind_one_dns_name;
+    own console::pages::markup_in_user_text_is_escaped;
+    own console::pages::axe_finds_no_violations_in_either_theme;
+    own console::pages::large_fleet_page_stays_within_size_budget;
+    own console::faults::page_survives_replica_loss_and_reports_outage;
+    own console::faults::form_input_survives_session_expiry;
+    own console::faults::every_form_works_without_javascript;
+};
 
 fn main() {
     let console = std::env::args().any(|word| word == "--console");

@@ -1,7 +1,7 @@
-//! Replicas that come back at another address: one, another one, and all at once.
+//! Replicas that restart at a different address, one at a time or all at once.
 //!
-//! A cluster has the ports of five replicas; its three go round in them, also to where another one was, and end where
-//! they began.
+//! The three replicas move between five port ranges, including ranges that another replica used, and finish at their
+//! original addresses.
 
 use std::process::{Child, Command, Stdio};
 
@@ -11,7 +11,7 @@ use palyra_tests::cluster::{Cluster, binary};
 
 use crate::faults::caught_up;
 
-/// Gives a replica that does not run the ports of the place `to`, counted from 1.
+/// Configures a stopped replica to use port range `to`, counted from 1.
 fn give_place(cluster: &Cluster, id: u64, to: u64) {
     let path = format!("{}/palyrad.toml", cluster.folder(id));
     let text = std::fs::read_to_string(&path).unwrap();
@@ -23,7 +23,7 @@ fn give_place(cluster: &Cluster, id: u64, to: u64) {
     std::fs::write(&path, lines.collect::<Vec<_>>().join("\n")).unwrap();
 }
 
-/// Waits until the log has a replica at a place, and all of them follow.
+/// Waits until each given replica is reachable at its new port range, and all replicas have caught up.
 async fn settled(cluster: &Cluster, places: &[(u64, u64)]) {
     cluster
         .becomes("the new addresses in the log", |status| {
@@ -37,14 +37,14 @@ async fn settled(cluster: &Cluster, places: &[(u64, u64)]) {
     caught_up(cluster).await;
 }
 
-pub(crate) async fn replicas_that_move_are_found(cluster: &mut Cluster) {
+pub(crate) async fn replica_with_new_address_rejoins(cluster: &mut Cluster) {
     let leader = cluster.client().status().await.unwrap().leader_id;
     cluster.terminate(leader);
     give_place(cluster, leader, 4);
     cluster.start_replica(leader);
     settled(cluster, &[(leader, 4)]).await;
 
-    // Who leads changes while a replica is away, which then knows the wrong one.
+    // The leader changes while a replica is down, so that replica remembers the wrong leader.
     let leader = cluster.client().status().await.unwrap().leader_id;
     let [away, other] = [1, 2].map(|step| (leader + step - 1) % 3 + 1);
     cluster.terminate(away);
@@ -63,11 +63,11 @@ pub(crate) async fn replicas_that_move_are_found(cluster: &mut Cluster) {
     }
 }
 
-/// A replica that is told where others are; it ends with the cluster at the latest.
-struct Told(Child);
+/// A replica that was started with `--peers`. The cluster's watchdog kills it if the test does not.
+struct WithPeers(Child);
 
-impl Told {
-    fn start(cluster: &Cluster, id: u64, places: [u64; 2]) -> Told {
+impl WithPeers {
+    fn start(cluster: &Cluster, id: u64, places: [u64; 2]) -> WithPeers {
         let peers = places.map(|place| format!("127.0.0.1:{}", cluster.port(place, 4)));
         let child = Command::new(binary("palyrad"))
             .args(["run", "--config", &format!("{}/palyrad.toml", cluster.folder(id))])
@@ -78,7 +78,7 @@ impl Told {
             .spawn()
             .unwrap();
         std::fs::write(cluster.path().join("told.pid"), child.id().to_string()).unwrap();
-        Told(child)
+        WithPeers(child)
     }
 
     fn stop(mut self) {
@@ -91,15 +91,15 @@ impl Told {
     }
 }
 
-impl Drop for Told {
+impl Drop for WithPeers {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-pub(crate) async fn replicas_that_all_move_are_told_once(cluster: &mut Cluster) {
-    // Replica 3 is where replica 1 was: who looks for that finds the wrong certificate.
+pub(crate) async fn all_replicas_can_change_address_with_peers_flag(cluster: &mut Cluster) {
+    // Replica 3 takes replica 1's address, so a peer that dials replica 1 there gets the wrong certificate.
     for places in [[4, 5, 1], [1, 2, 3]] {
         for id in 1..=3 {
             cluster.terminate(id);
@@ -109,7 +109,7 @@ pub(crate) async fn replicas_that_all_move_are_told_once(cluster: &mut Cluster) 
         }
         cluster.start_replica(2);
         cluster.start_replica(3);
-        let told = Told::start(cluster, 1, [places[1], places[2]]);
+        let told = WithPeers::start(cluster, 1, [places[1], places[2]]);
         let all: Vec<(u64, u64)> = (1..).zip(places).collect();
         settled(cluster, &all).await;
         told.stop();

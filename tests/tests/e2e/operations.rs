@@ -1,4 +1,4 @@
-//! Birth, joining, configuration, the journal: what an operator of replicas meets.
+//! Operating a cluster: bootstrap, joining, configuration errors, the journal, output formats, and CLI failover.
 
 use std::io::{BufRead, BufReader, Lines};
 use std::net::TcpListener;
@@ -8,7 +8,7 @@ use palyra_proto::cluster::v1::RemoveReplicaRequest;
 use palyra_tests::cluster::{Cluster, binary};
 use serde_json::Value;
 
-pub(crate) async fn birth_gives_three_voters(cluster: &mut Cluster) {
+pub(crate) async fn bootstrap_creates_three_voters(cluster: &mut Cluster) {
     let status = cluster.becomes("three reachable voters", |status| {
         status.voters == 3
             && status
@@ -35,7 +35,7 @@ pub(crate) async fn birth_gives_three_voters(cluster: &mut Cluster) {
     );
 }
 
-pub(crate) async fn a_join_token_is_good_once(cluster: &mut Cluster) {
+pub(crate) async fn join_token_is_single_use(cluster: &mut Cluster) {
     let minted = cluster
         .palyra(&["cluster", "join-token", "--name", "r4", "-o", "json"])
         .ok();
@@ -53,7 +53,7 @@ pub(crate) async fn a_join_token_is_good_once(cluster: &mut Cluster) {
         "{}",
         again.err
     );
-    // It never runs, so it must not stay a member.
+    // Remove the new replica, since it is never started.
     let client = cluster.client();
     let replicas = client.status().await.unwrap().replicas;
     let replica_id = replicas.iter().find(|replica| replica.name == "r4").unwrap().id;
@@ -68,7 +68,7 @@ pub(crate) async fn a_join_token_is_good_once(cluster: &mut Cluster) {
         .await;
 }
 
-pub(crate) fn a_foreign_data_folder_is_refused(cluster: &mut Cluster) {
+pub(crate) fn foreign_data_directory_is_rejected(cluster: &mut Cluster) {
     let photos = cluster.path().join("photos");
     std::fs::create_dir(&photos).unwrap();
     std::fs::write(photos.join("1.jpg"), "x").unwrap();
@@ -115,7 +115,7 @@ pub(crate) fn a_foreign_data_folder_is_refused(cluster: &mut Cluster) {
     );
     let node = cluster.palyra(&["node", "run", "--data-dir", &folder]);
     assert_eq!(node.code, 7, "{}", node.err);
-    assert!(node.err.contains("not a node's data folder"), "{}", node.err);
+    assert!(node.err.contains("not a node's data directory"), "{}", node.err);
     assert_eq!(
         std::fs::read_dir(&photos).unwrap().count(),
         1,
@@ -123,7 +123,7 @@ pub(crate) fn a_foreign_data_folder_is_refused(cluster: &mut Cluster) {
     );
 }
 
-pub(crate) fn an_unknown_key_in_a_config_is_named(cluster: &mut Cluster) {
+pub(crate) fn unknown_config_key_is_reported(cluster: &mut Cluster) {
     let good = std::fs::read_to_string(format!("{}/palyrad.toml", cluster.folder(1))).unwrap();
     let bad = format!("{}/bad.toml", cluster.folder(1));
     std::fs::write(&bad, format!("colour = \"blue\"\n{good}")).unwrap();
@@ -139,12 +139,12 @@ pub(crate) fn an_unknown_key_in_a_config_is_named(cluster: &mut Cluster) {
     std::fs::remove_file(bad).unwrap();
 }
 
-pub(crate) fn a_port_in_use_is_named(cluster: &mut Cluster) {
+pub(crate) fn port_in_use_is_reported(cluster: &mut Cluster) {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
     let copy = cluster.path().join("port");
     std::fs::create_dir(&copy).unwrap();
-    // A second process on the same folder is the other half of this mistake: the lock is found first.
+    // A second process on the same data directory fails at the lock, before it tries the ports.
     let second = cluster.palyrad(&["run", "--config", &format!("{}/palyrad.toml", cluster.folder(1))]);
     assert!(
         second.code != 0 && second.err.contains(&cluster.folder(1)),
@@ -176,7 +176,8 @@ pub(crate) fn a_port_in_use_is_named(cluster: &mut Cluster) {
     assert!(refused.err.contains(&port.to_string()), "{}", refused.err);
 }
 
-pub(crate) fn the_journal_holds(cluster: &mut Cluster) {
+pub(crate) async fn journal_verifies_and_records_pairing(cluster: &mut Cluster) {
+    cluster.pair_node("journalled").await;
     let verified = cluster.palyra(&["journal", "verify"]).ok();
     assert!(!verified.out.is_empty());
     let tail = cluster
@@ -185,7 +186,7 @@ pub(crate) fn the_journal_holds(cluster: &mut Cluster) {
     assert!(tail.out.contains("device"), "{}", tail.out);
 }
 
-/// A command that goes on, and what it prints.
+/// A long-running command and its output lines.
 struct Watch {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -216,9 +217,11 @@ impl Drop for Watch {
     }
 }
 
-/// Every list and every single thing, in every format, from each replica.
-pub(crate) fn every_format_is_what_it_says(cluster: &mut Cluster) {
-    // A device that never ran an agent is no node.
+/// Runs the list and get commands in every output format, at each replica.
+pub(crate) async fn every_output_format_is_well_formed(cluster: &mut Cluster) {
+    let (_, id, _agent) = crate::dispatch::working_node(cluster, "formatted").await;
+    cluster.palyra(&["node", "invoke", &id, "echo"]).ok();
+    // Take the id from the nodes, because a device that never ran an agent is not a node.
     let device = cluster.palyra(&["node", "ls", "-o", "json"]).ok();
     let device = device.field("items")[0]["device_id"].as_str().unwrap().to_owned();
     let job = cluster.palyra(&["job", "ls", "-o", "json"]).ok();
@@ -243,12 +246,12 @@ pub(crate) fn every_format_is_what_it_says(cluster: &mut Cluster) {
     ];
     for (at, verb) in verbs.iter().enumerate() {
         for (shift, format) in ["table", "wide", "json", "jsonl", "yaml"].iter().enumerate() {
-            // Each verb at each replica, each format too; not each of both.
+            // Rotate the replicas over verbs and formats, instead of testing every combination.
             let id = 1 + u64::try_from((at + shift) % 3).unwrap();
             let endpoint = cluster.node_addr(id);
             let words = [*verb, &["-o", format, "--endpoint", &endpoint][..]].concat();
             let said = cluster.palyra(&words).ok();
-            // Notes are for people; a program gets its answer and nothing else.
+            // Machine-readable formats must print nothing on standard error.
             let told = matches!(*format, "table" | "wide");
             assert!(told || said.err.is_empty(), "{words:?}: {}", said.err);
             assert!(
@@ -268,8 +271,9 @@ pub(crate) fn every_format_is_what_it_says(cluster: &mut Cluster) {
     }
 }
 
-/// The first replica of the context hangs: what is asked and what is changed goes on at the others.
-pub(crate) async fn commands_leave_a_frozen_replica(cluster: &mut Cluster) {
+/// While the context's first replica hangs, reads and writes succeed at the other replicas.
+pub(crate) async fn cli_fails_over_from_frozen_replica(cluster: &mut Cluster) {
+    cluster.pair_node("to-be-revoked").await;
     cluster.freeze(1);
     let listed = cluster.palyra(&["node", "ls"]);
     let status = cluster.palyra(&["cluster", "status", "-o", "json"]);
@@ -309,8 +313,8 @@ pub(crate) async fn commands_leave_a_frozen_replica(cluster: &mut Cluster) {
         .await;
 }
 
-/// A watch that loses its replica goes on at another, and tells each change once.
-pub(crate) async fn a_watch_goes_on_elsewhere(cluster: &mut Cluster) {
+/// A watch that loses its replica resumes at another, and reports each change once.
+pub(crate) async fn watch_resumes_at_other_replica(cluster: &mut Cluster) {
     let mut watch = Watch::begin(cluster, &["operator", "ls", "--watch", "-o", "jsonl"]);
     let listed = cluster.palyra(&["operator", "ls", "-o", "json"]).ok();
     for operator in listed.field("items").as_array().unwrap() {
@@ -320,7 +324,7 @@ pub(crate) async fn a_watch_goes_on_elsewhere(cluster: &mut Cluster) {
             (&"listed".into(), &operator["name"])
         );
     }
-    // The context's first replica is the one that a command asks first.
+    // A command connects to the context's first replica first.
     cluster.kill(1);
     let out = cluster.path().join("vera.json").display().to_string();
     let _ = cluster

@@ -1,4 +1,4 @@
-//! How machines become nodes, and how they don't.
+//! Pairing with PINs and tickets: the normal flow, and each way in which it is rejected.
 
 use std::time::Duration;
 
@@ -22,11 +22,11 @@ use zeroize::Zeroizing;
 const LONG: Duration = Duration::from_secs(30);
 const SHORT: Duration = Duration::from_millis(300);
 
-pub(crate) async fn a_pin_pairs_across_three_replicas(cluster: &mut Cluster) {
+pub(crate) async fn pin_pairing_works_across_three_replicas(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(1).await;
     let ui = PairLog::default();
     let dir = cluster.path().join("by-pin");
-    // The first address is nobody's: the node goes to the next one.
+    // Nothing listens at the first address, so the node tries the next.
     let endpoints = ["127.0.0.1:1".to_owned(), cluster.enrol_addr(2)];
     let approve = async {
         let request = cluster.request_of("by-pin", 3).await;
@@ -70,7 +70,7 @@ pub(crate) async fn a_pin_pairs_across_three_replicas(cluster: &mut Cluster) {
     assert_eq!(used.unwrap_err().code, "E0402");
 }
 
-pub(crate) async fn a_ticket_pairs(cluster: &mut Cluster) {
+pub(crate) async fn node_pairs_with_ticket(cluster: &mut Cluster) {
     let minted = cluster
         .client_at(2)
         .mint_ticket(MintTicketRequest::default())
@@ -110,7 +110,7 @@ pub(crate) async fn a_ticket_pairs(cluster: &mut Cluster) {
     assert_eq!((error.code.as_str(), error.exit_code()), ("N0205", 2));
 }
 
-pub(crate) async fn a_pairing_goes_on_after_an_interruption(cluster: &mut Cluster) {
+pub(crate) async fn interrupted_pairing_resumes(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(3).await;
     let dir = cluster.path().join("slow");
     let ui = PairLog::default();
@@ -136,7 +136,7 @@ pub(crate) async fn a_pairing_goes_on_after_an_interruption(cluster: &mut Cluste
     assert_eq!(twice.code, "N0105", "{twice}");
 }
 
-pub(crate) async fn a_rejected_machine_hears_why(cluster: &mut Cluster) {
+pub(crate) async fn rejected_machine_receives_reason(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(1).await;
     let ui = PairLog::default();
     let dir = cluster.path().join("unwanted");
@@ -158,7 +158,7 @@ pub(crate) async fn a_rejected_machine_hears_why(cluster: &mut Cluster) {
     );
 }
 
-pub(crate) async fn wrong_pins_burn_the_code(cluster: &mut Cluster) {
+pub(crate) async fn five_wrong_pins_invalidate_code(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(1).await;
     let digits: String = pin.chars().filter(char::is_ascii_digit).collect();
     let wrong = if digits == "00000000" {
@@ -168,7 +168,7 @@ pub(crate) async fn wrong_pins_burn_the_code(cluster: &mut Cluster) {
     };
     let dir = cluster.path().join("guesser");
     for attempt in 0..5u64 {
-        // At one replica after the other: the count is the cluster's.
+        // Use a different replica each time: the attempt counter is cluster-wide.
         let method = by_pin(wrong, code, &[cluster.enrol_addr(1 + attempt % 3)]);
         let error = pair_dir(&dir, method, LONG, &PairLog::default())
             .await
@@ -179,7 +179,7 @@ pub(crate) async fn wrong_pins_burn_the_code(cluster: &mut Cluster) {
             "attempt {attempt}: {error}"
         );
         let left = if attempt == 4 {
-            "burnt".to_owned()
+            "no attempts left".to_owned()
         } else {
             format!("{} tries", 4 - attempt)
         };
@@ -202,7 +202,7 @@ pub(crate) async fn wrong_pins_burn_the_code(cluster: &mut Cluster) {
     assert_eq!((burned.status.as_str(), burned.attempts), ("burned", 5));
 }
 
-pub(crate) async fn one_code_pairs_one_of_two_machines(cluster: &mut Cluster) {
+pub(crate) async fn code_pairs_only_one_of_two_machines(cluster: &mut Cluster) {
     let (pin, code) = cluster.mint(1).await;
     let (left, right) = (cluster.path().join("left"), cluster.path().join("right"));
     let (ui_left, ui_right) = (PairLog::default(), PairLog::default());
@@ -211,13 +211,13 @@ pub(crate) async fn one_code_pairs_one_of_two_machines(cluster: &mut Cluster) {
         pair_dir(&left, at(2), SHORT, &ui_left),
         pair_dir(&right, at(3), SHORT, &ui_right)
     );
-    // The winner waits for the operator (N0210), the other is told that the code is used.
+    // The winner waits for the operator (N0210). The loser learns that the code is used (E0402).
     let mut codes = [one.unwrap_err().code, other.unwrap_err().code];
     codes.sort();
     assert_eq!(codes, ["E0402", "N0210"]);
 }
 
-pub(crate) async fn expired_and_revoked_codes_are_refused(cluster: &mut Cluster) {
+pub(crate) async fn expired_and_revoked_codes_are_rejected(cluster: &mut Cluster) {
     let client = cluster.client();
     let short = MintPinRequest {
         ttl_ms: 29_999,
@@ -258,7 +258,7 @@ pub(crate) async fn expired_and_revoked_codes_are_refused(cluster: &mut Cluster)
     );
 }
 
-/// Sends bytes as they are, and looks at no answer.
+/// A gRPC codec that sends raw bytes and ignores the response body.
 #[derive(Clone, Copy)]
 struct Raw;
 
@@ -310,7 +310,7 @@ async fn call(channel: &Channel, method: &'static str, bytes: Vec<u8>) -> Result
         .map(|answer| answer.into_inner())
 }
 
-/// One honest message of each call, with a code and a token that do not exist.
+/// Returns a well-formed request for each call, with a code and a token that do not exist.
 fn honest() -> Vec<(&'static str, Vec<u8>)> {
     let id = palyra_client::new_ulid;
     let begin = BeginPinRequest {
@@ -369,7 +369,7 @@ fn honest() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-pub(crate) async fn frames_that_are_no_messages_get_a_code(cluster: &mut Cluster) {
+pub(crate) async fn malformed_frames_get_error_code(cluster: &mut Cluster) {
     let tls = connect::enrol_recording(SeenServer::new()).unwrap();
     let channel = connect::connect(&cluster.enrol_addr(3), &tls, &ConnectOptions::default())
         .await
@@ -386,7 +386,7 @@ pub(crate) async fn frames_that_are_no_messages_get_a_code(cluster: &mut Cluster
             bent[at] ^= 0x55;
             bent
         }));
-        // A message of the right form, larger than strangers may send.
+        // A well-formed message that exceeds the size limit for unauthenticated clients.
         frames.push([&message[..], &[0x7a, 0xa0, 0x8d, 0x06], &vec![0; 100_000]].concat());
         for (case, frame) in frames.into_iter().enumerate() {
             let status = call(&channel, method, frame).await.unwrap_err();

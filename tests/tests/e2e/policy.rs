@@ -1,14 +1,14 @@
-//! The access policy, as an admin uses it.
+//! Setting, explaining and removing the access policy through the CLI.
 
 use palyra_tests::cluster::Cluster;
 
 use crate::dispatch::{retire, working_node};
 
-/// A file as an editor on Windows saves it. It spares the nodes of other tests.
+/// A policy with a BOM and CRLF line ends, as a Windows editor saves it. It does not affect other tests' nodes.
 const POLICY: &str = "\u{feff}permit (principal, action, resource);\r\n@id(\"hands-off\")\r\n\
                       forbid (principal, action, resource) when { resource.name == \"guarded\" };\r\n";
 
-pub(crate) async fn a_policy_is_tried_set_explained_and_removed(cluster: &mut Cluster) {
+pub(crate) async fn access_policy_is_tested_set_explained_and_removed(cluster: &mut Cluster) {
     cluster
         .becomes("today's level", |status| status.feature_level >= 4)
         .await;

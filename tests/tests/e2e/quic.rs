@@ -1,4 +1,4 @@
-//! Nodes over QUIC: an agent that has nothing else, one whose datagrams get lost, and a client by hand.
+//! Nodes over QUIC: an agent that uses only QUIC, the fallback when UDP is blocked, and a raw client.
 
 use std::net::UdpSocket;
 use std::path::Path;
@@ -37,7 +37,7 @@ fn refusal<A>(answer: Result<A, Failure>) -> String {
     }
 }
 
-/// The newest row of an attach of this node, as the journal shows it.
+/// Returns the node's latest `node.attached` journal row as JSON text.
 fn attach_row(cluster: &Cluster, device_id: &str) -> String {
     let rows = cluster
         .palyra(&["journal", "tail", "--last", "200", "-o", "json"])
@@ -51,7 +51,7 @@ fn attach_row(cluster: &Cluster, device_id: &str) -> String {
         .to_string()
 }
 
-pub(crate) async fn a_node_lives_on_quic_alone(cluster: &mut Cluster) {
+pub(crate) async fn node_works_over_quic_only(cluster: &mut Cluster) {
     let dir = cluster.pair_node("udp-only").await;
     let (device_id, credential) = identity(&dir);
     prefer(&dir, "quic");
@@ -76,7 +76,7 @@ pub(crate) async fn a_node_lives_on_quic_alone(cluster: &mut Cluster) {
         ])
         .ok();
     assert!(echoed.out.contains("succeeded"), "{}", echoed.out);
-    // The largest payload passes both ways, in several frames.
+    // The largest allowed payload is sent in both directions, in several frames.
     let large = format!("\"{}\"", "x".repeat(512 * 1024 - 2));
     let file = cluster.path().join("large.json");
     std::fs::write(&file, &large).unwrap();
@@ -88,7 +88,7 @@ pub(crate) async fn a_node_lives_on_quic_alone(cluster: &mut Cluster) {
         .ok();
     assert!(echoed.out.contains("xxxxxxxx") && echoed.out.contains("succeeded"));
 
-    // By hand, beside the agent, at each replica: a renewal, and then a revocation that closes the connection.
+    // Open raw connections to each replica. Test a renewal, then a revocation, which must close them.
     let mut open = Vec::new();
     for id in 1..=3 {
         open.push(dial(&credential, &quic_addr(cluster, id)).await.unwrap());
@@ -124,10 +124,10 @@ pub(crate) async fn a_node_lives_on_quic_alone(cluster: &mut Cluster) {
     }
 }
 
-pub(crate) async fn without_udp_a_node_falls_back_and_says_so(cluster: &mut Cluster) {
+pub(crate) async fn node_without_udp_falls_back_to_grpc_and_reports_it(cluster: &mut Cluster) {
     let dir = cluster.pair_node("no-udp").await;
     let (device_id, _) = identity(&dir);
-    // Datagrams go there and nothing comes back, as behind a firewall.
+    // This socket never replies, like a firewall that drops UDP.
     let hole = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = hole.local_addr().unwrap().to_string();
     let file = dir.join("identity/node.json");
@@ -157,7 +157,7 @@ pub(crate) async fn without_udp_a_node_falls_back_and_says_so(cluster: &mut Clus
     drop(agent);
 }
 
-pub(crate) async fn a_session_survives_a_change_of_address(cluster: &mut Cluster) {
+pub(crate) async fn session_survives_address_change(cluster: &mut Cluster) {
     let dir = cluster.pair_node("roamer").await;
     let (device_id, credential) = identity(&dir);
     let quic = dial(&credential, &quic_addr(cluster, 2)).await.unwrap();

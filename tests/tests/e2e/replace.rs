@@ -1,4 +1,4 @@
-//! A replica whose state differs from the others', from the alarm to its replacement.
+//! A replica whose state has diverged from the others, from the alarm to its replacement.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -13,10 +13,10 @@ use crate::disks::page;
 use crate::faults::caught_up;
 
 const NAME: &str = "differs";
-/// The folder and the ports of the extra replica; its id is the cluster's to give.
-const SEAT: u64 = 5;
+/// Selects the extra replica's directory and ports. The cluster assigns its real id.
+const EXTRA: u64 = 5;
 
-/// Gives a stopped replica another state hash, as an entry that it applied differently would.
+/// Changes a stopped replica's state hash, as if it had applied an entry differently.
 fn falsify(folder: &str) {
     let engine = RocksEngine::open(&Path::new(folder).join("db"), Options::default()).unwrap();
     let mut batch = Batch::new();
@@ -34,7 +34,7 @@ fn falsify(folder: &str) {
     engine.sync().unwrap();
 }
 
-/// Repeats a command until it answers as wanted: a busy replica may miss a status, or lag.
+/// Repeats a command until its output satisfies `wanted`, since a busy replica may be late or lag.
 async fn until(cluster: &Cluster, words: &[&str], wanted: impl Fn(&Answer) -> bool) -> Answer {
     eventually(&words.join(" "), async || {
         Some(cluster.palyra(words)).filter(&wanted)
@@ -59,32 +59,32 @@ async fn removed_everywhere(cluster: &Cluster) {
 
 async fn says_that_it_diverged(cluster: &Cluster) {
     eventually("the metric", async || {
-        page(cluster, SEAT, "/metrics")
+        page(cluster, EXTRA, "/metrics")
             .contains("\npalyra_state_diverged 1")
             .then_some(())
     })
     .await;
-    assert!(page(cluster, SEAT, "/health/ready").contains("E1510"));
+    assert!(page(cluster, EXTRA, "/health/ready").contains("E1510"));
     until(cluster, &["cluster", "status"], |status| {
         status.err.contains("E1510: differs")
     })
     .await;
     eventually("a closed port", async || {
-        std::net::TcpStream::connect(cluster.node_addr(SEAT)).err()
+        std::net::TcpStream::connect(cluster.node_addr(EXTRA)).err()
     })
     .await;
 }
 
-pub(crate) async fn a_replica_that_differs_is_replaced(cluster: &mut Cluster) {
-    let folder = cluster.folder(SEAT);
+pub(crate) async fn diverged_replica_is_detected_and_replaced(cluster: &mut Cluster) {
+    let folder = cluster.folder(EXTRA);
     let _ = std::fs::remove_dir_all(&folder);
     let minted = cluster
         .palyra(&["cluster", "join-token", "--name", NAME, "-o", "json"])
         .ok();
     cluster
-        .join(minted.field("token").as_str().unwrap(), NAME, SEAT)
+        .join(minted.field("token").as_str().unwrap(), NAME, EXTRA)
         .ok();
-    cluster.start_replica(SEAT);
+    cluster.start_replica(EXTRA);
     cluster
         .becomes("a fourth voter with the state", |status| {
             status.voters == 4
@@ -103,12 +103,12 @@ pub(crate) async fn a_replica_that_differs_is_replaced(cluster: &mut Cluster) {
     })
     .await;
 
-    cluster.terminate(SEAT);
+    cluster.terminate(EXTRA);
     falsify(&folder);
-    cluster.start_replica(SEAT);
+    cluster.start_replica(EXTRA);
     says_that_it_diverged(cluster).await;
-    cluster.terminate(SEAT);
-    cluster.start_replica(SEAT);
+    cluster.terminate(EXTRA);
+    cluster.start_replica(EXTRA);
     says_that_it_diverged(cluster).await;
 
     let replace = [
@@ -122,7 +122,7 @@ pub(crate) async fn a_replica_that_differs_is_replaced(cluster: &mut Cluster) {
         "json",
     ];
     let first = until(cluster, &replace, |answer| answer.code == 0).await;
-    cluster.kill(SEAT);
+    cluster.kill(EXTRA);
     std::fs::remove_dir_all(&folder).unwrap();
     removed_everywhere(cluster).await;
     let again = until(cluster, &replace, |answer| answer.code == 0).await;

@@ -1,4 +1,4 @@
-//! Revocation to the end: with a replica that sleeps, with one that is dead, and what is forgotten afterwards.
+//! Device revocation with a frozen or dead replica, removal and purging, and event feeds across a failover.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use tonic::Code;
 use crate::dispatch::{request, working_node};
 use crate::faults::caught_up;
 
-/// A bound on what must happen, far beyond what it takes.
+/// A generous timeout for events that must happen.
 const SOON: Duration = Duration::from_secs(60);
 
-/// The rows after `after`, as one replica of those that run has them.
+/// Returns the journal rows after `after`, from any running replica.
 async fn rows_after(cluster: &Cluster, after: Cursor) -> Vec<Row> {
     let request = TailRequest {
         after: Some(after),
@@ -43,7 +43,7 @@ async fn a_follower(cluster: &Cluster) -> u64 {
 }
 
 #[allow(clippy::too_many_lines)] // one story
-pub(crate) async fn a_woken_replica_serves_no_revoked_request(cluster: &mut Cluster) {
+pub(crate) async fn resumed_replica_rejects_buffered_requests_of_revoked_device(cluster: &mut Cluster) {
     let dir = cluster.pair_node("dozer").await;
     let (device_id, credential) = identity(&dir);
     let paused = a_follower(cluster).await;
@@ -51,7 +51,7 @@ pub(crate) async fn a_woken_replica_serves_no_revoked_request(cluster: &mut Clus
     let mut client = NodeServiceClient::new(channel);
     client.register(registration(&device_id)).await.unwrap();
 
-    // The connection is open, and what is said on it now lies in the sockets' buffers.
+    // The connection stays open, so the following requests wait in the socket buffers.
     cluster.freeze(paused);
     let mut buffered = JoinSet::new();
     for number in 0..20 {
@@ -105,7 +105,7 @@ pub(crate) async fn a_woken_replica_serves_no_revoked_request(cluster: &mut Clus
     let last = told.last().unwrap();
     assert!(last.complete, "{last:?}");
     assert_eq!(at_paused(last).state, "lapsed");
-    // The client may have given up by its pings meanwhile; what it wrote lies in the replica's socket all the same.
+    // The client may have timed out by now, but its requests are still in the replica's socket buffer.
     cluster.thaw(paused);
     let mut refused = 0;
     while let Some(outcome) = timeout(SOON, buffered.join_next()).await.unwrap() {
@@ -129,7 +129,7 @@ pub(crate) async fn a_woken_replica_serves_no_revoked_request(cluster: &mut Clus
 }
 
 #[allow(clippy::too_many_lines)] // one story
-pub(crate) async fn a_device_is_revoked_removed_and_purged(cluster: &mut Cluster) {
+pub(crate) async fn device_is_revoked_removed_and_purged(cluster: &mut Cluster) {
     let dir = cluster.pair_node("passing").await;
     let (device_id, credential) = identity(&dir);
     let refused = cluster.palyra(&["device", "remove", "passing"]);
@@ -153,7 +153,7 @@ pub(crate) async fn a_device_is_revoked_removed_and_purged(cluster: &mut Cluster
     assert_eq!(partial.field("pending"), serde_json::json!([dead]));
     let pending = format!("r{dead} pending: unreachable; its authority lapses in ");
     assert!(partial.err.contains(&pending), "{}", partial.err);
-    // Whichever replica is asked now, it takes the wait up where it is.
+    // Any replica can continue to wait for the same revocation.
     let rest = cluster
         .palyra(&["device", "revocation", &device_id, "-o", "json"])
         .ok();
@@ -189,7 +189,7 @@ pub(crate) async fn a_device_is_revoked_removed_and_purged(cluster: &mut Cluster
                 .register(registration(&device_id))
                 .await
                 .unwrap_err();
-            // Who has everything since before it was started may still have heard nobody since.
+            // A restarted replica reports `Unavailable` until it hears from its peers, even if its log is complete.
             (refused.code() != Code::Unavailable).then_some(refused)
         })
         .await;
@@ -226,13 +226,13 @@ pub(crate) async fn a_device_is_revoked_removed_and_purged(cluster: &mut Cluster
     );
 }
 
-pub(crate) async fn a_feed_hops_between_replicas(cluster: &mut Cluster) {
+pub(crate) async fn event_feed_resumes_at_other_replica(cluster: &mut Cluster) {
     const HOPS: usize = 40;
     let (_dir, device_id, _agent) = working_node(cluster, "busy").await;
     let worker = cluster.client();
     let load = tokio::spawn(async move {
         loop {
-            // Some fail while a leader is elected; what counts is what the journal says.
+            // Some calls fail during the election. The test only checks the journal.
             let _ = worker.invoke(request(&device_id, "echo", "1")).await;
         }
     });

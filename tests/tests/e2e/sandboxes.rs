@@ -1,4 +1,4 @@
-//! Workers on ordinary machines: a strict umask, a container with one user, and machines that cannot begin a run.
+//! Workers on ordinary machines: a strict umask, a container with one user, and machines that cannot start a run.
 
 use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -12,14 +12,14 @@ use palyra_tests::worker::Shop;
 
 use crate::dispatch::retire;
 
-/// A worker that another program starts, with what the tests cannot change for themselves.
+/// A worker that is started through a wrapper, which sets what the test cannot set for its own process.
 struct Started {
     child: Child,
     log: PathBuf,
 }
 
 impl Started {
-    /// `by` stands before the command line, as `env` does.
+    /// `by` is the wrapper command, such as `env`.
     fn begin(cluster: &Cluster, dir: &Path, shop: &Shop, by: &[&str]) -> Self {
         let log = dir.with_extension("log");
         let file = File::options().append(true).create(true).open(&log).unwrap();
@@ -51,12 +51,12 @@ impl Drop for Started {
     }
 }
 
-/// `sh` sets the umask and becomes the rest of the command line.
+/// Returns a wrapper command that sets the umask and then executes its arguments.
 fn masked(mask: &str) -> [String; 4] {
     ["sh", "-c", &format!("umask {mask}; exec \"$@\""), "sh"].map(str::to_owned)
 }
 
-/// A run with an output file: what `palyra run start` ended with, under a umask of its own, and the file's mode.
+/// Runs `palyra run start` with the umask `mask`, and returns the mode of the downloaded output file.
 async fn fetched(cluster: &Cluster, mask: &str, into: &Path) -> u32 {
     let grant = cluster.granted("csv.sum").await;
     let table = cluster.path().join("sandboxes.csv");
@@ -81,9 +81,9 @@ async fn fetched(cluster: &Cluster, mask: &str, into: &Path) -> u32 {
     made.permissions().mode() & 0o777
 }
 
-/// Whatever the umask of the worker, and where root has no other user to run tools as, runs succeed; what a run leaves
-/// for its operator has the modes of the operator's umask.
-pub(crate) async fn runs_succeed_on_ordinary_machines(cluster: &mut Cluster) {
+/// Runs succeed with a strict worker umask, and where root has no other user for tools. Downloaded files follow the
+/// operator's umask.
+pub(crate) async fn run_succeeds_with_strict_umask_or_single_user(cluster: &mut Cluster) {
     let shop = Shop::open(cluster, "ordinary", 1);
     cluster.admit(&shop).await;
     let strict = masked("027");
@@ -122,9 +122,9 @@ async fn started(cluster: &Cluster) -> RunInfo {
     cluster.client().start_run(request).await.unwrap().run.unwrap()
 }
 
-/// A worker that cannot begin a run is not available: neither one that starts on such a machine, nor one whose machine
-/// becomes one. Both name the cause.
-pub(crate) async fn who_cannot_begin_a_run_gets_none(cluster: &mut Cluster) {
+/// A worker that cannot start runs is unavailable and reports the cause, whether the fault exists at startup or appears
+/// later.
+pub(crate) async fn worker_that_cannot_start_runs_is_unavailable(cluster: &mut Cluster) {
     let shop = Shop::open(cluster, "unfit", 1);
     let programs = cluster.path().join("unfit-programs");
     std::fs::create_dir_all(&programs).unwrap();
@@ -138,21 +138,21 @@ pub(crate) async fn who_cannot_begin_a_run_gets_none(cluster: &mut Cluster) {
     cluster.admit(&shop).await;
     let dir = cluster.pair_node("unfit").await;
     let (id, _) = identity(&dir);
-    // A machine with one user cannot give a run another.
+    // A machine with a single user cannot provide the required `uid` isolation.
     std::fs::write(&shop.config, text.replace("require = []", "require = [\"uid\"]")).unwrap();
     let mut worker = Started::begin(cluster, &dir, &shop, &["unshare", "--user", "--map-root-user"]);
     let ended = eventually("the worker's end", async || worker.child.try_wait().unwrap()).await;
     let said = worker.said();
     assert_eq!(ended.code(), Some(5), "{said}");
     assert!(
-        said.contains("N1006") && said.contains("cannot hold it with uid"),
+        said.contains("N1006") && said.contains("the tool with uid"),
         "{said}"
     );
     assert!(
         cluster.worker(&id).await.is_none(),
         "it was a worker for a moment"
     );
-    // Where it can be had it becomes one, until its programs go.
+    // Without that requirement the worker is available, until the tool's interpreter disappears.
     std::fs::write(&shop.config, &text).unwrap();
     let _worker = Started::begin(cluster, &dir, &shop, &["env"]);
     cluster.worker_is(&id, "available").await;
@@ -160,7 +160,7 @@ pub(crate) async fn who_cannot_begin_a_run_gets_none(cluster: &mut Cluster) {
     let run = started(cluster).await;
     let failed = cluster.worker_is(&id, "failed").await.failure.unwrap();
     assert!(
-        failed.reason.contains("no run can be begun") && failed.reason.contains("interpreter"),
+        failed.reason.contains("no run can start") && failed.reason.contains("interpreter"),
         "{failed:?}"
     );
     let ended = cluster

@@ -1,4 +1,4 @@
-//! Searches and actions on a selection, as an operator types them.
+//! Label selectors and bulk actions, through the CLI.
 
 use palyra_client::{BulkAction, new_ulid};
 use palyra_proto::bulk::v1::BulkRequest;
@@ -16,7 +16,7 @@ fn palyra(cluster: &Cluster, line: &str) -> Answer {
     cluster.palyra(&line.split(' ').chain(["-o", "json"]).collect::<Vec<_>>())
 }
 
-/// One field of each item that a command prints.
+/// Returns one field of each item that a command prints, joined by spaces.
 fn column(cluster: &Cluster, line: &str, field: &str) -> String {
     let items = palyra(cluster, line).ok().field("items");
     let cells = items
@@ -37,7 +37,7 @@ fn job(node: &str) -> InvokeRequest {
     }
 }
 
-/// Three registered nodes, each with a job that waits.
+/// Registers three nodes, each with a queued job.
 async fn racks(cluster: &Cluster) {
     for (name, aisle) in [("rack-10", "b"), ("rack-9", "b"), ("rack-1", "a")] {
         let (id, credential) = identity(&cluster.pair_node(name).await);
@@ -49,7 +49,7 @@ async fn racks(cluster: &Cluster) {
     }
 }
 
-/// The names of the racks, with each page from another replica.
+/// Lists the names of the three nodes, fetching each page from a different replica.
 async fn paged(cluster: &Cluster) -> Vec<String> {
     let (mut names, mut after) = (Vec::new(), String::new());
     for replica in 1..=3 {
@@ -70,7 +70,7 @@ async fn paged(cluster: &Cluster) -> Vec<String> {
     names
 }
 
-pub(crate) async fn nodes_are_found_and_cordoned(cluster: &mut Cluster) {
+pub(crate) async fn nodes_are_selected_by_label_and_cordoned(cluster: &mut Cluster) {
     cluster
         .becomes("today's level", |status| status.feature_level >= 4)
         .await;
@@ -120,7 +120,7 @@ pub(crate) async fn nodes_are_found_and_cordoned(cluster: &mut Cluster) {
     shows("job cancel -l aisle=b --yes", "outcome", "changed changed");
     shows("job ls -l aisle --state open", "device_name", "rack-11");
 
-    // A request that comes again, at another replica, does not undo what happened since.
+    // A retried request at another replica does not undo later changes.
     let request = BulkRequest {
         request_id: new_ulid(),
         ids: vec!["rack-9".into(), "rack-10".into()],
@@ -143,7 +143,7 @@ pub(crate) async fn nodes_are_found_and_cordoned(cluster: &mut Cluster) {
     shows("job cancel --node rack-11 --yes", "outcome", "changed");
 }
 
-pub(crate) async fn workers_are_held_by_selection(cluster: &mut Cluster) {
+pub(crate) async fn bulk_action_applies_to_selected_workers(cluster: &mut Cluster) {
     let worker = working(cluster, "picked", 1).await;
     let run = started(cluster, 600, "once", 30_000).await;
     let shows = |line: &str, field, cells: &str| assert_eq!(column(cluster, line, field), cells, "{line}");

@@ -1,4 +1,4 @@
-//! A worker played by the test: it sends old fences, and says that it could not clean up.
+//! A simulated worker that sends stale fencing tokens and reports failed cleanups.
 
 use std::path::Path;
 
@@ -16,13 +16,13 @@ use prost::Message as _;
 
 use crate::dispatch::retire;
 
-/// A worker that says what the test wants.
-struct Played {
+/// A simulated worker whose messages the test controls.
+struct SimulatedWorker {
     puppet: Puppet,
     dir: std::path::PathBuf,
 }
 
-impl Played {
+impl SimulatedWorker {
     async fn attach(dir: &Path, address: &str) -> Self {
         let puppet = Puppet::attach(dir, address, Vec::new()).await.unwrap();
         let dir = dir.to_owned();
@@ -34,7 +34,7 @@ impl Played {
         self.puppet.say(Body::Worker(message)).await;
     }
 
-    /// The next order that is wanted.
+    /// Returns the first message from the replica that `wanted` accepts.
     async fn hear<T>(&mut self, mut wanted: impl FnMut(Order) -> Option<T>) -> T {
         loop {
             match self.puppet.hear().await.unwrap() {
@@ -49,7 +49,7 @@ impl Played {
         }
     }
 
-    /// Says something that is answered: the code of its refusal, empty when it was accepted.
+    /// Sends a request. Returns the error code, or an empty string if it is accepted.
     async fn code(&mut self, request_id: &str, body: Say) -> String {
         self.say(body).await;
         self.hear(|order| match order {
@@ -63,7 +63,7 @@ impl Played {
         .await
     }
 
-    /// Reports that it has nothing, and attests what the shop's worker would.
+    /// Reports that the worker holds no leases, and attests the given digests.
     async fn ready(&mut self, digests: &serde_json::Value) {
         let report = wire::Report {
             request_id: palyra_client::new_ulid(),
@@ -180,8 +180,8 @@ async fn start(cluster: &Cluster) -> String {
     cluster.client().start_run(request).await.unwrap().run.unwrap().id
 }
 
-/// Everything that is said under another fence than the lease's is refused.
-async fn under_other_fences(played: &mut Played, lease: &str, fence: u64) {
+/// Every message with a fencing token other than the lease's is rejected.
+async fn under_other_fences(played: &mut SimulatedWorker, lease: &str, fence: u64) {
     for (request_id, body) in [
         accept(lease, fence - 1),
         accept(lease, fence + 1),
@@ -209,8 +209,8 @@ async fn under_other_fences(played: &mut Played, lease: &str, fence: u64) {
     assert!(!first.renewed && !first.code.is_empty(), "{renewed:?}");
 }
 
-/// A worker that could not clean up is asked to try again, gets nothing, and comes back when somebody vouches.
-async fn until_somebody_vouches(cluster: &Cluster, played: &mut Played) -> wire::LeaseOffer {
+/// After a failed cleanup, the worker is asked to retry, and gets no work until an operator forces the cleanup.
+async fn until_somebody_vouches(cluster: &Cluster, played: &mut SimulatedWorker) -> wire::LeaseOffer {
     let waits = start(cluster).await;
     let asked = cluster
         .palyra(&["worker", "cleanup", "played", "-o", "json"])
@@ -229,8 +229,8 @@ async fn until_somebody_vouches(cluster: &Cluster, played: &mut Played) -> wire:
     next
 }
 
-/// A lease that an operator revokes is over for its worker, which is told.
-async fn revoked(cluster: &Cluster, played: &mut Played, offer: &wire::LeaseOffer) {
+/// When an operator revokes a lease, the worker is notified and its result is rejected.
+async fn revoked(cluster: &Cluster, played: &mut SimulatedWorker, offer: &wire::LeaseOffer) {
     let (lease, fence) = (offer.lease_id.as_str(), offer.fence);
     let _ = cluster
         .palyra(&["lease", "revoke", lease, "--reason", "seen enough", "--yes"])
@@ -255,15 +255,14 @@ async fn revoked(cluster: &Cluster, played: &mut Played, offer: &wire::LeaseOffe
     assert_eq!(played.code(&request_id, body).await, "");
 }
 
-/// Every message under an old fence is refused; a cleanup that failed keeps its worker from work until somebody
-/// vouches.
-pub(crate) async fn old_fences_and_failed_cleanups(cluster: &mut Cluster) {
+/// Messages with a stale fencing token are rejected. A failed cleanup blocks new work until an operator clears it.
+pub(crate) async fn stale_fencing_token_is_rejected_and_failed_cleanup_blocks_work(cluster: &mut Cluster) {
     let shop = Shop::open(cluster, "played", 1);
     cluster.admit(&shop).await;
     let dir = cluster.pair_node("played").await;
     let (id, _) = identity(&dir);
     let digests = shop.digests(cluster);
-    let mut played = Played::attach(&dir, &cluster.node_addr(1)).await;
+    let mut played = SimulatedWorker::attach(&dir, &cluster.node_addr(1)).await;
     played.ready(&digests).await;
     cluster.worker_is(&id, "available").await;
     let run = start(cluster).await;
@@ -285,7 +284,7 @@ pub(crate) async fn old_fences_and_failed_cleanups(cluster: &mut Cluster) {
     assert_eq!(failed.failure.unwrap().subject, offer.lease_id);
     let next = until_somebody_vouches(cluster, &mut played).await;
     assert!(next.fence > fence);
-    // Taken, so that its run, which must run once, does not go on elsewhere.
+    // Accept the lease, so that its `once` run is not retried on another worker.
     let (request_id, body) = accept(&next.lease_id, next.fence);
     assert_eq!(played.code(&request_id, body).await, "");
     revoked(cluster, &mut played, &next).await;

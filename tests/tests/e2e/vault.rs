@@ -1,5 +1,5 @@
-//! The vault on a cluster of its own: a canary is set, the key is replaced twice under faults, and the canary is looked
-//! for in everything that was written or printed.
+//! The secret vault on its own cluster. The test stores a canary secret, rotates the key twice under faults, and
+//! searches all files and output for the canary.
 
 use std::fs;
 use std::io::Write as _;
@@ -18,10 +18,10 @@ use palyra_storage::{Options, RocksEngine};
 use palyra_tests::cluster::{Answer, Cluster, binary, eventually};
 
 const SEED: &[u8] = b"vault canary";
-/// The secret's host, which is stored in plain: a search that does not find it looks in the wrong place.
+/// The secret's host, which is stored unencrypted. Finding it proves that the search reads the right data.
 const HOST: &str = "api.vault.example";
 
-pub(crate) async fn a_secret_stays_sealed_through_rekeys() {
+pub(crate) async fn secret_never_appears_in_plaintext_during_rekeys() {
     let (cluster, canary) = (&mut Cluster::bootstrap(3), Digest::of(SEED).to_string());
     cluster
         .becomes("today's level", |status| status.feature_level >= 4)
@@ -49,7 +49,7 @@ pub(crate) async fn a_secret_stays_sealed_through_rekeys() {
     search_state(&cluster.path().join("r4/db"), &canary, &new);
 }
 
-/// Runs a command, with `@` for the cluster's folder, and keeps what it printed for the search.
+/// Runs a command in which `@` stands for the cluster's directory, and saves its output for the search.
 fn palyra(cluster: &Cluster, line: &str) -> Answer {
     let folder = format!("{}/", cluster.path().display());
     let words: Vec<String> = line.split(' ').map(|word| word.replace('@', &folder)).collect();
@@ -70,7 +70,7 @@ fn key(cluster: &Cluster, name: &str) -> Kek {
     Kek::from_text(&fs::read_to_string(cluster.path().join(name)).unwrap()).unwrap()
 }
 
-/// Replica 2 also logs in detail from here on.
+/// Makes replica 2 get its key from an external command, and enables its trace log.
 fn take_the_key_from_a_command(cluster: &Cluster) {
     let config = cluster.path().join("r2/palyrad.toml");
     let text = fs::read_to_string(&config)
@@ -86,7 +86,7 @@ fn take_the_key_from_a_command(cluster: &Cluster) {
     .unwrap();
 }
 
-/// Pipes a value to `palyra secret set` at replica 2; answers the exit code.
+/// Pipes a value to `palyra secret set` at replica 2. Returns the exit code.
 fn set(cluster: &Cluster, flags: &str, value: &str) -> i32 {
     let mut child = Command::new(binary("palyra"))
         .args(["secret", "set", "git", "--endpoint", &cluster.node_addr(2)])
@@ -128,7 +128,7 @@ fn set_and_approve(cluster: &Cluster, canary: &str) {
     assert_eq!(shown[0], format!("git at {HOST}"));
 }
 
-/// Waits until the replicas stand as `wanted`, and all of the state is sealed under the current key.
+/// Waits until the replicas' key statuses equal `wanted`, and all data is encrypted with the current key.
 async fn replicas_are(cluster: &Cluster, wanted: &[&str]) {
     let client = cluster.client();
     eventually(&format!("{wanted:?}"), async || {
@@ -140,7 +140,7 @@ async fn replicas_are(cluster: &Cluster, wanted: &[&str]) {
     .await;
 }
 
-/// Exports the new key, and has replica 2's command print it too.
+/// Exports the new key, and adds it to the output of replica 2's key command.
 fn provide(cluster: &Cluster, name: &str) {
     palyra(cluster, &format!("vault kek export --next --out @{name}")).ok();
     append(cluster, "service.key", key(cluster, name).to_text());
@@ -164,7 +164,7 @@ async fn rekey_while_one_is_down_and_one_joins(cluster: &mut Cluster) {
     );
     provide(cluster, "second.key");
 
-    // These are sealed under the old key, and the new replica is handed that one.
+    // These records are encrypted with the old key, which is also the key that the new replica receives.
     cluster.mint(1).await;
     cluster.client().mint_ticket(Default::default()).await.unwrap();
     let token = palyra(cluster, "cluster join-token --name r4 -o json")
@@ -209,7 +209,7 @@ async fn rekey_across_a_crash_of_all(cluster: &mut Cluster) {
     assert!(!cluster.path().join("r2/kek.key").exists());
 }
 
-/// Ends a replica by a signal that dumps the core of other programs.
+/// Kills a replica with SIGABRT, and asserts that it dumps no core.
 async fn abort(cluster: &mut Cluster, id: u64) {
     let pid = fs::read_to_string(cluster.path().join(format!("r{id}.pid"))).unwrap();
     keep_arguments(cluster, &pid);
@@ -233,7 +233,7 @@ fn holds(bytes: &[u8], wanted: &str) -> bool {
     String::from_utf8_lossy(bytes).contains(wanted)
 }
 
-/// Searches Raft logs, process logs, arguments, and all that commands printed, the journal included.
+/// Searches Raft logs, process logs, command lines and command output, including the journal.
 fn search_files(cluster: &Cluster, canary: &str, keys: &[&Kek]) {
     let base64 = base64::engine::general_purpose::STANDARD.encode(&canary[..30]);
     let mut forbidden = vec![canary.to_owned(), hex::encode(canary), base64];
@@ -261,8 +261,7 @@ fn search_files(cluster: &Cluster, canary: &str, keys: &[&Kek]) {
     }
 }
 
-/// Searches the keys and values that a snapshot is made of, without the database's compression, and opens the secret
-/// with the newest key alone.
+/// Searches the uncompressed keys and values that make up a snapshot, and decrypts the secret with only the newest key.
 fn search_state(db: &Path, canary: &str, kek: &Kek) {
     let engine = RocksEngine::open(db, Options::default()).unwrap();
     let view = View::of(&engine).unwrap();

@@ -1,4 +1,4 @@
-//! Runs on real workers, through the death of whoever takes part: from the grant to the slot that is free again.
+//! Runs on real workers, from the grant to the release of the slot, with crashes of the worker or the leader.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -12,7 +12,7 @@ use palyra_tests::worker::Shop;
 
 use crate::dispatch::retire;
 
-/// A worker of this test that may be given work.
+/// An available worker with its agent and its tool.
 pub(crate) struct Working {
     dir: PathBuf,
     pub(crate) id: String,
@@ -30,7 +30,7 @@ pub(crate) async fn working(cluster: &Cluster, name: &str, slots: u32) -> Workin
     Working { dir, id, agent, shop }
 }
 
-/// Two tables whose second column sums up to 42.
+/// Writes two CSV files whose second columns add up to 42.
 fn tables(cluster: &Cluster, name: &str) -> PathBuf {
     let dir = cluster.path().join(format!("tables-{name}"));
     std::fs::create_dir_all(&dir).unwrap();
@@ -39,14 +39,14 @@ fn tables(cluster: &Cluster, name: &str) -> PathBuf {
     dir
 }
 
-/// A command of `palyra` that runs beside the test.
-struct Beside {
+/// A `palyra` command that runs in the background.
+struct Background {
     child: Child,
     out: PathBuf,
     err: PathBuf,
 }
 
-impl Beside {
+impl Background {
     fn begin(cluster: &Cluster, name: &str, arguments: &[&str]) -> Self {
         let (out, err) = (
             cluster.path().join(format!("logs/{name}.stdout")),
@@ -73,7 +73,7 @@ impl Beside {
     }
 }
 
-/// Allows what waits for an approval of a grant, at whichever replica.
+/// Waits for this test's pending grant approval, and allows it.
 async fn allow_next(cluster: &Cluster) {
     let client = cluster.client();
     let id = eventually("an approval of a grant", async || {
@@ -116,7 +116,7 @@ async fn lease_is(cluster: &Cluster, id: &str, state: &str) -> LeaseInfo {
     .await
 }
 
-/// A run that takes `steps` times 200 ms, permitted and started.
+/// Starts an approved run that takes `steps` times 200 ms, and waits until it is running.
 pub(crate) async fn started(cluster: &Cluster, steps: u32, effect: &str, ttl_ms: u64) -> RunInfo {
     let grant = cluster.granted("csv.sum").await;
     let request = StartRequest {
@@ -133,7 +133,7 @@ pub(crate) async fn started(cluster: &Cluster, steps: u32, effect: &str, ttl_ms:
         .await
 }
 
-/// The actions that the journal has of one subject, in their order.
+/// Returns the journal actions for one subject, oldest first.
 fn actions(cluster: &Cluster, subject: &str) -> Vec<String> {
     let tail = cluster
         .palyra(&["journal", "tail", "--subject", subject, "-o", "jsonl"])
@@ -151,7 +151,7 @@ fn sum(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap().trim().to_owned()
 }
 
-/// What starts the run of two tables.
+/// Returns the arguments that start a run on the two CSV files.
 fn starting(tables: &Path, results: &Path) -> Vec<String> {
     let words = "run start --tool csv.sum --evidence supervisor --ttl 15s --follow -o json --summary sums";
     let mut words: Vec<String> = words.split(' ').map(str::to_owned).collect();
@@ -163,14 +163,14 @@ fn starting(tables: &Path, results: &Path) -> Vec<String> {
     words
 }
 
-/// From the grant to the slot that is free again, with real files in and out, while the leader dies.
-pub(crate) async fn a_run_survives_the_leader(cluster: &mut Cluster) {
+/// A run with input and output files succeeds, and frees its slot, although the leader is killed meanwhile.
+pub(crate) async fn run_survives_leader_crash(cluster: &mut Cluster) {
     let worker = working(cluster, "summer", 1).await;
     let tables = tables(cluster, "summer");
     let results = cluster.path().join("results-summer");
     let start = starting(&tables, &results);
     let start: Vec<&str> = start.iter().map(String::as_str).collect();
-    let command = Beside::begin(cluster, "run-start", &start);
+    let command = Background::begin(cluster, "run-start", &start);
     allow_next(cluster).await;
     let client = cluster.client();
     let run = eventually("the run", async || {
@@ -222,8 +222,8 @@ pub(crate) async fn a_run_survives_the_leader(cluster: &mut Cluster) {
     retire(cluster, &worker.id).await;
 }
 
-/// A worker that dies is fenced: its run goes on elsewhere only when its lease is over, and then under a higher fence.
-pub(crate) async fn a_dead_workers_run_goes_on_elsewhere(cluster: &mut Cluster) {
+/// A dead worker's run is retried on another worker only after its lease has expired, with a higher fencing token.
+pub(crate) async fn run_of_dead_worker_is_retried_on_another(cluster: &mut Cluster) {
     let mut first = working(cluster, "mortal-1", 1).await;
     let run = started(cluster, 60, "idempotent", 4_000).await;
     assert_eq!(run.worker_id, first.id);
@@ -248,12 +248,12 @@ pub(crate) async fn a_dead_workers_run_goes_on_elsewhere(cluster: &mut Cluster) 
         next.granted_at_ms,
         over.deadline_at_ms
     );
-    // The one that was lost comes back: what it has left is cleaned, and said, before it gets work.
+    // The restarted worker cleans up and reports its leftovers before it gets work.
     first.agent = cluster.start_worker(&first.dir, &first.shop);
     let back = cluster.worker_is(&first.id, "available").await;
     assert_eq!((back.unclean.len(), back.reconciled), (0, true));
     retire(cluster, &second.id).await;
-    // Its worker is revoked: the third attempt is where the first one was, after a restart.
+    // The second worker is revoked, so the third attempt runs on the restarted first worker.
     let third = cluster
         .run_is(&run.id, "to run at the first again", |run| {
             run.state == "running" && run.attempt == 3
@@ -269,15 +269,15 @@ pub(crate) async fn a_dead_workers_run_goes_on_elsewhere(cluster: &mut Cluster) 
     retire(cluster, &first.id).await;
 }
 
-/// Lines of a run are followed while it runs; its deadline ends it.
-pub(crate) async fn a_runs_lines_are_followed(cluster: &mut Cluster) {
+/// `run logs -f` prints a run's lines while it runs, and exits when the run finishes.
+pub(crate) async fn run_logs_can_be_followed(cluster: &mut Cluster) {
     let worker = working(cluster, "talker", 1).await;
     let run = started(cluster, 8, "once", 10_000).await;
-    let followed = Beside::begin(cluster, "run-logs", &["run", "logs", "-f", &run.id]);
+    let followed = Background::begin(cluster, "run-logs", &["run", "logs", "-f", &run.id]);
     let answer = followed.ended().await.ok();
     let lines: Vec<&str> = answer.out.lines().collect();
     let wanted: Vec<String> = (1..=8).map(|step| format!("step {step} of attempt 1")).collect();
-    // Behind them stands what became of it without a table.
+    // The tool's error about the missing input follows these lines.
     assert_eq!(
         lines.get(..8),
         Some(wanted.iter().map(String::as_str).collect::<Vec<_>>()).as_deref(),
@@ -285,7 +285,7 @@ pub(crate) async fn a_runs_lines_are_followed(cluster: &mut Cluster) {
         answer.err
     );
     let got = cluster.palyra(&["run", "wait", &run.id, "-o", "json"]);
-    // There was no table to sum: the tool fails, and says so in its exit code and in ours.
+    // The tool had no input file, so it fails, and `run wait` exits with 1.
     assert_eq!(
         (got.code, got.field("state")),
         (1, "failed".into()),
@@ -295,12 +295,12 @@ pub(crate) async fn a_runs_lines_are_followed(cluster: &mut Cluster) {
     retire(cluster, &worker.id).await;
 }
 
-/// Drained, quarantined, released, reverified: what operators do, and what it ends.
-pub(crate) async fn operators_hold_a_worker(cluster: &mut Cluster) {
+/// Tests drain, quarantine, release and reverify, and their effects on running work.
+pub(crate) async fn worker_is_drained_quarantined_and_released(cluster: &mut Cluster) {
     let worker = working(cluster, "held", 2).await;
     let run = started(cluster, 12, "once", 10_000).await;
-    // The monitor of a drain ends when the worker is empty.
-    let drained = Beside::begin(
+    // `drain --wait` exits when the worker has no leases left.
+    let drained = Background::begin(
         cluster,
         "drain",
         &[
@@ -366,8 +366,8 @@ pub(crate) async fn operators_hold_a_worker(cluster: &mut Cluster) {
     retire(cluster, &worker.id).await;
 }
 
-/// A tool that changed is not run: the worker is quarantined, and comes back when the tool does.
-pub(crate) async fn a_changed_tool_is_never_run(cluster: &mut Cluster) {
+/// A modified tool is not run. The worker is quarantined until the original tool is restored.
+pub(crate) async fn modified_tool_is_never_run(cluster: &mut Cluster) {
     let worker = working(cluster, "drifter", 1).await;
     worker
         .shop
@@ -399,15 +399,15 @@ pub(crate) async fn a_changed_tool_is_never_run(cluster: &mut Cluster) {
     let shown = cluster.palyra(&["worker", "attest", "drifter"]).ok();
     for part in [
         "supervisor: the program that starts the tools",
-        "good, verified here",
+        "good, verified locally",
     ] {
         assert!(shown.out.contains(part), "{}", shown.out);
     }
     retire(cluster, &worker.id).await;
 }
 
-/// A revoked worker's lease ends in the same entry, and its run with it.
-pub(crate) async fn a_revoked_worker_has_nothing(cluster: &mut Cluster) {
+/// Revoking a worker ends its lease in the same log entry, and its run is lost.
+pub(crate) async fn revoked_worker_loses_its_lease(cluster: &mut Cluster) {
     let worker = working(cluster, "outcast", 1).await;
     let run = started(cluster, 200, "once", 3_000).await;
     let revoke = RevokeDeviceRequest {
@@ -441,7 +441,7 @@ pub(crate) async fn a_revoked_worker_has_nothing(cluster: &mut Cluster) {
             .leases
             .is_empty()
     );
-    // What it may have left running is not forgotten before somebody vouches for the machine.
+    // The worker may have leftover processes, so it is not reaped until an operator forces the cleanup.
     let reap = ["worker", "reap", "--older-than", "1ms"];
     cluster.palyra(&reap).ok();
     cluster.palyra(&["worker", "show", "outcast"]).ok();
@@ -454,8 +454,8 @@ pub(crate) async fn a_revoked_worker_has_nothing(cluster: &mut Cluster) {
     assert_eq!(gone.code, 8, "{}\n{}", gone.out, gone.err);
 }
 
-/// The policy: shown as a file, changed by a file, with what that changes said before.
-pub(crate) async fn a_policy_is_changed_by_what_was_shown(cluster: &mut Cluster) {
+/// The worker policy is exported to a file and set from one. A dry run shows the effect of a change.
+pub(crate) async fn worker_policy_round_trips_through_file(cluster: &mut Cluster) {
     let worker = working(cluster, "ruled", 1).await;
     let file = cluster.path().join("policy.toml");
     let path = file.display().to_string();
@@ -494,7 +494,7 @@ pub(crate) async fn a_policy_is_changed_by_what_was_shown(cluster: &mut Cluster)
         asked.err
     );
     assert!(
-        asked.err.contains("1 worker's statement fails it"),
+        asked.err.contains("1 worker's attestation violates it"),
         "{}",
         asked.err
     );

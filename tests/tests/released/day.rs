@@ -1,9 +1,9 @@
-//! An operator's day, with any `palyra` at any cluster: machines are let in and work, and one is shut out.
+//! A typical workflow for any `palyra` build and any cluster: pair a node and a worker, run work, and revoke the node.
 
 use palyra_tests::hands::{Agent, Hands, item, text};
 
-/// All of it. `enrol` is where machines are let in; their names end with `tag`, for a cluster has each name once.
-pub(crate) fn goes_by(hands: &Hands, enrol: &str, tag: &str) {
+/// Runs the workflow. `enrol` is the enrolment address. Device names end with `tag`, since they must be unique.
+pub(crate) fn run_workflow(hands: &Hands, enrol: &str, tag: &str) {
     let example = hands.dir.join("example");
     let (mill, forge) = (format!("mill-{tag}"), format!("forge-{tag}"));
     let capabilities = text(&example.join("capabilities.toml"));
@@ -30,7 +30,7 @@ pub(crate) fn goes_by(hands: &Hands, enrol: &str, tag: &str) {
     assert_eq!(hands.ask(&["journal", "verify"])["intact"], true);
 }
 
-/// Lets a machine in by eight digits, and waits until it is online.
+/// Pairs an agent with a PIN, and waits until it is online.
 fn pair(hands: &Hands, enrol: &str, kind: &str, name: &str, more: &[&str]) -> Agent {
     let code = hands.ask(&["pairing", "code", "--name", name]);
     let pin = code["pin"].as_str().unwrap();
@@ -44,7 +44,7 @@ fn pair(hands: &Hands, enrol: &str, kind: &str, name: &str, more: &[&str]) -> Ag
     machine
 }
 
-/// Has the policy be what a worker with this configuration proves, as `palyra` measures it.
+/// Sets a worker policy that admits the digests which `palyra` computes for this configuration.
 pub(crate) fn admit(hands: &Hands, config: &str) {
     let measured = hands
         .say(&["worker", "run", "--config", config, "--digests", "-o", "toml"])
@@ -56,7 +56,7 @@ pub(crate) fn admit(hands: &Hands, config: &str) {
     ]);
 }
 
-/// Waits for a worker, and has it add up the example's sales.
+/// Waits for a worker, and runs `csv-sum` on the example's sales data.
 pub(crate) fn sum(hands: &Hands, worker: &str) {
     hands.until(&["worker", "ls"], |list| {
         item(list, "name", worker)["lifecycle"] == "available"

@@ -1,16 +1,16 @@
-//! Today's programs on the folders that a release left.
+//! The current programs, started on a release's data directories.
 
 use std::time::Instant;
 
 use palyra_state::limits::FEATURE_LEVEL;
 use palyra_tests::hands::{LOOK, PATIENCE, item, lost, text};
-use palyra_tests::released::{Build, Release, Relics};
+use palyra_tests::released::{Build, Release, StoredCluster};
 use serde_json::Value;
 
 use crate::day::{admit, sum};
 use crate::level_4::check_lists;
 
-/// What a node keeps while it is away.
+/// The fields of a node that do not change while it is offline.
 const KEPT: [&str; 10] = [
     "device_id",
     "name",
@@ -24,13 +24,13 @@ const KEPT: [&str; 10] = [
     "generation",
 ];
 
-/// Replicas, operator, node and worker go on where they were stopped; who was revoked stays out.
-pub(crate) fn start(release: &Release, relics: &mut Relics) {
+/// Replicas, operator, node and worker resume where they stopped, and the revoked node is still rejected.
+pub(crate) fn current_build_starts_on_released_data(release: &Release, stored: &mut StoredCluster) {
     let journal = release.json("journal.json");
-    let operator = relics.hands(Build::Today);
-    assert_eq!(lost(&journal, &relics.journal(1)), [""; 0]);
+    let operator = stored.hands(Build::Current);
+    assert_eq!(lost(&journal, &stored.journal(1)), [""; 0]);
 
-    relics.start_all(Build::Today);
+    stored.start_all(Build::Current);
     operator.until(&["cluster", "status"], |status| {
         status["leader_id"] != 0 && status["voters"] == 3
     });
@@ -39,7 +39,7 @@ pub(crate) fn start(release: &Release, relics: &mut Relics) {
     for node in before["items"].as_array().unwrap() {
         compare(node, item(&now, "device_id", node["device_id"].as_str().unwrap()));
     }
-    let has_worker = relics.dir.join("worker").exists();
+    let has_worker = stored.dir.join("worker").exists();
     if has_worker {
         let runs = operator.ask(&["run", "ls"]);
         assert_eq!(item(&runs, "tool", "csv-sum")["state"], "succeeded");
@@ -48,10 +48,10 @@ pub(crate) fn start(release: &Release, relics: &mut Relics) {
         status["feature_level"] == FEATURE_LEVEL
     });
     if release.level >= 4 {
-        check_lists(relics, &operator, &[]);
+        check_lists(stored, &operator, &[]);
     }
 
-    let example = relics.dir.join("example");
+    let example = stored.dir.join("example");
     let (capabilities, config) = (
         example.join("capabilities.toml"),
         text(&example.join("worker.toml")),
@@ -72,7 +72,7 @@ pub(crate) fn start(release: &Release, relics: &mut Relics) {
     assert!(code == 3 && said.contains("revoked"), "exit code {code}:\n{said}");
 
     if has_worker {
-        // A worker of another build is held back until the policy names that build.
+        // The new worker build gets no work until the policy lists its digest.
         admit(&operator, &config);
         let worker = operator.agent("worker", "worker", &["--config", &config]);
         operator.online("worker");
@@ -84,7 +84,7 @@ pub(crate) fn start(release: &Release, relics: &mut Relics) {
     assert_eq!(operator.ask(&["journal", "verify"])["intact"], true);
 }
 
-/// The first row after the stop follows the last one before it.
+/// Checks that the first new journal row links to the hash of the release's last row.
 fn goes_on_from(journal: &Value, rows: &Value) {
     let last = journal["last"]["index"].as_u64().unwrap();
     let mut rows = rows["items"].as_array().unwrap().iter();
@@ -94,7 +94,7 @@ fn goes_on_from(journal: &Value, rows: &Value) {
     assert_eq!(next["prev_hash"], journal["head"]);
 }
 
-/// Every field is there still. A node that was online when it was written down has left since.
+/// Checks that a node's record has lost no field. The status may differ if the node was online in the saved list.
 fn compare(before: &Value, now: &Value) {
     let gone: Vec<&String> = before
         .as_object()
@@ -118,32 +118,32 @@ fn compare(before: &Value, now: &Value) {
     }
 }
 
-/// Certificates of nodes are over after a day, those of replicas after a month, of their authorities and of operators
-/// after a year.
-pub(crate) fn start_late(_: &Release, relics: &mut Relics) {
-    let operator = relics.hands(Build::Today);
-    relics.days_pass(20);
-    relics.start_all(Build::Today);
+/// Node certificates expire after a day, replica certificates after a month, and those of intermediate CAs and
+/// operators after a year.
+pub(crate) fn cluster_starts_after_its_certificates_expired(_: &Release, stored: &mut StoredCluster) {
+    let operator = stored.hands(Build::Current);
+    stored.advance_days(20);
+    stored.start_all(Build::Current);
     let node = operator.agent("node", "node", &[]);
     operator.online("example");
     node.stop();
-    relics.power_off();
+    stored.power_off();
 
-    relics.days_pass(200);
-    relics.start_all(Build::Today);
+    stored.advance_days(200);
+    stored.start_all(Build::Current);
     operator.until(&["cluster", "status"], |status| {
         status["leader_id"] != 0 && status["voters"] == 3
     });
     let code = operator.ask(&["pairing", "code"]);
     assert!(code["pin"].is_string(), "a write is accepted: {code}");
-    relics.power_off();
+    stored.power_off();
 
-    relics.days_pass(200);
-    let ended = authorities(relics);
-    relics.start_all(Build::Today);
-    // A new one stands in the log first, which takes a leader.
+    stored.advance_days(200);
+    let ended = authorities(stored);
+    stored.start_all(Build::Current);
+    // Renewing an intermediate CA needs a log entry, and therefore a leader.
     let began = Instant::now();
-    while authorities(relics).iter().any(|one| ended.contains(one)) {
+    while authorities(stored).iter().any(|one| ended.contains(one)) {
         assert!(
             began.elapsed() < PATIENCE,
             "an authority that has ended is not renewed"
@@ -152,7 +152,7 @@ pub(crate) fn start_late(_: &Release, relics: &mut Relics) {
     }
 }
 
-/// What the authorities of the replicas are certified by.
-fn authorities(relics: &Relics) -> [Vec<u8>; 3] {
-    ["r1", "r2", "r3"].map(|name| std::fs::read(relics.dir.join(name).join("tls/authority.pem")).unwrap())
+/// Reads the certificates of the replicas' intermediate CAs.
+fn authorities(stored: &StoredCluster) -> [Vec<u8>; 3] {
+    ["r1", "r2", "r3"].map(|name| std::fs::read(stored.dir.join(name).join("tls/authority.pem")).unwrap())
 }

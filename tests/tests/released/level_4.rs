@@ -1,7 +1,7 @@
 //! The features of level 4: their stored records, their backup, and their commands in a cluster of two builds.
 
 use palyra_tests::hands::{Hands, lost, text};
-use palyra_tests::released::{Build, Release, Relics};
+use palyra_tests::released::{Build, Release, StoredCluster};
 use serde_json::Value;
 
 use crate::upgrade::await_same_state;
@@ -12,55 +12,55 @@ const LISTS: [&str; 8] = [
 ];
 
 /// Checks that each saved list is still there with the same values. `except` names lists to leave out.
-pub(crate) fn check_lists(relics: &Relics, operator: &Hands, except: &[&str]) {
+pub(crate) fn check_lists(stored: &StoredCluster, operator: &Hands, except: &[&str]) {
     for noun in LISTS.into_iter().filter(|noun| !except.contains(noun)) {
-        let saved = std::fs::read(relics.dir.join(format!("lists/{noun}.json"))).unwrap();
+        let saved = std::fs::read(stored.dir.join(format!("lists/{noun}.json"))).unwrap();
         let saved: Value = serde_json::from_slice(&saved).unwrap();
         let now = operator.ask(&[noun, "ls"]);
         assert_eq!(lost(&saved["items"], &now["items"]), [""; 0], "{noun} ls");
     }
 }
 
-/// Today's programs restore the release's backup.
-pub(crate) fn restore(release: &Release, relics: &mut Relics) {
+/// The current programs restore the release's backup.
+pub(crate) fn released_backup_restores(release: &Release, stored: &mut StoredCluster) {
     if release.level < 4 {
         return;
     }
-    let mut operator = relics.hands(Build::Today);
-    operator.home = relics.dir.join("restored-operator");
-    let [backup, kek, dir] = ["cluster.backup", "r1/kek.key", "r4"].map(|name| text(&relics.dir.join(name)));
+    let mut operator = stored.hands(Build::Current);
+    operator.home = stored.dir.join("restored-operator");
+    let [backup, kek, dir] = ["cluster.backup", "r1/kek.key", "r4"].map(|name| text(&stored.dir.join(name)));
     let place = ["--data-dir", &dir, "--name=r4", "--base-port=7470"];
     operator.ask(&[&["backup", "restore", &backup, "--kek", &kek], &place[..]].concat());
-    relics.start(4, Build::Today);
+    stored.start(4, Build::Current);
     operator.until(&["cluster", "status"], |status| status["leader_id"] != 0);
-    // A restore adds an admin, and holds schedules back until it knows the time.
-    check_lists(relics, &operator, &["operator", "schedule", "token"]);
+    // A restore adds an admin, and holds schedules back until cluster wall time is known.
+    check_lists(stored, &operator, &["operator", "schedule", "token"]);
     assert_eq!(operator.ask(&["schedule", "ls"])["items"][0]["name"], "nightly");
     assert_eq!(operator.ask(&["journal", "verify"])["intact"], true);
 }
 
-/// Below the next feature level, today's replica writes exactly what the release writes, whichever build proposes.
-pub(crate) fn mixed_builds_agree(release: &Release, relics: &mut Relics) {
+/// Until the feature level rises, a current replica writes exactly what the release writes, whichever build proposes.
+pub(crate) fn mixed_builds_keep_same_state(release: &Release, stored: &mut StoredCluster) {
     if release.level < 4 {
         return;
     }
-    std::fs::create_dir(relics.dir.join("backups")).unwrap();
-    relics.start(1, Build::Released);
-    relics.start(2, Build::Released);
-    relics.start(3, Build::Today);
-    let capabilities = text(&relics.dir.join("example/capabilities.toml"));
-    let old = relics.hands(Build::Released);
+    std::fs::create_dir(stored.dir.join("backups")).unwrap();
+    stored.start(1, Build::Released);
+    stored.start(2, Build::Released);
+    stored.start(3, Build::Current);
+    let capabilities = text(&stored.dir.join("example/capabilities.toml"));
+    let old = stored.hands(Build::Released);
     let node = old.agent("node", "node", &["--capabilities", &capabilities]);
     old.online("example");
     let rounds = [
         ("a", Build::Released, "127.0.0.1:7441"),
         ("b", Build::Released, "127.0.0.1:7461"),
-        ("c", Build::Today, "127.0.0.1:7441"),
-        ("d", Build::Today, "127.0.0.1:7461"),
+        ("c", Build::Current, "127.0.0.1:7441"),
+        ("d", Build::Current, "127.0.0.1:7461"),
     ];
     for (tag, build, endpoint) in rounds {
-        let operator = relics.hands(build);
-        for line in commands(tag, &text(&relics.dir)).lines() {
+        let operator = stored.hands(build);
+        for line in commands(tag, &text(&stored.dir)).lines() {
             let mut words: Vec<&str> = line.split_whitespace().collect();
             words.extend(["--endpoint", endpoint]);
             let answer = operator.say(&words);
@@ -71,7 +71,7 @@ pub(crate) fn mixed_builds_agree(release: &Release, relics: &mut Relics) {
     node.stop();
 }
 
-/// An operator leaves work of each kind behind and is removed, with other writes in between.
+/// Returns commands that add an operator, create one record of each kind as that operator, and remove the operator.
 fn commands(tag: &str, dir: &str) -> String {
     let own = format!("--context op-{tag}");
     format!(

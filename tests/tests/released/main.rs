@@ -1,5 +1,5 @@
-//! What was released keeps working: folders of a stopped cluster, and programs beside those of today. The data, and how
-//! to add a release: `tests/released`.
+//! Compatibility with earlier releases: their stored data, and their programs together with the current ones. See
+//! `tests/released/README.md` for the data and for adding a release.
 #![allow(clippy::unwrap_used)]
 
 mod day;
@@ -9,68 +9,61 @@ mod programs;
 mod upgrade;
 
 use palyra_tests::cluster::Cluster;
-use palyra_tests::released::{RELEASES, Release, Relics, enter_network};
-use palyra_tests::runner::{self, Test};
+use palyra_tests::released::{RELEASES, Release, StoredCluster, enter_network};
+use palyra_tests::runner::{self, Body, Test};
 
-/// A test that runs on the directories of each release, with or without that release's programs.
+/// Builds a test that runs once per release. The flag says whether it needs the release's programs.
 macro_rules! each {
-    ($name:literal, $needs_programs:literal, $test:path) => {
-        ($name, |c| {
-            Box::pin(async { each($name, c, $needs_programs, $test) })
-        })
+    ($needs_programs:literal, $module:ident::$test:ident) => {
+        Test {
+            name: concat!(stringify!($module), "::", stringify!($test)),
+            is_slow: false,
+            body: Body::Shared(|cluster| {
+                Box::pin(async { each(stringify!($test), cluster, $needs_programs, $module::$test) })
+            }),
+        }
     };
 }
 
 const TESTS: &[Test] = &[
-    each!("todays_replicas_start_on_released_folders", false, folders::start),
-    each!(
-        "a_cluster_that_was_off_for_long_starts",
-        false,
-        folders::start_late
-    ),
-    each!("a_released_backup_restores", false, level_4::restore),
-    ("released_programs_work_with_todays_cluster", |c| {
-        Box::pin(async {
-            programs::released_with_todays_cluster("released_programs_work_with_todays_cluster", c)
-        })
-    }),
-    each!(
-        "replicas_are_upgraded_one_by_one_under_load",
-        true,
-        upgrade::one_by_one
-    ),
-    each!(
-        "replicas_of_two_builds_keep_the_same_state",
-        true,
-        level_4::mixed_builds_agree
-    ),
-    each!(
-        "todays_palyra_works_with_a_released_cluster",
-        true,
-        programs::todays_with_released_cluster
-    ),
+    each!(false, folders::current_build_starts_on_released_data),
+    each!(false, folders::cluster_starts_after_its_certificates_expired),
+    each!(false, level_4::released_backup_restores),
+    palyra_tests::tests!(@test shared_sync programs::released_cli_works_with_current_cluster),
+    each!(true, upgrade::rolling_upgrade_under_load_loses_no_jobs),
+    each!(true, level_4::mixed_builds_keep_same_state),
+    each!(true, programs::current_cli_works_with_released_cluster),
 ];
 
-/// Runs a test on the folders of each release.
-fn each(name: &str, cluster: &Cluster, needs_programs: bool, test: impl Fn(&'static Release, &mut Relics)) {
+/// Runs a test on a fresh copy of each release's data directories.
+fn each(
+    name: &str,
+    cluster: &Cluster,
+    needs_programs: bool,
+    test: impl Fn(&'static Release, &mut StoredCluster),
+) {
     for release in RELEASES {
         let folder = format!("{name}-{}", release.commit);
-        let relics = Relics::unpack(cluster, release, &folder).and_then(|relics| {
-            let missing = relics.missing_programs().filter(|_| needs_programs).cloned();
-            missing.map_or(Ok(relics), Err)
+        let stored = StoredCluster::unpack(cluster, release, &folder).and_then(|stored| {
+            let missing = stored.missing_programs().filter(|_| needs_programs).cloned();
+            missing.map_or(Ok(stored), Err)
         });
-        match relics {
-            Ok(mut relics) => test(release, &mut relics),
-            Err(why) => println!("skipped: {name}: {}: {why}", release.commit),
+        match stored {
+            Ok(mut stored) => test(release, &mut stored),
+            Err(why) => runner::skip(&why),
         }
     }
 }
 
 fn main() {
-    let runs = !std::env::args().any(|argument| argument == "--list" || argument == "--ignored");
-    if runs && let Err(why) = enter_network() {
-        for (name, _) in TESTS {
-            println!("skipped: {name}: {why}");
+    let lists = std::env::args().any(|argument| argument == "--list");
+    let selected = runner::select(TESTS, std::env::args().skip(1)).unwrap_or_default();
+    if !lists
+        && !selected.is_empty()
+        && let Err(why) = enter_network()
+    {
+        for test in selected {
+            println!("skipped: {}: {why}", test.name);
         }
         return;
     }

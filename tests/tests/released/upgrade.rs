@@ -1,5 +1,4 @@
-//! The way from a release to today's build: replica by replica, the leader last, while a node works and operators of
-//! both builds ask for more.
+//! A rolling upgrade from a release to the current build, with the leader last, while CLIs of both builds submit jobs.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,29 +7,29 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use palyra_state::limits::FEATURE_LEVEL;
 use palyra_tests::cluster::Answer;
 use palyra_tests::hands::{Hands, PATIENCE, text};
-use palyra_tests::released::{Build, Release, Relics};
+use palyra_tests::released::{Build, Release, StoredCluster};
 use serde_json::{Value, json};
 
-/// Jobs that end between two steps of the upgrade.
+/// The number of jobs that must finish between two steps of the upgrade.
 const BETWEEN: usize = 8;
-/// The capability that writes each note to a file, and may run once.
+/// The capability that appends each note to a file. Its jobs run at most once.
 const ONCE: &str = "notes.append";
 
-/// How a job ended that was accepted.
-struct Ended {
+/// The outcome of an accepted job.
+struct FinishedJob {
     note: String,
-    /// False when the session was lost that had it: then it may have run or not.
+    /// False if the job's session was lost, in which case the job may or may not have run.
     ran: bool,
 }
 
-/// A job, or why it is none.
-type Told = Result<Ended, String>;
+/// A job's outcome, or a description of its failure.
+type JobResult = Result<FinishedJob, String>;
 
-/// Nothing that was asked for is lost, and what may run once has not run twice.
-pub(crate) fn one_by_one(release: &Release, relics: &mut Relics) {
-    relics.start_all(Build::Released);
-    let (old, new) = (relics.hands(Build::Released), relics.hands(Build::Today));
-    let capabilities = text(&relics.dir.join("example/capabilities.toml"));
+/// No accepted job is lost, and no `once` job runs twice.
+pub(crate) fn rolling_upgrade_under_load_loses_no_jobs(release: &Release, stored: &mut StoredCluster) {
+    stored.start_all(Build::Released);
+    let (old, new) = (stored.hands(Build::Released), stored.hands(Build::Current));
+    let capabilities = text(&stored.dir.join("example/capabilities.toml"));
     let node = old.agent("node", "node", &["--capabilities", &capabilities]);
     old.online("example");
 
@@ -43,31 +42,31 @@ pub(crate) fn one_by_one(release: &Release, relics: &mut Relics) {
         (&new, "new", ONCE),
     ];
     let mut ended = std::thread::scope(|scope| {
-        let _end = Over(&over);
+        let _end = StopLoad(&over);
         for (hands, who, capability) in loads {
             let (tell, over) = (tell.clone(), &over);
             scope.spawn(move || load(hands, who, capability, &tell, over));
         }
-        upgrade(release, relics, &new, &hear)
+        upgrade(release, stored, &new, &hear)
     });
     ended.extend(hear.try_iter().map(Result::unwrap));
-    let noted = std::fs::read_to_string(relics.dir.join("palyra-notes.txt")).unwrap();
+    let noted = std::fs::read_to_string(stored.dir.join("palyra-notes.txt")).unwrap();
     compare(&ended, &noted);
     assert_eq!(new.ask(&["journal", "verify"])["intact"], true);
 
-    // The level has risen by itself.
+    // The feature level rises automatically.
     new.until(&["cluster", "status"], |status| {
         status["feature_level"] == FEATURE_LEVEL
     });
-    let recovered = recover_admin(relics, 1);
+    let recovered = recover_admin(stored, 1);
     assert_eq!(recovered.code, 0, "{}", recovered.err);
 
     new.until(&["cluster", "upgrade", "status"], |status| {
         status["step"] == "done"
     });
-    no_way_back(relics);
+    no_way_back(stored);
 
-    // The node's turn.
+    // Upgrade the node.
     node.stop();
     let node = new.agent("node", "node", &["--capabilities", &capabilities]);
     let job = new.ask(&[
@@ -80,28 +79,28 @@ pub(crate) fn one_by_one(release: &Release, relics: &mut Relics) {
     ]);
     assert_eq!(job["result"]["still"], "here");
     node.stop();
-    a_new_replica_agrees(relics, &new);
+    a_new_replica_agrees(stored, &new);
 }
 
-/// A new replica applies the release's entries by today's rules. With another hash it would count as diverged.
-fn a_new_replica_agrees(relics: &mut Relics, operator: &Hands) {
+/// A new replica replays the release's log entries with the current code, and must reach the same state hash.
+fn a_new_replica_agrees(stored: &mut StoredCluster, operator: &Hands) {
     let minted = operator.ask(&["cluster", "join-token", "--name", "r4"]);
-    let mut palyrad = relics.hands(Build::Today);
-    palyrad.program = relics.program(Build::Today, "palyrad");
+    let mut palyrad = stored.hands(Build::Current);
+    palyrad.program = stored.program(Build::Current, "palyrad");
     let token = format!("--token={}", minted["token"].as_str().unwrap());
-    let folder = format!("--data-dir={}", text(&relics.dir.join("r4")));
+    let folder = format!("--data-dir={}", text(&stored.dir.join("r4")));
     palyrad
         .say(&["join", &token, &folder, "--name=r4", "--base-port=7470"])
         .ok();
-    relics.start(4, Build::Today);
+    stored.start(4, Build::Current);
     let status = operator.until(&["cluster", "status"], |status| {
         status["voters"] == 4 && each(status, "applied_index").len() == 1
     });
     assert_eq!(each(&status, "state_hash").len(), 1, "{status:#}");
 }
 
-/// Each note that a job has surely written is in the file once, and none that nobody was told of.
-fn compare(ended: &[Ended], noted: &str) {
+/// Checks that the file has each successful job's note exactly once, and no note without a job.
+fn compare(ended: &[FinishedJob], noted: &str) {
     let mut missing: BTreeSet<&str> = BTreeSet::new();
     let mut perhaps: BTreeSet<&str> = BTreeSet::new();
     for job in ended.iter().filter(|job| job.note.contains(ONCE)) {
@@ -122,17 +121,17 @@ fn compare(ended: &[Ended], noted: &str) {
     assert!(missing.is_empty(), "never written: {missing:?}");
 }
 
-/// Ends the load, also when the test breaks off.
-struct Over<'a>(&'a AtomicBool);
+/// Stops the load threads when dropped, even if the test panics.
+struct StopLoad<'a>(&'a AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopLoad<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Invokes a capability again and again.
-fn load(hands: &Hands, who: &str, capability: &str, tell: &Sender<Told>, over: &AtomicBool) {
+/// Invokes a capability in a loop, until `over` is set.
+fn load(hands: &Hands, who: &str, capability: &str, tell: &Sender<JobResult>, over: &AtomicBool) {
     for number in 1.. {
         if over.load(Ordering::Relaxed) {
             return;
@@ -144,8 +143,8 @@ fn load(hands: &Hands, who: &str, capability: &str, tell: &Sender<Told>, over: &
         ]);
         let job: Value = serde_json::from_str(&answer.out).unwrap_or_default();
         let told = match job["state"].as_str() {
-            Some("succeeded") => Ok(Ended { note, ran: true }),
-            Some("session_lost") if capability == ONCE => Ok(Ended { note, ran: false }),
+            Some("succeeded") => Ok(FinishedJob { note, ran: true }),
+            Some("session_lost") if capability == ONCE => Ok(FinishedJob { note, ran: false }),
             _ => Err(format!(
                 "{note}: exit code {}:\n{}{}",
                 answer.code, answer.out, answer.err
@@ -158,8 +157,13 @@ fn load(hands: &Hands, who: &str, capability: &str, tell: &Sender<Told>, over: &
     }
 }
 
-/// Replaces all replicas while jobs end. Answers which did.
-fn upgrade(release: &Release, relics: &mut Relics, operator: &Hands, hear: &Receiver<Told>) -> Vec<Ended> {
+/// Upgrades all replicas under load. Returns the jobs that finished meanwhile.
+fn upgrade(
+    release: &Release,
+    stored: &mut StoredCluster,
+    operator: &Hands,
+    hear: &Receiver<JobResult>,
+) -> Vec<FinishedJob> {
     let mut ended = Vec::new();
     let mut work = || {
         for _ in 0..BETWEEN {
@@ -178,46 +182,46 @@ fn upgrade(release: &Release, relics: &mut Relics, operator: &Hands, hear: &Rece
             status["step"] == "upgrade" && named(status).is_some()
         });
         let next = named(&status).unwrap();
-        replace(relics, operator, next, Build::Today, &mut work);
+        replace(stored, operator, next, Build::Current, &mut work);
         if old.len() == 3 {
-            // The way back is open until all are of today.
-            replace(relics, operator, next, Build::Released, &mut work);
-            replace(relics, operator, next, Build::Today, &mut work);
-            newer_commands_wait(release, relics, next);
+            // A rollback is possible until all replicas are upgraded.
+            replace(stored, operator, next, Build::Released, &mut work);
+            replace(stored, operator, next, Build::Current, &mut work);
+            newer_commands_wait(release, stored, next);
         }
         old.remove(&next);
     }
     ended
 }
 
-/// The release refuses a folder at the raised level, and today's build goes on with it.
-fn no_way_back(relics: &mut Relics) {
-    relics.stop(1);
-    let mut palyrad = relics.hands(Build::Released);
-    palyrad.program = relics.program(Build::Released, "palyrad");
-    let refused = palyrad.say(&["run", "--config", &text(&relics.dir.join("r1/palyrad.toml"))]);
+/// The release rejects a data directory at the raised feature level, and the current build still starts on it.
+fn no_way_back(stored: &mut StoredCluster) {
+    stored.stop(1);
+    let mut palyrad = stored.hands(Build::Released);
+    palyrad.program = stored.program(Build::Released, "palyrad");
+    let refused = palyrad.say(&["run", "--config", &text(&stored.dir.join("r1/palyrad.toml"))]);
     assert_eq!(refused.code, 5, "{}", refused.err);
     assert!(refused.err.contains("E9104"), "{}", refused.err);
-    relics.start(1, Build::Today);
+    stored.start(1, Build::Current);
 }
 
-/// Asks the replica, which is of today, to let an admin in.
-fn recover_admin(relics: &Relics, id: u64) -> Answer {
-    let mut palyrad = relics.hands(Build::Today);
-    palyrad.program = relics.program(Build::Today, "palyrad");
-    let folder = text(&relics.dir.join(format!("r{id}")));
-    let out = text(&relics.dir.join("recovered.json"));
+/// Runs `palyrad admin-recover` on a replica of the current build.
+fn recover_admin(stored: &StoredCluster, id: u64) -> Answer {
+    let mut palyrad = stored.hands(Build::Current);
+    palyrad.program = stored.program(Build::Current, "palyrad");
+    let folder = text(&stored.dir.join(format!("r{id}")));
+    let out = text(&stored.dir.join("recovered.json"));
     palyrad.say(&["admin-recover", "--data-dir", &folder, "--out", &out])
 }
 
-/// A command that the release does not know is refused as long as replicas of it serve, which would stop at it.
-fn newer_commands_wait(release: &Release, relics: &Relics, today: u64) {
+/// A new command is rejected while replicas of the release are running, because they could not apply it.
+fn newer_commands_wait(release: &Release, stored: &StoredCluster, today: u64) {
     let refused = if release.level < 4 {
-        recover_admin(relics, today)
+        recover_admin(stored, today)
     } else {
         let endpoint = format!("--endpoint=127.0.0.1:{}", 7431 + 10 * today);
-        relics
-            .hands(Build::Today)
+        stored
+            .hands(Build::Current)
             .say(&["token", "create", "new", "--no-approve", &endpoint])
     };
     assert_eq!(refused.code, 7, "{}", refused.err);
@@ -228,16 +232,16 @@ fn newer_commands_wait(release: &Release, relics: &Relics, today: u64) {
     }
 }
 
-/// Stops a replica and starts it as another build, with `work` while it is away and once it is back.
-fn replace(relics: &mut Relics, operator: &Hands, id: u64, build: Build, work: &mut impl FnMut()) {
-    relics.stop(id);
+/// Restarts a replica with another build. Calls `work` while the replica is down, and again after it is back.
+fn replace(stored: &mut StoredCluster, operator: &Hands, id: u64, build: Build, work: &mut impl FnMut()) {
+    stored.stop(id);
     work();
-    relics.start(id, build);
+    stored.start(id, build);
     work();
     await_same_state(operator);
 }
 
-/// Replicas that have applied the same entries have the same state, whatever their build.
+/// Waits until all replicas have applied the same entries, and asserts that their state hashes are equal.
 pub(crate) fn await_same_state(operator: &Hands) {
     let status = operator.until(&["cluster", "status"], |status| {
         status["leader_id"] != 0 && each(status, "applied_index").len() == 1
@@ -245,7 +249,7 @@ pub(crate) fn await_same_state(operator: &Hands) {
     assert_eq!(each(&status, "state_hash").len(), 1, "{status:#}");
 }
 
-/// The different values that the replicas have of something.
+/// Returns the distinct values of one status field across the replicas.
 fn each(status: &Value, field: &str) -> BTreeSet<String> {
     let replicas = status["replicas"].as_array().into_iter().flatten();
     replicas.map(|replica| replica[field].to_string()).collect()

@@ -1,16 +1,16 @@
-//! The console when sessions end, replicas hang and the quorum is lost.
+//! The console when sessions expire, replicas hang, or the quorum is lost.
 
-use super::Desk;
+use super::Console;
 
-pub(crate) fn a_page_outlives_its_replica_and_says_what_it_lacks() {
-    let Some(mut desk) = Desk::new(3, true) else {
+pub(crate) fn page_survives_replica_loss_and_reports_outage() {
+    let Some(mut desk) = Console::new(3, true) else {
         return;
     };
     desk.sign_in(2, "admin");
     let _node = desk.pair("node", "mill", &[]);
     desk.browser.sees("#s-list tbody", "online");
 
-    // A tick stays through an update, and a paused page holds still.
+    // A checkbox stays checked across a live update, and a paused page does not change.
     desk.browser.press("body", "jxp");
     desk.hands.ask(&["node", "cordon", "mill", "--reason", "fan"]);
     desk.browser
@@ -33,14 +33,14 @@ pub(crate) fn a_page_outlives_its_replica_and_says_what_it_lacks() {
     desk.browser.sees("#fresh", "s old");
     desk.browser.sees("tbody", "mill");
     desk.go("cluster", "Cluster");
-    desk.browser.sees("#s-needs-you", "r2 does not answer");
+    desk.browser.sees("#s-needs-attention", "r2 is not responding");
     desk.cluster.start_replica(other);
     desk.browser.sees("#fresh", "live from");
     assert_eq!(desk.browser.complaints(), [""; 0]);
 }
 
-pub(crate) fn an_ended_session_leads_back_to_what_was_typed() {
-    let Some(desk) = Desk::new(1, true) else { return };
+pub(crate) fn form_input_survives_session_expiry() {
+    let Some(desk) = Console::new(1, true) else { return };
     let link = desk.hands.say(&["console", "--print"]).ok().out;
     desk.browser.open(link.trim());
     desk.browser.click("a[href*='do/mint-pin']");
@@ -51,13 +51,13 @@ pub(crate) fn an_ended_session_leads_back_to_what_was_typed() {
     desk.browser.sees("#band", "Your session has ended");
     desk.send(&[]);
     desk.browser.fill("secret", &link);
-    desk.browser.sees("#band", "used already");
+    desk.browser.sees("#band", "already been used");
     desk.browser.fill("secret", &(desk.link(1, "viewer") + "\n"));
     desk.browser
         .until("document.querySelector('[name=device_name]')?.value == 'half-typed'");
     desk.browser
-        .sees("#form:has(#submit:disabled)", "needs the role operator");
-    // The button is only a courtesy: the cluster refuses by itself.
+        .sees("#form:has(#submit:disabled)", "requires the operator role");
+    // The server rejects the action even if the disabled button is bypassed.
     desk.browser
         .run("HTMLFormElement.prototype.submit.call(document.getElementById('form'))");
     desk.browser.sees("#s-refused", "E0206");
@@ -69,9 +69,11 @@ pub(crate) fn an_ended_session_leads_back_to_what_was_typed() {
     );
 }
 
-/// Each form that the story leaves out is sent once, without JavaScript.
-pub(crate) fn every_other_action_is_carried_out() {
-    let Some(desk) = Desk::new(3, false) else { return };
+/// Submits each form that the main workflow does not use, without JavaScript.
+pub(crate) fn every_form_works_without_javascript() {
+    let Some(desk) = Console::new(3, false) else {
+        return;
+    };
     desk.sign_in(1, "admin");
     let _machines = [desk.pair("node", "mill", &[]), desk.work()];
     let done = |page: &str, action: &str, fields: &[(&str, &str)]| {

@@ -1,17 +1,17 @@
-//! One address for all replicas: a proxy, or a DNS name.
+//! The console behind one address for all replicas: a reverse proxy, or a DNS name.
 
 use std::process::Command;
 
 use palyra_tests::hands::text;
 
-use super::Desk;
+use super::Console;
 use super::tools::{Tool, has, has_provider};
 
-/// Set in the copy of this program that has a network and a `resolv.conf` of its own.
+/// The environment variable that marks the child process with its own network namespace and `resolv.conf`.
 const INSIDE: &str = "PALYRA_TESTS_OWN_DNS";
 
-impl Desk {
-    /// Kills the replica that keeps the page live, and sees the same document go on with another.
+impl Console {
+    /// Kills the replica that sends live updates, and checks that the page continues with another without a reload.
     fn lose_the_replica(&mut self) {
         let live = self.browser.sees("#fresh", "live from r");
         let id = live.rsplit('r').next().unwrap().parse().unwrap();
@@ -28,7 +28,7 @@ impl Desk {
         assert_eq!(self.browser.complaints(), [""; 0]);
     }
 
-    /// Starts nginx with the configuration in the manual, at this cluster's addresses.
+    /// Starts nginx with the configuration from the manual, adapted to this cluster's addresses.
     fn nginx(&self, port: u16, upstream_path: &str) -> Tool {
         let manual = std::fs::read_to_string("../docs/guides/console.md").unwrap();
         let mut site = manual
@@ -59,9 +59,9 @@ impl Desk {
     }
 }
 
-pub(crate) fn all_of_it_works_behind_nginx() {
+pub(crate) fn console_works_behind_nginx() {
     let Some(mut desk) = (has_provider() && has("nginx", &["-v"]))
-        .then(|| Desk::new(3, true))
+        .then(|| Console::new(3, true))
         .flatten()
     else {
         return;
@@ -99,7 +99,7 @@ pub(crate) fn all_of_it_works_behind_nginx() {
     assert_eq!(desk.laptop().ask(&["whoami"])["name"], "anna_example.com");
 }
 
-pub(crate) fn one_dns_name_carries_a_page_over() {
+pub(crate) fn page_fails_over_behind_one_dns_name() {
     if std::env::var_os(INSIDE).is_none() {
         if has("dnsmasq", &["--version"]) && has("unshare", &["-rmn", "ip", "link"]) {
             let resolver = tempfile::NamedTempFile::new().unwrap();
@@ -114,7 +114,7 @@ pub(crate) fn one_dns_name_carries_a_page_over() {
         }
         return;
     }
-    let Some(mut desk) = Desk::new(3, true) else {
+    let Some(mut desk) = Console::new(3, true) else {
         return;
     };
     let mut dnsmasq = Command::new("dnsmasq");

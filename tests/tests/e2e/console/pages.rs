@@ -1,4 +1,4 @@
-//! Every page: with hostile text, without JavaScript, under axe-core, and with a large fleet.
+//! Visits every console page: with markup in user text, without JavaScript, under axe-core, and with a large fleet.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,14 +10,14 @@ use palyra_tests::cluster::binary;
 use palyra_tests::hands::text;
 use serde_json::json;
 
-use super::{Desk, example};
+use super::{Console, example};
 
 const MARKUP: &str = "\"'><i id=injected>&amp;\u{202e}שלום";
-/// The kinds of page and form that the walk must come by at least.
+/// The minimum number of kinds of page and form that [`walk`] must visit.
 const KINDS: usize = 30;
 
-/// Follows the console's links to one page of each kind, and has each looked at.
-fn walk(desk: &Desk, look: impl Fn(&str)) {
+/// Follows the console's links to one page of each kind, and calls `look` on each.
+fn walk(desk: &Console, look: impl Fn(&str)) {
     let (mut seen, mut ahead) = (BTreeSet::new(), vec![String::new()]);
     while let Some(page) = ahead.pop() {
         let parts = page.split('?').next().unwrap().split('/').map(|part| {
@@ -59,7 +59,7 @@ fn walk(desk: &Desk, look: impl Fn(&str)) {
     println!("{} kinds of page", seen.len());
 }
 
-/// A page must not be wider than its window.
+/// Asserts that the page is not wider than its window.
 fn fits(browser: &Browser, kind: &str) {
     assert_eq!(
         browser.run("return document.documentElement.scrollWidth - innerWidth"),
@@ -68,8 +68,10 @@ fn fits(browser: &Browser, kind: &str) {
     );
 }
 
-pub(crate) fn hostile_text_stays_text_without_javascript() {
-    let Some(desk) = Desk::new(1, false) else { return };
+pub(crate) fn markup_in_user_text_is_escaped() {
+    let Some(desk) = Console::new(1, false) else {
+        return;
+    };
     desk.sign_in(1, "admin");
     let _worker = desk.work();
     let long = format!("{MARKUP}{}", "W".repeat(300));
@@ -132,12 +134,12 @@ pub(crate) fn hostile_text_stays_text_without_javascript() {
     walk(&desk, |kind| fits(&desk.browser, kind));
 }
 
-/// `PALYRA_AXE` names `axe.min.js`. With `PALYRA_SCREENSHOTS` a picture of each page is saved in that folder.
-pub(crate) fn axe_finds_nothing_in_either_theme() {
+/// `PALYRA_AXE` is the path of `axe.min.js`. If `PALYRA_SCREENSHOTS` names a directory, screenshots are saved there.
+pub(crate) fn axe_finds_no_violations_in_either_theme() {
     let Some(axe) = std::env::var_os("PALYRA_AXE").and_then(|file| std::fs::read_to_string(file).ok()) else {
-        return println!("skipped: the console under axe-core: it is not installed");
+        return palyra_tests::runner::skip("axe-core is not installed");
     };
-    let Some(desk) = Desk::new(3, true) else { return };
+    let Some(desk) = Console::new(3, true) else { return };
     desk.sign_in(1, "admin");
     let (mut machines, offered) = (vec![desk.work()], example("capabilities.toml"));
     for name in [
@@ -201,9 +203,9 @@ pub(crate) fn axe_finds_nothing_in_either_theme() {
     look("sign-in");
 }
 
-/// The budget is in bytes and calls. Times are printed, and not judged.
-pub(crate) fn a_page_of_a_large_fleet_keeps_its_budget() {
-    let Some(mut desk) = Desk::new(1, true) else {
+/// The budget limits bytes and API calls. Durations are printed but not checked.
+pub(crate) fn large_fleet_page_stays_within_size_budget() {
+    let Some(mut desk) = Console::new(1, true) else {
         return;
     };
     desk.sign_in(1, "admin");
@@ -237,7 +239,7 @@ pub(crate) fn a_page_of_a_large_fleet_keeps_its_budget() {
             (&cost["calls"], &cost["rows"]),
             (&json!(calls), &json!(if calls == 1 { 100 } else { 0 }))
         );
-        // The labels of these nodes are random: they alone take 12 kB under any compression.
+        // The nodes' labels are random, so they alone take 12 kB after compression.
         assert!(cost["sent"].as_u64().unwrap() < 27_000 && cost["html"].as_u64().unwrap() < 150_000);
     }
 }

@@ -1,15 +1,15 @@
-//! The company sign-in at a real provider, and `palyra login`.
+//! Single sign-on with a real OIDC provider, and `palyra login`.
 
 use palyra_tests::hands::text;
 
-use super::Desk;
+use super::Console;
 use super::tools::has_provider;
 
 const ANNA: &str = "anna_example.com";
 const BASIC: &str = "client_secret_basic";
 
-pub(crate) fn groups_of_the_company_decide_the_role() {
-    let Some(mut desk) = has_provider().then(|| Desk::new(1, false)).flatten() else {
+pub(crate) fn oidc_groups_determine_role() {
+    let Some(mut desk) = has_provider().then(|| Console::new(1, false)).flatten() else {
         return;
     };
     desk.configure_oidc("");
@@ -34,7 +34,7 @@ pub(crate) fn groups_of_the_company_decide_the_role() {
             .err
             .contains("E0204")
     );
-    // A rotation of the root does not wait for a person who holds no roots.
+    // A root CA rotation does not wait for SSO users, since they store no root certificates.
     desk.hands.ask(&["ca", "rotate", "root", "begin"]);
     assert!(!desk.hands.ask(&["ca", "status"]).to_string().contains(ANNA));
 
@@ -63,8 +63,8 @@ pub(crate) fn groups_of_the_company_decide_the_role() {
     assert_eq!(desk.browser.complaints(), [""; 0]);
 }
 
-pub(crate) fn a_company_sign_in_outlives_replicas_and_keys() {
-    let Some(mut desk) = has_provider().then(|| Desk::new(3, true)).flatten() else {
+pub(crate) fn oidc_sign_in_survives_replica_loss_and_key_change() {
+    let Some(mut desk) = has_provider().then(|| Console::new(3, true)).flatten() else {
         return;
     };
     let base = desk.origin(2);
@@ -120,8 +120,8 @@ pub(crate) fn a_company_sign_in_outlives_replicas_and_keys() {
     );
 }
 
-pub(crate) fn a_login_outlives_its_replica() {
-    let Some(mut desk) = Desk::new(3, true) else {
+pub(crate) fn cli_login_survives_replica_loss() {
+    let Some(mut desk) = Console::new(3, true) else {
         return;
     };
     let (laptop, roots, url) = (desk.laptop(), desk.roots(), desk.origin(1));

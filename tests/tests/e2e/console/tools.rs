@@ -1,4 +1,4 @@
-//! The programs that tests run beside a cluster: an identity provider, a proxy, and `palyra login`.
+//! Helper processes for the console tests: an OIDC provider, a reverse proxy, and `palyra login`.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -8,16 +8,16 @@ use std::time::Instant;
 
 use palyra_tests::hands::{Hands, LOOK, PATIENCE, text};
 
-use super::Desk;
+use super::Console;
 
-/// Whether a program runs with these arguments; a line says so when it does not.
+/// Returns whether the program succeeds with these arguments. Reports a skip if it does not.
 pub(super) fn has(program: &str, arguments: &[&str]) -> bool {
     let works = Command::new(program)
         .args(arguments)
         .output()
         .is_ok_and(|ran| ran.status.success());
     if !works {
-        println!("skipped: the console with {program}: it does not run here");
+        palyra_tests::runner::skip(&format!("{program} does not run here"));
     }
     works
 }
@@ -25,12 +25,12 @@ pub(super) fn has(program: &str, arguments: &[&str]) -> bool {
 pub(super) fn has_provider() -> bool {
     let is_there = std::env::var_os("PALYRA_OIDC_PROVIDER").is_some_and(|path| Path::new(&path).exists());
     if !is_there {
-        println!("skipped: the company sign-in: PALYRA_OIDC_PROVIDER names no file");
+        palyra_tests::runner::skip("PALYRA_OIDC_PROVIDER names no file");
     }
     is_there && has("node", &["--version"]) && has("openssl", &["version"])
 }
 
-/// A process that ends with its test.
+/// A helper process. Dropping the value kills it.
 pub(super) struct Tool {
     child: Child,
     log: PathBuf,
@@ -65,7 +65,7 @@ impl Tool {
         self
     }
 
-    /// Waits for these words in the output, and returns the line of text after them.
+    /// Waits until the output contains `words`, and returns the line of text that follows.
     pub(super) fn after(&self, words: &str) -> String {
         self.until(|said| {
             Some(
@@ -87,12 +87,12 @@ impl Drop for Tool {
     }
 }
 
-impl Desk {
+impl Console {
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.cluster.path().join(name)
     }
 
-    /// Restarts each replica with these lines in a section of its configuration.
+    /// Restarts each replica with these lines added to a section of its configuration.
     pub(super) fn configure(&mut self, section: &str, lines: impl Fn(u64) -> String) {
         for id in self.cluster.running() {
             let (path, head) = (
@@ -108,7 +108,7 @@ impl Desk {
         self.hands.until(&["operator", "ls"], |_| true);
     }
 
-    /// Makes `tls.crt` and `tls.key`, for the provider and the proxy.
+    /// Creates `tls.crt` and `tls.key` for the provider and the proxy.
     pub(super) fn make_certificate(&self) {
         let words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -keyout tls.key \
                      -out tls.crt -addext subjectAltName=DNS:localhost,IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
@@ -120,7 +120,7 @@ impl Desk {
         assert!(made.status.success(), "{made:?}");
     }
 
-    /// Points the replicas at a provider that does not run yet.
+    /// Configures the replicas for an OIDC provider that is not running yet.
     pub(super) fn configure_oidc(&mut self, more: &str) {
         self.make_certificate();
         self.set_groups(&["sre", "staff"]);
@@ -137,7 +137,7 @@ impl Desk {
         fs::write(self.file("groups.json"), serde_json::to_string(groups).unwrap()).unwrap();
     }
 
-    /// Starts the provider with a new key, for the console under `base`.
+    /// Starts the provider with a new signing key. `base` is the console's URL.
     pub(super) fn provider(&self, algorithm: &str, client_auth: &str, base: &str) -> Tool {
         let (port, mut node) = (self.cluster.port(4, 0), Command::new("node"));
         node.arg("console-tools/provider.mjs").arg(self.cluster.path());
@@ -150,14 +150,14 @@ impl Desk {
         Tool::start(&mut node, self.file("provider.log")).listening(port)
     }
 
-    /// Fills in the provider's pages, which it shows once after each start.
+    /// Fills in the provider's login and consent pages, which it shows once after each start.
     pub(super) fn authenticate(&self) {
         self.browser.fill("login", "Anna");
         self.browser.fill("password", "any\n");
         self.browser.click("form:has([value=consent]) button");
     }
 
-    /// The command line of a machine that has no credential.
+    /// Returns a CLI whose home directory has no credential.
     pub(super) fn laptop(&self) -> Hands {
         let mut hands = self.hands.clone();
         hands.home = self.file("laptop");
@@ -178,7 +178,7 @@ impl Desk {
         Tool::start(&mut palyra, self.file("login.log"))
     }
 
-    /// Types the check digits into the open form, and waits until the terminal is signed in.
+    /// Enters the check digits in the open form, and waits until `palyra login` has succeeded.
     pub(super) fn approve(&self, login: &Tool) {
         self.send(&[("digits", &login.after("check digits:"))]);
         self.browser.sees("#s-done", "Sign in a terminal");
