@@ -1,4 +1,4 @@
-// Keeps a page live, moves it to another replica when its own is lost, and adds the keyboard. Pages work without it.
+// Adds live updates, failover to another replica, and keyboard shortcuts. Pages also work without this script.
 
 const root = document.documentElement.dataset.root;
 const byId = (id) => document.getElementById(id);
@@ -7,9 +7,9 @@ const main = byId("main");
 const still = main?.hasAttribute("data-still");
 const now = () => performance.now();
 
-// A replica speaks every second. After this long it is taken for lost.
+// A replica sends a heartbeat every second. It counts as lost after this long without one.
 const SILENCE_MS = 4000;
-// A broken stream is opened again soon, because a DNS name may lead to another replica at once.
+// Reconnect quickly, because the DNS name may already resolve to another replica.
 const RETRY_MS = 250;
 const RETRY_MAX_MS = 3000;
 
@@ -21,7 +21,7 @@ const waiting = { html: new Map(), order: null };
 
 const keyOf = (node) => node.getAttribute?.("id") ?? node.getAttribute?.("data-key") ?? null;
 
-// Changes `old` into `next` in place, so that focus, ticks, typed text and open menus stay.
+// Updates `old` in place to match `next`, preserving focus, selections, typed text and open menus.
 function merge(old, next) {
   if (old.isEqualNode(next)) return;
   if (old.nodeType !== Node.ELEMENT_NODE) {
@@ -46,7 +46,7 @@ function merge(old, next) {
   if (follows) old.scrollTop = old.scrollHeight;
 }
 
-// Gives `parent` these children, and moves none that is in its place.
+// Sets the children of `parent`, without moving those that are already in position.
 function arrange(parent, children) {
   const kept = new Set(children);
   for (const child of [...parent.childNodes]) if (!kept.has(child)) child.remove();
@@ -106,14 +106,14 @@ function write(element, text) {
 const isLost = () => !live.ended && (now() - live.heard > SILENCE_MS || live.failures > 2);
 
 function trouble(replica) {
-  if (live.ended) return "Your session has ended. Sign in again in another tab, or with “palyra console”: this page then goes on, with what you have typed.";
-  if (isLost()) return `${replica} does not answer. Looking for another replica…`;
+  if (live.ended) return "Your session has ended. Sign in again in another tab, or with “palyra console”. This page then continues, and keeps what you have typed.";
+  if (isLost()) return `${replica} is not responding. Looking for another replica…`;
   if (!live.beat) return byId("band").textContent;
-  if (!live.beat.quorum) return `No quorum: ${replica} hears no majority of the replicas. Nothing can be changed, and what you see may be old.`;
+  if (!live.beat.quorum) return `No quorum: ${replica} cannot reach a majority of the replicas. Changes are not possible, and this page may be out of date.`;
   return live.beat.problem;
 }
 
-// Says whom the page hears, and how old it is.
+// Shows which replica serves the page, and the age of its data.
 function tell() {
   const replica = live.beat?.replica ?? "The replica";
   const band = trouble(replica);
@@ -127,9 +127,9 @@ function tell() {
   write(byId("fresh"), text);
 }
 
-// Goes on at the first other replica that is ready, with a ticket for the session and with what was typed.
+// Fails over to the first other replica that is ready, taking along a session ticket and any typed input.
 async function handOver() {
-  // A secret is shown once, and a paused page is being read.
+  // Do not navigate away from a secret that is shown only once, or from a paused page.
   if (live.moving || live.paused || (still && !byId("form"))) return;
   live.moving = true;
   try {
@@ -157,14 +157,14 @@ function watch() {
   if (live.beat && !live.ended && (isLost() || (!live.beat.quorum && now() - live.fresh > SILENCE_MS))) handOver();
 }
 
-// A tab that nobody sees costs the replica nothing.
+// A hidden tab closes its stream, so that it puts no load on the replica.
 function followVisibility() {
   live.stream?.close();
   Object.assign(live, { stream: null, heard: now(), failures: 0 });
   if (!document.hidden) listen();
 }
 
-// Hands
+// Keyboard and mouse
 
 function pause() {
   live.paused = !live.paused;
@@ -208,7 +208,7 @@ async function click({ target }) {
   }
 }
 
-// Keeps the command under a form equal to what the form would do.
+// Updates the CLI command shown under a form as the user edits the form.
 function retype({ currentTarget: form }) {
   const quoted = (value) => (/^[\w.,:/=@-]+$/.test(value) ? value : `'${value.replaceAll("'", "'\\''")}'`);
   const values = new FormData(form);
@@ -219,7 +219,7 @@ function retype({ currentTarget: form }) {
   if (form.dataset.command) write(form.nextElementSibling.firstChild, form.dataset.command.replace(/( --[\w-]+)? \{(\w+)\}/g, fill));
 }
 
-// A link's secret stands behind `#`, which no server and no proxy sees.
+// A sign-in link has its secret in the URL fragment, which is never sent to servers or proxies.
 function signIn() {
   const given = new URLSearchParams(location.hash.slice(1));
   if (!given.has("secret")) return;
@@ -237,7 +237,7 @@ if (byId("sign-in")) {
   addEventListener("click", click);
   document.addEventListener("visibilitychange", followVisibility);
   byId("form")?.addEventListener("input", retype);
-  // A form that is sent to a lost replica would end on the browser's error page, without what was typed.
+  // Submitting to a lost replica would show the browser's error page and lose the typed input.
   byId("form")?.addEventListener("submit", (event) => isLost() && event.preventDefault());
   document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
   followVisibility();

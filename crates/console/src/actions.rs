@@ -94,7 +94,7 @@ impl Action {
         let needed = visit.calls.role_for(self.call);
         let off = match (visit.role < needed, visit.has_quorum) {
             (true, _) => format!(
-                "needs the role {}; yours is {}",
+                "requires the {} role; your role is {}",
                 needed.as_str(),
                 visit.role.as_str()
             ),
@@ -138,7 +138,7 @@ impl Action {
         {
             return Err(refusal(
                 "invalid",
-                "the name that you typed is another one",
+                "the name that you typed does not match",
                 "nothing was changed",
             ));
         }

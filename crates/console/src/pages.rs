@@ -73,7 +73,7 @@ pub(crate) fn refused(failure: &Failure) -> Section {
         "Refused"
     };
     let next = if failure.unknown {
-        "send the form again: it acts at most once"
+        "submit the form again: it takes effect at most once"
     } else {
         &failure.next
     };
@@ -91,6 +91,6 @@ pub(crate) fn missing() -> Failure {
     refusal(
         "not_found",
         "there is no such page",
-        "pick one from the navigation",
+        "choose one from the navigation",
     )
 }

@@ -72,7 +72,7 @@ impl Section {
     pub(crate) fn text(title: &'static str, text: &str) -> Section {
         let end = text.floor_char_boundary(TEXT_MAX);
         let cut = if end < text.len() {
-            "\n… cut here; the download is whole"
+            "\n… truncated; download the file for the full text"
         } else {
             ""
         };

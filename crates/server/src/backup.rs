@@ -44,27 +44,27 @@ pub(crate) fn gauges(control: &Control, replica: &Replica) -> [(&'static str, &'
     [
         (
             "backup_kek_unexported",
-            "1 when the key that opens new backups has not been exported, and no kek.command holds it.",
+            "1 if the KEK needed to restore new backups has not been exported and kek.command is not set.",
             control.is_kek_unexported(&view).into(),
         ),
         (
             "backup_last_success_timestamp_seconds",
-            "When the newest backup was taken; 0: never.",
+            "Unix time of the newest backup, or 0 if there is none.",
             known.newest.map_or(0, |newest| newest.taken_at / 1_000),
         ),
         (
             "backup_last_trial_timestamp_seconds",
-            "When a trial restore passed last; 0: never.",
+            "Unix time of the last successful test restore, or 0 if there is none.",
             known.tried_at / 1_000,
         ),
         (
             "backup_interval_seconds",
-            "Time between scheduled backups; 0: no schedule.",
+            "Interval between scheduled backups, or 0 if there is no schedule.",
             known.schedule.map_or(0, |schedule| schedule.every / 1_000),
         ),
         (
             "backup_failing",
-            "1 when the last run of the schedule failed.",
+            "1 if the last scheduled backup failed.",
             u64::from(!known.failure.is_empty()),
         ),
     ]

@@ -204,7 +204,10 @@ fn man(dir: &Path) -> Result<(), Failure> {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(Command::command(), dir))
         .map_err(|error| {
-            let message = format!("cannot write to {}: {error}; name another folder", dir.display());
+            let message = format!(
+                "cannot write to {}: {error}; choose another directory",
+                dir.display()
+            );
             Failure::new(Code::Precondition, message)
         })?;
     println!("read: man {}", dir.join("palyrad.1").display());
@@ -218,7 +221,7 @@ fn forbid_core_dumps() {
     #[cfg(target_os = "linux")]
     let forbidden = forbidden.and(nix::sys::prctl::set_dumpable(false));
     if let Err(error) = forbidden {
-        eprintln!("palyrad: warning: core dumps cannot be turned off, and would hold keys: {error}");
+        eprintln!("palyrad: warning: cannot disable core dumps, which would contain keys: {error}");
     }
 }
 
@@ -227,7 +230,7 @@ fn forbid_core_dumps() {
 fn use_small_pages() {
     #[cfg(target_os = "linux")]
     if let Err(error) = nix::sys::prctl::set_thp_disable(true) {
-        tracing::debug!(%error, "huge pages stay allowed");
+        tracing::debug!(%error, "cannot disable transparent huge pages");
     }
 }
 
@@ -239,11 +242,11 @@ fn run(args: RunArgs) -> Result<(), Failure> {
     };
     logging::start(&config.log);
     for variable in Environment::of_process()?.ignored {
-        tracing::warn!("{variable} names no section of the configuration, and is ignored");
+        tracing::warn!("{variable} matches no configuration section and is ignored");
     }
     use_small_pages();
     if let Err(error) = palyra_fault::serve() {
-        tracing::warn!(cause = %error, "failpoints are not served: PALYRA_FAILPOINTS names no place for a socket");
+        tracing::warn!(cause = %error, "failpoints are disabled: cannot create a socket at PALYRA_FAILPOINTS");
     }
     let database = startup::Database::default();
     let done = with_runtime(|| startup::run(config, &args.file.config, &database));
@@ -268,7 +271,7 @@ where
         .thread_name("palyrad")
         .enable_all()
         .build()
-        .map_err(|error| Failure::new(Code::Internal, format!("the runtime does not start: {error}")))?;
+        .map_err(|error| Failure::new(Code::Internal, format!("cannot start the async runtime: {error}")))?;
     let done = runtime.block_on(work());
     // Any remaining tasks belong to connections whose grace period is over. Drop them before returning.
     runtime.shutdown_timeout(LAST_TASKS);

@@ -65,7 +65,7 @@ fn answer(lists: &[Crl], file: &str) -> Response {
         }
         _ => (
             StatusCode::NOT_FOUND,
-            "there is no such list; GET /crl names those that there are\n",
+            "no such revocation list; GET /crl shows all lists\n",
         )
             .into_response(),
     }

@@ -68,7 +68,7 @@ async fn one(address: SocketAddr, pin: [u8; 32], cluster_id: &str) -> anyhow::Re
         .map_err(|error| explain(&error))?;
     let end_point = seen
         .end_point()
-        .ok_or_else(|| anyhow::anyhow!("the server showed no certificate"))?;
+        .ok_or_else(|| anyhow::anyhow!("the server presented no certificate"))?;
     let mut once = Some(tls);
     let connector = tower::service_fn(move |_: Uri| {
         let tls = once
@@ -89,7 +89,7 @@ fn explain(error: &std::io::Error) -> anyhow::Error {
         .and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls.and_then(chain_error) {
         Some(refused) if refused.is_about_time() => {
-            anyhow::anyhow!("{refused}; set the clock that is wrong: compare `date -u` here and there")
+            anyhow::anyhow!("{refused}; compare `date -u` on both machines and correct the wrong clock")
         }
         Some(refused) => anyhow::anyhow!("{refused}"),
         None => anyhow::anyhow!("{error}"),

@@ -178,7 +178,7 @@ impl From<ConfigError> for Failure {
         match folder {
             Some(folder) if files::is_vacant(folder) => Failure::new(
                 Code::Absent,
-                format!("{error}; is the disk of that folder mounted?"),
+                format!("{error}; is the disk of that directory mounted?"),
             ),
             _ => Failure::new(Code::Usage, error),
         }

@@ -44,7 +44,7 @@ pub(crate) fn renew_if_expired(config: &Config, files: &mut ReplicaFiles) -> Res
         files.own = own;
         tracing::warn!(
             ended_ms = ended,
-            "the authority has ended, and is signed anew until the cluster renews it; is the clock right?"
+            "the intermediate CA has expired and was re-signed until the cluster renews it; check the clock"
         );
     }
     Ok(())

@@ -108,8 +108,8 @@ pub(crate) fn refuse_early(authority: &Authority, now_ms: u64) -> Result<(), Fil
         days => format!("{days} days"),
     };
     let text = format!(
-        "the clock of this machine is at least {behind} behind: this replica's certificate has not begun; set it \
-         (`timedatectl` shows whether that happens by itself)"
+        "the clock of this machine is at least {behind} behind, so this replica's certificate is not valid yet; set \
+         the clock (`timedatectl` shows whether it is synchronised automatically)"
     );
     Err(FilesError::new(Code::Clock, text))
 }
@@ -136,7 +136,7 @@ pub(crate) fn key_paths(dir: &Path) -> Result<Vec<PathBuf>, FilesError> {
 pub(crate) fn first_certificate(path: &Path) -> Result<Vec<u8>, FilesError> {
     certificates(path)?.into_iter().next().ok_or_else(|| {
         lasting(format!(
-            "{} holds no certificate; restore it from a backup",
+            "{} contains no certificate; restore it from a backup",
             path.display()
         ))
     })
@@ -211,14 +211,14 @@ impl DataDirLock {
             Err((_, Errno::EWOULDBLOCK)) => Err(FilesError::new(
                 Code::InUse,
                 format!(
-                    "{} is in use by palyrad process {}; stop that one first, or give this one another folder",
+                    "{} is in use by palyrad process {}; stop that process, or use another data directory",
                     dir.display(),
                     holder.trim()
                 ),
             )),
             Err((_, error)) => Err(lasting(format!(
-                "cannot lock {}: {error}; {} has no locks here, and a replica needs them: mount it with locks (NFS: \
-                 version 4, or with the lock service), or use a disk of this machine",
+                "cannot lock {}: {error}; {} does not support locks here, and a replica needs them: mount it with \
+                 locking (NFS: version 4, or with the lock service), or use a local disk",
                 path.display(),
                 network_of(dir).unwrap_or("the file system")
             ))),
@@ -256,8 +256,8 @@ fn refuse_vacant(dir: &Path) -> Result<(), FilesError> {
         return Ok(());
     }
     let text = format!(
-        "{} is absent or empty; is its disk mounted? `palyra cluster init --data-dir DIR` or `palyrad join` make \
-         the folder of a replica",
+        "{} is missing or empty; is its disk mounted? To create a data directory, run `palyra cluster init --data-dir \
+         DIR` or `palyrad join`",
         dir.display()
     );
     Err(FilesError::new(Code::Absent, text))
@@ -277,9 +277,9 @@ pub(crate) fn refuse_lost_database(dir: &Path) -> Result<(), FilesError> {
         false => Code::Precondition,
     };
     let text = format!(
-        "{} is gone or empty, but this replica has run before, and one that forgot its votes must not come \
-         back under its id; mount its disk or put the database back, or remove the replica (`palyra cluster \
-         remove-replica NAME`) and join with an empty folder (`palyrad join`)",
+        "{} is missing or empty, but this replica has run before and must not restart without its votes; mount its \
+         disk or put the database back, or remove the replica (`palyra cluster remove-replica NAME`) and join with an \
+         empty directory (`palyrad join`)",
         db.display()
     );
     Err(FilesError::new(code, text))
@@ -301,7 +301,7 @@ pub(crate) fn make_private_dir(path: &Path) -> Result<(), FilesError> {
     // Sync even if the directory exists: a crash may have come between its creation and the sync.
     host::make_dir(path, 0o700, Folder::Any)
         .and_then(|()| sync_parent(path))
-        .map_err(|error| failed("make the folder", path, &error))
+        .map_err(|error| failed("create the directory", path, &error))
 }
 
 /// Replaces a file atomically: a crash leaves either the old or the new contents.
@@ -327,7 +327,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, FilesError> {
         .map_err(|error| failed("read", path, &error))?;
     if bytes.len() as u64 > MAX_FILE {
         return Err(lasting(format!(
-            "{} is larger than {MAX_FILE} bytes; it is not what it should be",
+            "{} is larger than {MAX_FILE} bytes; check that it is the right file",
             path.display()
         )));
     }
@@ -357,15 +357,20 @@ fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, FilesError> {
     let bytes = read(path)?;
     let text = text::decode(&bytes).map_err(|error| unusable(path, &error))?;
     let parsed = layout::certificates_from_pem(&text);
-    parsed.ok_or_else(|| lasting(format!("{} is no PEM; restore it from a backup", path.display())))
+    parsed.ok_or_else(|| {
+        lasting(format!(
+            "{} is not valid PEM; restore it from a backup",
+            path.display()
+        ))
+    })
 }
 
 fn failed(what: &str, path: &Path, error: &io::Error) -> FilesError {
     let next = match error.kind() {
         io::ErrorKind::NotFound => {
-            "; is this the folder of a replica? `palyra cluster init --data-dir DIR` or `palyrad join` make one"
+            "; is this a replica's data directory? `palyra cluster init --data-dir DIR` or `palyrad join` creates one"
         }
-        io::ErrorKind::PermissionDenied => "; run palyrad as the owner of the folder",
+        io::ErrorKind::PermissionDenied => "; run palyrad as the owner of the data directory",
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             "; free some space on the disk (`df -h`, and `df -i` for inodes)"
         }
@@ -492,7 +497,7 @@ mod tests {
         assert_eq!(error.code(), Code::Absent, "as before its disk is mounted");
         let error = error.to_string();
         assert!(
-            error.contains("db is gone") && error.contains("palyrad join"),
+            error.contains("db is missing") && error.contains("palyrad join"),
             "{error}"
         );
         fs::remove_dir(dir.path().join(layout::DB)).unwrap();

@@ -60,7 +60,7 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
     let symptom = match (status.leader, control.check_fresh()) {
         (None, _) => Some("no leader is known".to_owned()),
         (Some(_), Err(error)) => Some(error.to_string()),
-        (Some(_), Ok(())) if control.is_draining() => Some("it is about to stop".to_owned()),
+        (Some(_), Ok(())) if control.is_draining() => Some("the replica is shutting down".to_owned()),
         (Some(_), Ok(())) => None,
     };
     // The disk comes first, because a replica whose disk hangs soon loses its leader and its freshness as well.
@@ -73,12 +73,12 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
     figures.extend(crate::backup::gauges(control, replica).map(gauge));
     figures.push(gauge((
         "schedules_overdue",
-        "Schedules whose slot is more than a minute late.",
+        "Schedules whose next occurrence is more than a minute late.",
         control.overdue_schedules().len() as u64,
     )));
     figures.push(gauge((
         "schedules_ahead",
-        "Schedules that have used up slots more than a minute in the future.",
+        "Schedules that have already consumed occurrences more than a minute in the future.",
         control.schedules_ahead().len() as u64,
     )));
     figures.push(gauge((
@@ -88,11 +88,7 @@ fn sample(control: &Control, replica: &Replica, meter: &Meter, quic: &quic::Mete
     )));
     figures.extend(renewal_figures(control));
     figures.extend(disk_figures(meter, disk));
-    figures.push(gauge((
-        "quic_connections",
-        "QUIC connections that are open.",
-        quic.open(),
-    )));
+    figures.push(gauge(("quic_connections", "Open QUIC connections.", quic.open())));
     figures.extend(quic.counters().map(counter));
     Sample {
         not_ready,
@@ -107,14 +103,14 @@ fn raft_figures(status: &Status) -> Vec<Figure> {
         .map_or(u64::MAX, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
     let voters = status.members.voters.len() as u64;
     [
-        ("replica_id", "This replica.", status.id),
+        ("replica_id", "Id of this replica.", status.id),
         (
             "leader_id",
-            "The leader that it knows; 0 for none.",
+            "Id of the known leader, or 0 if there is none.",
             status.leader.unwrap_or(0),
         ),
         ("raft_term", "Raft term.", status.term),
-        ("raft_voters", "Replicas with a vote.", voters),
+        ("raft_voters", "Voting replicas.", voters),
         (
             "raft_last_log_index",
             "Index of the last log entry.",
@@ -142,7 +138,7 @@ fn raft_figures(status: &Status) -> Vec<Figure> {
         ),
         (
             "quorum_age_milliseconds",
-            "Since a quorum last stood behind what is applied here.",
+            "Time since a quorum last confirmed this replica's applied state.",
             age,
         ),
     ]
@@ -164,38 +160,38 @@ fn control_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
     let now = replica.log_ms();
     let last_admin = palyra_state::access::last_admin_certificate(&replica.view(), now);
     [
-        ("sessions", "Sessions of nodes that this replica holds.", sessions),
+        ("sessions", "Node sessions on this replica.", sessions),
         ("connections", "Connections of nodes and operators.", connections),
         (
             "attaches_waiting",
-            "Nodes that wait here for their session to begin.",
+            "Nodes waiting to attach a session on this replica.",
             control.attaches_waiting() as u64,
         ),
-        (
-            "nodes_online",
-            "Nodes that are online, of the cluster.",
-            fleet.online,
-        ),
+        ("nodes_online", "Online nodes in the cluster.", fleet.online),
         (
             "nodes_suspect",
-            "Nodes whose session was lost a moment ago.",
+            "Suspect nodes, which have recently lost their session.",
             fleet.suspect,
         ),
         ("nodes_offline", "Nodes that are offline.", offline),
         (
             "nodes_gone",
-            "Nodes that were offline for longer than they may be.",
+            "Nodes that have been offline for longer than their limit.",
             fleet.gone,
         ),
         (
             "feed_index",
-            "Index up to which connections and sessions follow the journal.",
+            "Log index up to which journal rows are enforced on connections and sessions.",
             enforced,
         ),
-        ("feed_lag", "How far they are behind the newest row.", behind),
+        (
+            "feed_lag",
+            "Lag of enforcement behind the newest journal row.",
+            behind,
+        ),
         (
             "admin_access_seconds",
-            "Until the last certificate of an admin ends; 0 when no admin can get in.",
+            "Time until the last admin certificate expires, or 0 if none is valid.",
             last_admin.map_or(0, |last| last.not_after.saturating_sub(now) / 1000),
         ),
     ]
@@ -214,29 +210,29 @@ fn worker_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
     [
         (
             "worker_slots",
-            "Slots of workers that are available or busy, of the cluster.",
+            "Total slots of the cluster's available and busy workers.",
             fleet.slots,
         ),
-        ("worker_slots_used", "Slots that are taken.", fleet.slots_used),
+        ("worker_slots_used", "Worker slots in use.", fleet.slots_used),
         (
             "workers_available",
-            "Workers that may be given more.",
+            "Workers that can accept more runs.",
             of(Lifecycle::Available),
         ),
         (
             "workers_quarantined",
-            "Workers that are given nothing until they are verified anew.",
+            "Quarantined workers, which get no runs until they are reverified.",
             of(Lifecycle::Quarantined),
         ),
         (
             "workers_failed",
-            "Workers that a cleanup failed on.",
+            "Workers on which a cleanup failed.",
             of(Lifecycle::Failed),
         ),
-        ("leases_live", "Leases that have not ended.", leases.live),
+        ("leases_live", "Active leases.", leases.live),
         (
             "runs_queued",
-            "Runs that wait for a worker.",
+            "Runs waiting for a worker.",
             leases
                 .runs
                 .get(RunState::Queued as usize)
@@ -245,7 +241,7 @@ fn worker_figures(control: &Control, replica: &Replica) -> Vec<Figure> {
         ),
         (
             "renewals_waiting",
-            "Renewals of leases that wait here to be committed.",
+            "Lease renewals waiting on this replica to be committed.",
             control.renewals_waiting() as u64,
         ),
     ]
@@ -258,7 +254,7 @@ fn renewal_figures(control: &Control) -> Vec<Figure> {
     [
         (
             "renewal_entries_total",
-            "Entries of the log that renewals of leases cost.",
+            "Log entries written for lease renewals.",
             renewals.entries,
         ),
         (
@@ -268,7 +264,7 @@ fn renewal_figures(control: &Control) -> Vec<Figure> {
         ),
         (
             "renewals_refused_total",
-            "Renewals of leases that were over, or not the worker's.",
+            "Renewals rejected because the lease had ended or belonged to another worker.",
             renewals.refused,
         ),
     ]
@@ -281,7 +277,7 @@ fn condition_figures(replica: &Replica, disk: &Disk) -> [Figure; 6] {
     [
         (
             "state_diverged",
-            "1 when this replica's state differs from a majority's, and it serves nobody.",
+            "1 if this replica's state differs from the majority's, so that it serves no clients.",
             replica.diverged_at().is_some().into(),
         ),
         (
@@ -291,22 +287,22 @@ fn condition_figures(replica: &Replica, disk: &Disk) -> [Figure; 6] {
         ),
         (
             "disk_available_bytes",
-            "Room left on the file system of the database.",
+            "Free space on the database's file system.",
             report.available_bytes,
         ),
         (
             "disk_size_bytes",
-            "Size of the file system of the database.",
+            "Size of the database's file system.",
             report.size_bytes,
         ),
         (
             "disk_available_inodes",
-            "Inodes left on the file system of the database.",
+            "Free inodes on the database's file system.",
             report.available_inodes,
         ),
         (
             "disk_size_inodes",
-            "Inodes of the file system of the database; 0: no fixed number.",
+            "Total inodes of the database's file system, or 0 if the number is not fixed.",
             report.inodes,
         ),
     ]
@@ -316,18 +312,18 @@ fn condition_figures(replica: &Replica, disk: &Disk) -> [Figure; 6] {
 fn disk_figures(meter: &Meter, disk: &Disk) -> Vec<Figure> {
     let stalled = gauge((
         "disk_stalled_seconds",
-        "Since a write or sync got through, while one waits.",
+        "Time for which a pending write or sync has been stalled.",
         disk.stalled().into(),
     ));
     let counters = [
         (
             "disk_writes_total",
-            "Batches written to the data folder.",
+            "Batches written to the database.",
             meter.writes(),
         ),
         (
             "disk_syncs_total",
-            "Syncs of the data folder's log.",
+            "Syncs of the database's write-ahead log.",
             meter.syncs(),
         ),
         (

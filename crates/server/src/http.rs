@@ -94,7 +94,7 @@ pub(crate) fn render(sample: &Sample) -> String {
     figure(
         "palyra_ready",
         Kind::Gauge,
-        "Whether the replica may serve nodes.",
+        "1 if the replica is ready to serve nodes.",
         &ready,
     );
     for Figure {

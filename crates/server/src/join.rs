@@ -67,7 +67,7 @@ pub(crate) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let admitted = match ask_all(&args, &token, &pending).await {
         Ok(admitted) => admitted,
         Err(JoinError::Next(cause)) => {
-            let next = "see that one of its replicas is up and reachable, then repeat";
+            let next = "check that one of its replicas is running and reachable, then try again";
             let message = format!(
                 "cluster {} did not admit this replica ({cause}); {next}",
                 token.cluster_id
@@ -98,7 +98,7 @@ fn token_text(args: &JoinArgs) -> Result<zeroize::Zeroizing<String>, Failure> {
     let text = match (&args.token, &args.token_file) {
         (Some(text), _) => text.clone(),
         (None, Some(path)) => text::read_argument(path, text::MAX).map_err(|error| {
-            let message = format!("the token can't be read from {}: {error}", path.display());
+            let message = format!("cannot read the token from {}: {error}", path.display());
             Failure::new(Code::Usage, message)
         })?,
         (None, None) => String::new(),
@@ -123,7 +123,7 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
             )));
         }
         let problem = format!(
-            "{} is the folder of replica {} ({}) of cluster {}; choose another --data-dir",
+            "{} is the data directory of replica {} ({}) of cluster {}; choose another --data-dir",
             dir.display(),
             found.id,
             found.name,
@@ -142,7 +142,7 @@ fn already_joined(args: &JoinArgs, token: &JoinToken) -> Result<Option<String>, 
     match stranger {
         Some(entry) => {
             let problem = format!(
-                "{} is not empty (it holds {:?}) and is no replica's folder; choose another --data-dir",
+                "{} is not empty (it contains {:?}) and is not a replica's data directory; choose another --data-dir",
                 dir.display(),
                 entry.file_name()
             );
@@ -187,12 +187,16 @@ fn begin(args: &JoinArgs, token: &JoinToken, addresses: [String; 4]) -> Result<P
         let pending: Pending = serde_json::from_str(&text).map_err(|error| {
             Failure::new(
                 Code::Precondition,
-                format!("{} is damaged: {error}; remove the folder", path.display()),
+                format!(
+                    "{} is damaged: {error}; remove the data directory",
+                    path.display()
+                ),
             )
         })?;
         if pending.token_id != token.id || pending.name != args.name {
             let problem = format!(
-                "{} holds the join of {:?} with another token; finish that one or remove the folder",
+                "{} contains an unfinished join of {:?} with another token; finish that join or remove the data \
+                 directory",
                 path.display(),
                 pending.name
             );
@@ -200,8 +204,8 @@ fn begin(args: &JoinArgs, token: &JoinToken, addresses: [String; 4]) -> Result<P
         }
         if pending.addresses != addresses {
             let problem = format!(
-                "{} holds a join under the addresses {}; repeat it with those (--listen-host, \
-                 --advertise-host, --base-port), and change them in {} afterwards",
+                "{} contains an unfinished join with the addresses {}; repeat it with the same addresses \
+                 (--listen-host, --advertise-host, --base-port), and change them in {} afterwards",
                 path.display(),
                 pending.addresses.join(" "),
                 layout::CONFIG
@@ -314,10 +318,10 @@ async fn ask(
         }
     };
     open(token, &proved, authority_key, answer).map_err(|error| {
-        let next = "nothing was stored; repeat, and if it stays so, mint another token with `palyra cluster \
-                    join-token --name NAME`";
+        let next = "nothing was stored; try again, and if it still fails, create another token with `palyra cluster \
+            join-token --name NAME`";
         let message =
-            format!("the answer of {endpoint} is not what the token vouches for: {error:#}; {next}");
+            format!("the response from {endpoint} does not match the token: {error:#}; {next}");
         JoinError::Final(Failure::new(Code::Auth, message))
     })
 }
@@ -360,7 +364,7 @@ fn open(
     };
     anyhow::ensure!(
         *present_id == token.cluster_id,
-        "the answer is of cluster {present_id}"
+        "the response is from cluster {present_id}"
     );
     let mut roots = vec![answer.root_certificate.to_vec()];
     roots.extend(answer.more_roots.iter().map(|root| root.to_vec()));
@@ -370,7 +374,7 @@ fn open(
     }
     anyhow::ensure!(
         pinned,
-        "the root in the answer is not the one that the token names; was the root rotated since?"
+        "the root CA in the response does not match the token; was it rotated after the token was created?"
     );
     let id = answer.replica_id.to_string();
     let mut parts: Vec<&[u8]> = vec![
@@ -385,7 +389,7 @@ fn open(
     parts.extend(roots[1..].iter().map(Vec::as_slice));
     anyhow::ensure!(
         proved.check_answer_proof(&token.secret, &parts, &answer.proof),
-        "the answer is not proved by the token: somebody else made it"
+        "the response is not authenticated by the token, so it came from someone else"
     );
     let kek = proved.unwrap_kek(&token.secret, &answer.wrapped_kek)?;
     let bundle = TrustBundle::new(
@@ -403,7 +407,7 @@ fn open(
         palyra_pki::ca::HostNames::default(),
     )?);
     let authority = std::sync::Arc::into_inner(authority)
-        .ok_or_else(|| anyhow::anyhow!("the authority is still in use"))?;
+        .ok_or_else(|| anyhow::anyhow!("the intermediate CA is still in use"))?;
     let peers = answer
         .peers
         .into_iter()

@@ -56,8 +56,8 @@ impl KekStore {
         let opens = |kek: &&Kek| kek.open(Purpose::ReplicaKey, &context, &sealed).is_ok();
         let Some(own) = ring.keys().iter().find(opens).cloned() else {
             return Err(lasting(format!(
-                "{} does not open with {source}: another key encryption key, or changed bytes; put back the key \
-                 file that belongs to this folder, and replica.id and replica.cluster_id as they were",
+                "cannot decrypt {} with {source}: the key encryption key is wrong or the file was changed; restore \
+                 this data directory's key file, and the original replica.id and replica.cluster_id",
                 path.display()
             )));
         };
@@ -86,7 +86,8 @@ impl KekStore {
                 return Ok(());
             }
             return Err(lasting(format!(
-                "kek.command does not print the key {id}; export it, and have the command print it beside the old one"
+                "kek.command does not print the key {id}; export it, and make the command print it as well as the old \
+                 key"
             )));
         }
         let _writing = self.lock();

@@ -184,7 +184,7 @@ impl Listener {
         let refused = Throttle::default();
         loop {
             let free = Arc::clone(&handshakes).acquire_owned();
-            let permit = match tokio::time::timeout(FULL, free).await {
+            let handshake_permit = match tokio::time::timeout(FULL, free).await {
                 Ok(Ok(permit)) => permit,
                 Ok(Err(_)) => return,
                 Err(_) => {
@@ -196,7 +196,7 @@ impl Listener {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if refused.now() {
-                        tracing::warn!(listener = self.name, %error, "no connection could be accepted");
+                        tracing::warn!(listener = self.name, %error, "cannot accept a connection");
                     }
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;
@@ -225,7 +225,7 @@ impl Listener {
             let deliver = deliver.clone();
             tokio::spawn(async move {
                 let finished = pending.finish().await;
-                drop(permit);
+                drop(handshake_permit);
                 if let Some(connection) = finished {
                     // The send fails only if the server has stopped, in which case the connection is dropped.
                     let _ = deliver.send(Ok(connection)).await;
@@ -262,7 +262,7 @@ impl Pending {
             cancel,
         } = self;
         if let Err(error) = set_options(&tcp) {
-            tracing::debug!(listener = name, %source, %error, "socket options refused");
+            tracing::debug!(listener = name, %source, %error, "cannot set socket options");
         }
         let tls = run_handshake(name, source, tcp, config, limit, &permit.gives_way).await?;
         permit.finish_handshake();
@@ -328,9 +328,9 @@ async fn run_handshake(
             tracing::debug!(listener = name, %source, %error, "TLS handshake failed");
         }
         Ok(None) => {
-            tracing::debug!(listener = name, %source, "TLS handshake gave way to those of others");
+            tracing::debug!(listener = name, %source, "TLS handshake aborted to make room for other sources");
         }
-        Err(_) => tracing::debug!(listener = name, %source, "TLS handshake took too long"),
+        Err(_) => tracing::debug!(listener = name, %source, "TLS handshake timed out"),
     }
     None
 }
@@ -477,16 +477,16 @@ impl ConnectionLimiter {
         let limits = self.limits();
         let mut taken = self.lock();
         if taken.total >= limits.connections {
-            return Err("the listener has as many connections as limits.connections allows");
+            return Err("the listener has reached limits.connections");
         }
         let (total, found) = (taken.total, taken.by_source.get(&source));
         let (connections, handshakes) = found.map_or((0, 0), |mine| (mine.connections, mine.handshakes));
         if connections >= limits.per_source {
-            return Err("the source has as many connections as limits.connections_per_source allows");
+            return Err("the source has reached limits.connections_per_source");
         }
         // Reserve a quarter for other sources, so one that never completes handshakes cannot block everyone.
         if handshakes >= limits.handshakes - limits.handshakes / 4 {
-            return Err("the source has three quarters of limits.handshakes under way");
+            return Err("the source is using three quarters of limits.handshakes");
         }
         taken.total = total + 1;
         let mine = taken.by_source.entry(source).or_default();

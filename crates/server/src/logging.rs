@@ -97,7 +97,7 @@ pub(crate) fn override_filter(filter: &str, ttl: Duration) -> Result<(), String>
         if Filter::lock()
             .is_ok_and(|mut current| current.level.until_ms == until_ms && current.reset().is_ok())
         {
-            tracing::info!("the configured log level is in force again");
+            tracing::info!("restored the configured log level");
         }
     })));
     Ok(())

@@ -108,7 +108,11 @@ impl Observer {
 
     fn write_certificates(&self, page: &mut Page) {
         let name = "palyra_certificate_expiry_timestamp_seconds";
-        page.family(name, "gauge", "When a certificate of this replica's chain ends.");
+        page.family(
+            name,
+            "gauge",
+            "Unix time at which each certificate in this replica's chain expires.",
+        );
         let (authority, root) = self.control.authority_and_root_ends();
         for (which, end_ms) in [
             ("replica", self.tls.not_after_ms()),
@@ -122,7 +126,7 @@ impl Observer {
         let life = self.config.certificates.replica_validity.get().as_secs();
         page.gauge(
             "palyra_certificate_lifetime_seconds",
-            "Life of this replica's own certificate.",
+            "Lifetime of this replica's certificate.",
             life,
         );
     }
@@ -175,7 +179,7 @@ impl Process for Observer {
         page.family(
             "palyra_build_info",
             "gauge",
-            "Always 1; the labels say what runs here.",
+            "Always 1. The labels describe this process.",
         );
         page.sample("palyra_build_info", &labels, 1);
         page.gauge(
@@ -191,18 +195,18 @@ impl Process for Observer {
         );
         page.gauge(
             "palyra_time_seconds",
-            "The wall clock, since 1970.",
+            "Current wall clock time, as Unix time.",
             wall_ms() as f64 / 1e3,
         );
         page.gauge(
             "process_start_time_seconds",
-            "When it began to serve, since 1970.",
+            "Unix time at which the replica started serving.",
             self.started_ms / 1000,
         );
         process::usage().write(&mut page);
         self.write_certificates(&mut page);
         let name = "palyra_disk_fsync_duration_seconds";
-        page.family(name, "histogram", "Syncs of the data folder's log.");
+        page.family(name, "histogram", "Syncs of the database's write-ahead log.");
         histogram::syncs().0.write(&mut page, name, "");
         journal::write(
             &mut page,

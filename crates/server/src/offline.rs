@@ -22,7 +22,7 @@ pub(crate) fn verify_journal(data_dir: &Path, as_json: bool) -> Result<(), Failu
     let db = data_dir.join(layout::DB);
     if !db.is_dir() {
         let message = format!(
-            "{} is no data folder of a replica: it has no {}",
+            "{} is not a replica's data directory: it has no {}",
             data_dir.display(),
             layout::DB
         );
@@ -106,7 +106,10 @@ mod tests {
     fn directory_without_database_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let failure = verify_journal(dir.path(), true).unwrap_err();
-        assert!(failure.to_string().contains("no data folder"), "{failure}");
+        assert!(
+            failure.to_string().contains("not a replica's data directory"),
+            "{failure}"
+        );
     }
 
     #[test]

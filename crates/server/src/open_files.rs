@@ -14,12 +14,12 @@ const OTHERS: u64 = 1_024;
 pub(crate) fn provide(limits: &LimitsSection) {
     let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
         Ok(limit) => limit,
-        Err(error) => return tracing::warn!(%error, "the limit of open files cannot be read"),
+        Err(error) => return tracing::warn!(%error, "cannot read the open file limit"),
     };
     let has = match setrlimit(Resource::RLIMIT_NOFILE, hard, hard) {
         Ok(()) => hard,
         Err(error) => {
-            tracing::warn!(%error, soft, hard, "the limit of open files cannot be raised");
+            tracing::warn!(%error, soft, hard, "cannot raise the open file limit");
             soft
         }
     };
@@ -41,8 +41,8 @@ fn shortage(limits: &LimitsSection, has: u64) -> Option<String> {
     let needs = needed(limits);
     (has < needs).then(|| {
         format!(
-            "this process may have {has} files open, and limits.connections and limits.sessions want {needs}: beyond \
-             that nodes are not accepted; raise LimitNOFILE= of the unit (or ulimit -n), or lower the limits"
+            "this process can open only {has} files, but limits.connections and limits.sessions need {needs}, so some \
+             nodes may be rejected; raise LimitNOFILE= in the systemd unit (or ulimit -n), or lower the limits"
         )
     })
 }

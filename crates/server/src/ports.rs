@@ -74,7 +74,7 @@ impl Sockets {
                     // The port was not configured explicitly, so an older setup that uses it otherwise must still
                     // start.
                     Err(failure) if config.listen.http.is_none() => {
-                        tracing::warn!("there is no HTTP API: {failure}");
+                        tracing::warn!("the HTTP API is disabled: {failure}");
                         None
                     }
                     Err(failure) => return Err(failure),
@@ -108,18 +108,20 @@ fn unbound(name: &str, address: &str, protocol: char, error: &std::io::Error) ->
     let mut code = Code::Address;
     let next = match error.kind() {
         std::io::ErrorKind::AddrInUse => {
-            format!("`ss -l{protocol}np 'sport = :{port}'` shows who has it; stop that, or set listen.{name}")
+            format!(
+                "`ss -l{protocol}np 'sport = :{port}'` shows which process uses the port; stop it, or set listen.{name}"
+            )
         }
         std::io::ErrorKind::AddrNotAvailable => {
-            format!("wait until this machine has the address, or set listen.{name} to one that it has")
+            format!("wait until this machine has the address, or set listen.{name} to one of its addresses")
         }
         std::io::ErrorKind::PermissionDenied => {
             code = Code::AddressDenied;
-            format!("set listen.{name} to a port that this user may have")
+            format!("set listen.{name} to a port that this user may bind")
         }
         _ => format!("is the network up? see listen.{name} and listen.host in the configuration"),
     };
-    let what = format!("{address} (listen.{name}) can't be listened on");
+    let what = format!("cannot listen on {address} (listen.{name})");
     Failure::new(code, format!("{what}: {error}; {next}"))
 }
 
@@ -264,12 +266,12 @@ fn admit_replica(replica: Replica) -> Admit {
             .id
             .id()
             .parse()
-            .map_err(|_| "the certificate names no replica")?;
+            .map_err(|_| "the certificate has no replica id")?;
         // Admit unknown replicas, which may be new members. Raft checks the cluster, sender and recipient itself.
         match cluster::replica(&replica.view(), id).map(|record| record.status()) {
             Some(ReplicaStatus::Removed) if !replica.has_vote(id) => {
                 if named.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
-                    tracing::info!(replica = id, source = %peer.source, "a replica that was removed still runs");
+                    tracing::info!(replica = id, source = %peer.source, "a removed replica is still running");
                 }
                 Ok(Box::pin(async {
                     tokio::time::sleep(REMOVED_STAY).await;
@@ -309,7 +311,7 @@ fn name_replica(mut request: Request<()>) -> Result<Request<()>, Status> {
     let peer = request.extensions().get::<Arc<Peer>>();
     let identity = peer.and_then(|peer| peer.identity.as_ref());
     let id = identity.and_then(|identity| identity.id.id().parse().ok());
-    let id = id.ok_or_else(|| Status::unauthenticated("only replicas of the cluster speak on this port"))?;
+    let id = id.ok_or_else(|| Status::unauthenticated("only replicas of this cluster may use this port"))?;
     if peer.is_some_and(|peer| peer.guard.get().is_none()) {
         return Err(removed(id));
     }

@@ -80,7 +80,7 @@ async fn send(call: ProviderRequest) -> Result<Upstream> {
         .and_then(|kind| kind.to_str().ok());
     let body = body
         .into_data_stream()
-        .map_err(|error| format!("it broke off: {error}"));
+        .map_err(|error| format!("the response was interrupted: {error}"));
     Ok(Upstream {
         status: parts.status.as_u16(),
         retry_after: palyra_openai::retry_after(&parts.headers, std::time::SystemTime::now()),

@@ -122,11 +122,11 @@ async fn answer_all(dir: &Path, control: &Control) {
         match socket.listener.accept().await {
             Ok((stream, _)) => {
                 if let Err(error) = converse(stream, control).await {
-                    tracing::warn!(%error, "`palyrad admin-recover` was not answered");
+                    tracing::warn!(%error, "an admin recovery request failed");
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "`palyrad admin-recover` is not heard");
+                tracing::warn!(%error, "cannot accept admin recovery requests");
                 tokio::time::sleep(PAUSE).await;
             }
         }
@@ -142,10 +142,10 @@ async fn converse(mut stream: UnixStream, control: &Control) -> io::Result<()> {
     let answer = if may_ask(uid, geteuid()) {
         match serde_json::from_slice::<Question>(&question) {
             Ok(question) => admit(&question, uid, control).await,
-            Err(error) => refused(&format!("the question is malformed: {error}")),
+            Err(error) => refused(&format!("the request is malformed: {error}")),
         }
     } else {
-        refused("only root and the user that the replica runs as may ask")
+        refused("only root and the replica's user may run this command")
     };
     stream.write_all(&serde_json::to_vec(&answer)?).await
 }
@@ -185,7 +185,7 @@ async fn admit(question: &Question, uid: Uid, control: &Control) -> Answer {
         }
     }
     Answer::Refused {
-        why: format!("it is not known whether {name} was let in; ask again with another --name"),
+        why: format!("it is not known whether the admin {name} was created; try again with another --name"),
         may_pass: true,
     }
 }
@@ -193,7 +193,7 @@ async fn admit(question: &Question, uid: Uid, control: &Control) -> Answer {
 fn told(error: &Error) -> Answer {
     let may_pass = error.is_retryable();
     let next = if may_pass {
-        "start as many replicas as make a majority, and ask again".to_owned()
+        "start a majority of the replicas, and try again".to_owned()
     } else {
         error.next()
     };
@@ -245,14 +245,16 @@ async fn warn(dir: &Path, replica: &Replica) {
 fn warning(last: Option<&Certificate>, now: u64, dir: &Path) -> Option<String> {
     let Some(last) = last else {
         let command = format!("palyrad admin-recover --data-dir {}", dir.display());
-        return Some(format!("no admin can get in; as root on this machine: {command}"));
+        return Some(format!(
+            "no admin has a valid certificate; as root on this machine, run: {command}"
+        ));
     };
     let left = last.not_after.saturating_sub(now);
     let life = last.not_after.saturating_sub(last.issued_at);
     (left <= life / 3).then(|| {
         format!(
-            "the last certificate of an admin, {name}'s, ends in {hours} hours; then nobody can change operators or \
-             replicas. Before that, as {name}: palyra operator renew",
+            "the last admin certificate ({name}) expires in {hours} hours; after that, nobody can change operators or \
+             replicas. Renew it as {name}: palyra operator renew",
             name = last.subject,
             hours = left / limits::HOUR,
         )

@@ -102,13 +102,14 @@ async fn sync_addresses(
     let level = feature_level(replica);
     if level > limits::FEATURE_LEVEL {
         let known = limits::FEATURE_LEVEL;
-        let next = "install a palyrad as new as the other replicas', and start it again";
-        let message =
-            format!("the cluster is at feature level {level}, and this palyrad knows {known}; {next}");
+        let next = "upgrade palyrad to the other replicas' release, and start it again";
+        let message = format!(
+            "the cluster is at feature level {level}, but this palyrad supports only {known}; {next}"
+        );
         return Err(Failure::new(Code::Unsupported, message));
     }
     if (1..limits::FIRST_FEATURE_LEVEL).contains(&level) {
-        let next = "make a new cluster, and pair its nodes again";
+        let next = "create a new cluster, and pair the nodes again";
         let message =
             format!("the cluster is at feature level {level}, of a version that was never released; {next}");
         return Err(Failure::new(Code::Unsupported, message));
@@ -152,7 +153,7 @@ async fn sync_addresses(
                 .filter(|member| member.is_member() && member.id != me.id);
             let asked = others.map(|member| replica.hand_to(member.id, &envelope, RETRY));
             if join_all(asked).await.contains(&true) {
-                tracing::info!(?wanted, "had the leader announce this replica's addresses");
+                tracing::info!(?wanted, "sent this replica's addresses to the leader");
             } else {
                 tracing::debug!(%error, "this replica's addresses are not announced yet");
             }
@@ -193,18 +194,27 @@ fn unfit(id: u64, why: &StopReason) -> Failure {
     let replace = format!("`palyra cluster replace {id}`");
     let (code, next) = match why {
         StopReason::Removed => {
-            let next = "delete its folder, and join again with an empty one";
+            let next = "delete its data directory, and join again with an empty one";
             let message = format!("replica {id} was removed from the cluster; {next}");
             return Failure::new(Code::Removed, message);
         }
         StopReason::Behind { .. } => (
             Code::Outdated,
-            format!("put its newest folder back, or {replace}"),
+            format!("put its newest data directory back, or run {replace}"),
         ),
-        StopReason::Diverged { .. } => (Code::Diverged, format!("keep its folder, and {replace}")),
-        StopReason::Overruled { .. } => (Code::Overruled, format!("keep its folder, and {replace}")),
+        StopReason::Diverged { .. } => (
+            Code::Diverged,
+            format!("keep its data directory, and run {replace}"),
+        ),
+        StopReason::Overruled { .. } => (
+            Code::Overruled,
+            format!("keep its data directory, and run {replace}"),
+        ),
     };
-    Failure::new(code, format!("replica {id} takes no part: {why}; {next}"))
+    Failure::new(
+        code,
+        format!("replica {id} cannot take part in the cluster: {why}; {next}"),
+    )
 }
 
 /// Announces this replica's certificate at startup and after each renewal, so that `palyra cluster status` shows the

@@ -40,7 +40,7 @@ impl IndexDir {
                 Ok(done)
             });
             done.inspect_err(|error| {
-                tracing::warn!(%error, "the search index has failed, and is deleted");
+                tracing::warn!(%error, "the search index failed and will be deleted");
                 let _ = std::fs::remove_dir_all(&self.path);
             })
         };
@@ -105,7 +105,7 @@ async fn answer(
     replica: Replica,
     search: Search,
 ) -> Result<SearchResponse, Error> {
-    let next = "give words, \"a phrase\" or a begin*".to_owned();
+    let next = "give words, \"a phrase\" or a prefix*".to_owned();
     let query = Query::parse(&search.text).map_err(|cause| Error::Invalid {
         field: "text",
         cause,

@@ -62,7 +62,9 @@ impl Database {
         let waited = palyra_platform::Stopwatch::start();
         while Arc::strong_count(&engine) > 1 {
             if waited.elapsed() > RELEASE_TIMEOUT {
-                tracing::warn!("the database is in use still; it is left as after a crash");
+                tracing::warn!(
+                    "the database is still in use and is not closed; the next start recovers it as after a crash"
+                );
                 return;
             }
             std::thread::sleep(RELEASE_POLL);
@@ -79,7 +81,7 @@ pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Res
     let mut running = tokio::select! {
         started = start(&config, database) => started?,
         name = signals.next() => {
-            tracing::info!(signal = name, "told to stop before it served");
+            tracing::info!(signal = name, "received a stop signal during startup");
             return Ok(());
         }
     };
@@ -96,9 +98,9 @@ pub(crate) async fn run(config: Config, path: &Path, database: &Database) -> Res
     tokio::select! {
         () = running.stop(&config.replica.data_dir) => {}
         () = tokio::time::sleep(config.timers.shutdown.get()) => {
-            tracing::warn!("the stop took longer than timers.shutdown; what is left ends with the process");
+            tracing::warn!("shutdown exceeded timers.shutdown; exiting now");
         }
-        name = signals.next() => tracing::warn!(signal = name, "told to stop again: ending at once"),
+        name = signals.next() => tracing::warn!(signal = name, "received a second stop signal; exiting now"),
     }
     ended
 }
@@ -144,7 +146,7 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     );
     replica.start();
     serving.supervise(
-        "the look at what others remember",
+        "the replica's consistency monitor",
         registration::watch_stop_reason(replica.clone(), control.clone(), stop.clone()),
     );
     bootstrap(dir, &replica).await?;
@@ -173,11 +175,11 @@ async fn start(config: &Config, database: &Database) -> Result<Running, Failure>
     let told = Observer::new(config, &tls, &control, &replica, source).serve(sockets.metrics, &stop_peers);
     serving.run("the metrics listener", &stop_peers, told);
     serving.supervise(
-        "the care for addresses",
+        "address registration",
         registration::maintain_addresses(config, has_api, replica.clone(), book, stop.gently.clone()),
     );
     serving.supervise(
-        "the renewal of certificates",
+        "the background tasks",
         background_tasks(config, replica.clone(), control.clone(), tls, stop.gently.clone()),
     );
     Ok(Running {
@@ -296,11 +298,11 @@ impl Serving {
             let why = match task.await {
                 Err(error) => format!("{error:#}"),
                 Ok(()) if stop.is_cancelled() => return Ok(()),
-                Ok(()) => "nobody told it to".to_owned(),
+                Ok(()) => "no shutdown was requested".to_owned(),
             };
             Err(Failure::new(
                 Code::Internal,
-                format!("{what} ended: {why}; see the log"),
+                format!("{what} stopped: {why}; see the log"),
             ))
         });
     }
@@ -357,7 +359,7 @@ impl Running {
             }
             failed = self.failed.wait_for(Option::is_some) => {
                 let failure = failed.ok().and_then(|failure| failure.clone());
-                Err(failure.unwrap_or_else(|| Failure::new(Code::Internal, "a listener ended")))
+                Err(failure.unwrap_or_else(|| Failure::new(Code::Internal, "a listener stopped")))
             }
         }
     }
@@ -368,7 +370,7 @@ impl Running {
             match tokio::time::timeout(HAND_OVER, self.replica.transfer_leader(None)).await {
                 Ok(Ok(())) => tracing::info!("handed the leadership over"),
                 Ok(Err(error)) => tracing::info!(%error, "the leadership was not handed over"),
-                Err(_) => tracing::info!("nobody took the leadership over in time"),
+                Err(_) => tracing::info!("the leadership transfer timed out"),
             }
         }
         self.control.shutdown().await;
@@ -386,7 +388,7 @@ impl Running {
             .await
             .is_err()
         {
-            tracing::debug!("some connections end with the process");
+            tracing::debug!("some connections are still open at exit");
         }
     }
 }
@@ -403,8 +405,11 @@ struct Signals {
 
 impl Signals {
     fn new() -> Result<Signals, Failure> {
-        let listen =
-            |kind| signal(kind).map_err(|error| Failure::new(Code::Internal, format!("no signals: {error}")));
+        let listen = |kind| {
+            signal(kind).map_err(|error| {
+                Failure::new(Code::Internal, format!("cannot install signal handlers: {error}"))
+            })
+        };
         Ok(Signals {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
@@ -432,16 +437,16 @@ pub(crate) fn tls_of(config: &Config, files: &ReplicaFiles) -> Result<Tls, Failu
     );
     tls.map_err(|error| {
         let path = config.replica.data_dir.join(layout::AUTHORITY_CERT);
-        let next = "is the machine's clock right? is it the certificate of this replica and this cluster?";
+        let next = "check this machine's clock, and that the certificate belongs to this replica and cluster";
         Failure::new(
             Code::Auth,
-            format!("{} can't be used: {error:#}; {next}", path.display()),
+            format!("cannot use {}: {error:#}; {next}", path.display()),
         )
     })
 }
 
 /// Copies the intermediate CA for its two users, TLS and the control plane. It is deliberately not `Clone`.
-fn copy(authority: &Authority) -> Result<Authority, Failure> {
+pub(crate) fn copy(authority: &Authority) -> Result<Authority, Failure> {
     let key = KeyPair::from_pkcs8(authority.key().to_pkcs8()).map_err(anyhow::Error::from)?;
     Ok(Authority::new(authority.der().to_vec(), key).map_err(anyhow::Error::from)?)
 }
@@ -488,12 +493,12 @@ pub(crate) fn open_failure(error: &OpenError) -> Failure {
 fn cluster_id(config: &Config) -> Result<Id, Failure> {
     let text = &config.replica.cluster_id;
     Id::parse(text)
-        .ok_or_else(|| Failure::new(Code::Usage, format!("replica.cluster_id: {text:?} is no ULID")))
+        .ok_or_else(|| Failure::new(Code::Usage, format!("replica.cluster_id: {text:?} is not a ULID")))
 }
 
 pub(crate) fn replica_config(config: &Config) -> Result<ReplicaConfig, Failure> {
     let group = Id::parse(config.replica.present_id())
-        .ok_or_else(|| Failure::new(Code::Usage, "replica.restored_as is no ULID"))?;
+        .ok_or_else(|| Failure::new(Code::Usage, "replica.restored_as is not a ULID"))?;
     let mut replica = ReplicaConfig::new(config.replica.id, group);
     replica.restored = config.restored;
     replica.timing.heartbeat = config.raft.heartbeat.get();
@@ -563,9 +568,9 @@ async fn bootstrap(dir: &Path, replica: &Replica) -> Result<(), Failure> {
         )
     })?;
     palyra_control::found(replica, genesis).await.map_err(|error| {
-        let next = "if the cluster lives elsewhere, remove the file; else `palyra cluster init --data-dir \
-                DIR` with a new folder";
-        let what = format!("{}: the cluster was not founded: {error}", path.display());
+        let next = "if the cluster already runs elsewhere, remove the file; otherwise run `palyra cluster init \
+            --data-dir DIR` with a new directory";
+        let what = format!("{}: cannot bootstrap the cluster: {error}", path.display());
         match error.is_retryable() {
             true => Failure::new(Code::Internal, format!("{what}; start this replica again")),
             false => Failure::new(Code::Precondition, format!("{what}; {next}")),

@@ -41,7 +41,7 @@ pub(crate) fn framing(status: &Status) -> Option<Error> {
             let next = "send less: a payload may have 512 KiB, and lists have pages";
             Some(Error::invalid(
                 "request",
-                "the message is larger than this listener takes",
+                "the message exceeds this listener's size limit",
                 next,
             ))
         }
@@ -57,7 +57,7 @@ pub(crate) fn malformed(cause: &str) -> Error {
     Error::invalid(
         "request",
         cut(cause),
-        "send a message of this release's proto files, whole",
+        "send a complete message that matches this release's proto files",
     )
 }
 

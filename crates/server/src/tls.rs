@@ -196,7 +196,7 @@ impl Tls {
             self.renew_by(&next)?;
             tracing::info!(
                 roots = next.roots.len(),
-                "the listeners show a certificate of another authority or root"
+                "switched the listeners to a certificate from another intermediate or root CA"
             );
             *issuer = next;
         }
@@ -236,7 +236,7 @@ impl Tls {
                 Ok(()) => self.log_certificate(),
                 Err(error) => {
                     let pause = (self.left() / 8).clamp(CHECK_MIN, RETRY_MAX);
-                    tracing::error!(%error, ?pause, "the certificate could not be renewed; it is tried again");
+                    tracing::error!(%error, ?pause, "cannot renew the certificate; will retry");
                     tokio::time::sleep(pause).await;
                 }
             }

@@ -25,8 +25,8 @@ pub(crate) fn check(dir: &Path, applied: u64, restored: bool) -> Result<(), Fail
         return Ok(files::replace(&path, b"", 0o600)?);
     }
     let message = format!(
-        "{} is an old copy: it ends at log index {applied}, and this replica had {had} when it stopped; put its \
-         newest database back, or `palyra cluster replace NAME`",
+        "{} is an old copy: it ends at log index {applied}, but this replica had reached {had} when it stopped; put \
+         its newest database back, or run `palyra cluster replace NAME`",
         dir.join(layout::DB).display()
     );
     Err(Failure::new(Code::Outdated, message))
@@ -42,7 +42,7 @@ pub(crate) async fn raise(dir: PathBuf, applied: u64) {
         )
     };
     if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-        tracing::warn!(%error, "the log index at this stop is not noted");
+        tracing::warn!(%error, "cannot record the log index at shutdown");
     }
 }
 

@@ -138,7 +138,7 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         refusal(
             "not_found",
             "the node offers no such capability",
-            "pick one on the node's page",
+            "choose one on the node's page",
         )
     })?;
     let question = Params::of("node", &node.device_id).and("capability", &offered.name);
@@ -154,7 +154,7 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
             "Node",
             vec![
                 state(&node.status),
-                text("· the job waits until it is back").when(node.status != "online"),
+                text("· the job waits until the node reconnects").when(node.status != "online"),
             ],
         ),
         ("Effect", vec![text(effect)]),
@@ -164,7 +164,7 @@ async fn capability(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         ),
         (
             "Consent",
-            vec![text("a person at the machine has to allow it").when(offered.local_mediation)],
+            vec![text("someone at the machine must allow it").when(offered.local_mediation)],
         ),
     ];
     let given = given
@@ -208,7 +208,7 @@ async fn pairing(visit: &Visit<'_>, given: &Params) -> Result<Found> {
             ],
         ),
         ("From", vec![mono(&request.source)]),
-        ("Proved with", vec![text(&request.method)]),
+        ("Authenticated by", vec![text(&request.method)]),
         ("Id", vec![mono(&request.device_id)]),
         ("Expires", vec![Span::Countdown(request.expires_at_ms)]),
     ];
@@ -238,7 +238,7 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
         ),
         ("Secrets", vec![text(prompt.secrets.join("; "))]),
         ("Risk", vec![text(&prompt.risk)]),
-        ("Asked by", vec![actor(&approval.requested_by)]),
+        ("Requested by", vec![actor(&approval.requested_by)]),
         ("Expires", vec![Span::Countdown(approval.expires_at_ms)]),
     ];
     let mut sections = vec![Section::facts("Request", facts)];
@@ -260,7 +260,7 @@ async fn approval(visit: &Visit<'_>, given: &Params) -> Result<Found> {
     Ok(found
         .unless(
             approval.subject == "pairing",
-            "a machine is approved with its check digits",
+            "a pairing request must be approved with its check digits",
         )
         .unless(
             approval.state != "pending",

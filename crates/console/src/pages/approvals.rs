@@ -19,7 +19,7 @@ static APPROVALS: List = List {
     columns: &[
         ("Request", "name"),
         ("State", "state"),
-        ("Asked~", "created"),
+        ("Requested~", "created"),
         ("By~", ""),
         ("Decided by~", ""),
         ("Reason~", ""),
@@ -60,7 +60,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     if notes.is_empty() {
         notes.push(Note::new(
             "good",
-            vec![text("Nobody waits for a decision.")],
+            vec![text("No requests are waiting for a decision.")],
             Vec::new(),
         ));
     }
@@ -101,7 +101,7 @@ pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
         let answers = vec![
             no.button(visit, &approval.id),
             yes.button(visit, &approval.id)
-                .off_if(is_own, "you asked for it, and another operator has to decide"),
+                .off_if(is_own, "you requested this, so another operator must decide"),
         ];
         let is_unbound = approval.subject == "grant" && approval.digest.is_empty();
         let line = vec![
@@ -116,7 +116,7 @@ pub(super) async fn waiting(visit: &Visit<'_>, most: u32) -> Result<Vec<Note>> {
     if found.page.is_some_and(|page| !page.next.is_empty()) {
         notes.push(Note::new(
             "warn",
-            vec![link("approvals?states=pending", "More wait for a decision")],
+            vec![link("approvals?states=pending", "More pending requests")],
             Vec::new(),
         ));
     }

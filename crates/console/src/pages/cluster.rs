@@ -32,7 +32,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
                 quiet(format!("· a majority is {}", status.voters / 2 + 1)),
             ],
         ),
-        ("May still fail", vec![number(status.failures_tolerated)]),
+        ("Failures tolerated", vec![number(status.failures_tolerated)]),
         (
             "Clocks",
             vec![text(format!("within {}", duration(skew.max(1_000))))],
@@ -52,13 +52,14 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         "Lag~",
         "Nodes~",
         "Disk free~",
-        "Certificate ends~",
+        "Certificate expires~",
         "Version~",
         "State hash~",
         "Actions",
     ];
     let troubles = Some(troubles(&status)).filter(|notes| !notes.is_empty());
-    let mut sections = Vec::from_iter(troubles.map(|notes| Section::new("Needs you", Body::Notes(notes))));
+    let mut sections =
+        Vec::from_iter(troubles.map(|notes| Section::new("Needs attention", Body::Notes(notes))));
     sections.extend([
         Section::table("Replicas", &headings, rows).command("palyra cluster status"),
         picture(&status),
@@ -90,8 +91,8 @@ fn replica_row(visit: &Visit<'_>, status: &StatusResponse, replica: &ReplicaStat
     let actions = [
         action::TRANSFER
             .button(visit, replica.id)
-            .off_if(replica.id == status.leader_id, "it leads")
-            .off_if(!up || !votes, "it is no voter that answers"),
+            .off_if(replica.id == status.leader_id, "it is already the leader")
+            .off_if(!up || !votes, "it is not a reachable voter"),
         action::REMOVE_REPLICA.button(visit, replica.id).off_if(
             is_needed,
             "no further failure would be tolerated; join another replica first",
@@ -130,11 +131,11 @@ pub(super) fn troubles(status: &StatusResponse) -> Vec<Note> {
                 && other.state_hash != replica.state_hash
         };
         let (trouble, next) = if !replica.reachable {
-            ("does not answer.", "Start it again, or replace it.")
+            ("is not responding.", "Restart or replace it.")
         } else if status.replicas.iter().any(differs) {
             (
-                "has another state hash than a replica at the same index.",
-                "If that stays, keep the folders and replace the odd one.",
+                "has a different state hash from another replica at the same index.",
+                "If this persists, keep the data directories and replace the replica that differs.",
             )
         } else if replica.disk_free_bytes < replica.disk_bytes / 20 {
             (

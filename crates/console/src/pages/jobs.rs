@@ -42,7 +42,7 @@ pub(super) async fn list(visit: &Visit<'_>, view: &Params) -> Result<Page> {
         found.map(|found| (found.dispatches.iter().map(job_row).collect(), found.page)),
     )?;
     Ok(Page {
-        head: vec![link("nodes?states=online", "Pick a node to run one")],
+        head: vec![link("nodes?states=online", "Choose a node to run a job")],
         ..page
     })
 }
@@ -134,7 +134,7 @@ fn facts(job: &DispatchInfo) -> Section {
     let mediation = job.mediation.clone().unwrap_or_default();
     let facts = vec![
         ("Node", vec![item("nodes", &job.device_id, &job.device_name)]),
-        ("Waits for", vec![text(&job.waits_for)]),
+        ("Waiting for", vec![text(&job.waits_for)]),
         (
             "At the machine",
             vec![text(&mediation.prompt), mono(&mediation.command)],

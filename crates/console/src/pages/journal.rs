@@ -196,7 +196,7 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
         ("When", vec![time(entry.at_ms)]),
         ("Request", vec![mono(&entry.request_id)]),
         ("Hash", vec![mono(hex::encode(&entry.hash))]),
-        ("Hash before", vec![mono(hex::encode(&entry.prev_hash))]),
+        ("Previous hash", vec![mono(hex::encode(&entry.prev_hash))]),
     ];
     let details: Vec<String> = entry
         .detail
@@ -217,14 +217,14 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
         check(
             &before.hash,
             &entry.prev_hash,
-            vec![text("It holds the hash of row"), neighbour(before)],
+            vec![text("It contains the hash of row"), neighbour(before)],
         )
     }));
     checks.extend(found.rows.get(1).filter(|_| has_next(entry)).map(|after| {
         check(
             &entry.hash,
             &after.prev_hash,
-            vec![text("Its hash is held by row"), neighbour(after)],
+            vec![text("Its hash is contained in row"), neighbour(after)],
         )
     }));
     let sections = vec![
@@ -239,9 +239,9 @@ pub(super) async fn proof(visit: &Visit<'_>, cursor: &str) -> Result<Page> {
 /// Compares two hashes. A redacted row has no hashes, so it cannot be checked.
 fn check(one: &[u8], other: &[u8], claim: Line) -> Note {
     let (tone, verdict) = match (one.is_empty() || other.is_empty(), one == other) {
-        (true, _) => ("idle", "hidden from a viewer"),
-        (false, true) => ("good", "holds"),
-        (false, false) => ("bad", "does not hold"),
+        (true, _) => ("idle", "hidden from viewers"),
+        (false, true) => ("good", "verified"),
+        (false, false) => ("bad", "mismatch"),
     };
     Note::new(tone, claim, vec![strong(verdict)])
 }

@@ -70,21 +70,22 @@ pub(super) async fn page(visit: &Visit<'_>, id: &str) -> Result<Page> {
 /// Returns an explanation of a node status and the command to run next.
 fn advice(status: &str) -> (&'static str, &'static str) {
     match status {
-        "online" => ("It is connected and answers.", ""),
+        "online" => ("The node is connected and responding.", ""),
         "suspect" => (
-            "Its connection was lost a moment ago. Its jobs wait while it looks for another replica.",
+            "The node has just lost its connection. Its jobs wait while it connects to another replica.",
             "",
         ),
         "offline" => (
-            "It is not connected, and its jobs wait until their deadline. On the machine:",
+            "The node is not connected. Its jobs wait until their deadline. On the machine, run:",
             "palyra node status",
         ),
         "gone" => (
-            "It was away for too long, and gets no jobs until it is back. Revoke it if it is lost. On the machine:",
+            "The node has been offline too long, and gets no jobs until it reconnects. Revoke it if it is lost. On \
+             the machine, run:",
             "palyra node status",
         ),
         _ => (
-            "It is paired, and its agent has not connected yet. On the machine:",
+            "The node is paired, but its agent has not connected yet. On the machine, run:",
             "palyra node start",
         ),
     }
@@ -114,7 +115,7 @@ fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section 
     }
     if let Some(cordon) = &node.cordon {
         let line = vec![
-            text("It takes no new jobs: cordoned by"),
+            text("The node accepts no new jobs: cordoned by"),
             actor(&cordon.by),
             because(&cordon.reason),
         ];
@@ -139,7 +140,7 @@ fn standing(visit: &Visit<'_>, device: &DeviceInfo, node: &NodeInfo) -> Section 
         .filter(|rotation| rotation.used_at_ms == 0)
     {
         let line = vec![
-            text("It is to change its key, as asked by"),
+            text("Key rotation was requested by"),
             actor(&rotation.requested_by),
             because(&rotation.reason),
         ];
@@ -164,8 +165,8 @@ async fn revocation(visit: &Visit<'_>, device: &DeviceInfo) -> Result<Section> {
     let mut notes = vec![Note::new("bad", line, vec![time(device.revoked_at_ms)])];
     notes.extend(progress.replicas.iter().map(|replica| {
         let (tone, what) = match replica.state.as_str() {
-            "closed" => ("good", "has cut it off".to_owned()),
-            "lapsed" => ("good", "is out of touch, and serves nobody".to_owned()),
+            "closed" => ("good", "has disconnected the device".to_owned()),
+            "lapsed" => ("good", "has no quorum and serves no nodes".to_owned()),
             _ => (
                 "warn",
                 format!(
@@ -180,7 +181,7 @@ async fn revocation(visit: &Visit<'_>, device: &DeviceInfo) -> Result<Section> {
     let sum = text(if progress.complete {
         "enforced everywhere"
     } else {
-        "under way"
+        "in progress"
     });
     Ok(Section::new("Revocation", Body::Notes(notes))
         .aside(vec![sum])
@@ -214,9 +215,13 @@ fn certificates(device: &DeviceInfo) -> Section {
         let begun = mono(one.fingerprint.get(..12).unwrap_or_default());
         row![one.fingerprint; [begun], [state(&one.status)], [time(one.not_after_ms)]]
     });
-    Section::table("Certificates", &["Fingerprint", "State", "Ends"], rows.collect())
-        .command(&format!("palyra device describe {}", device.id))
-        .half()
+    Section::table(
+        "Certificates",
+        &["Fingerprint", "State", "Expires"],
+        rows.collect(),
+    )
+    .command(&format!("palyra device describe {}", device.id))
+    .half()
 }
 
 fn capabilities(visit: &Visit<'_>, node: &NodeInfo) -> Section {

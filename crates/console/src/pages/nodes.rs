@@ -41,7 +41,7 @@ static DEVICES: List = List {
         ("State", "state"),
         ("Paired~", "created"),
         ("By~", ""),
-        ("Certificate ends~", ""),
+        ("Certificate expires~", ""),
         ("Id~", "id"),
     ],
     boxes: TEXT_AND_LABELS,

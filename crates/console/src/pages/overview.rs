@@ -42,7 +42,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     for job in &jobs.dispatches {
         let line = vec![
             item("jobs", &job.id, &job.capability),
-            text("waits for a person at"),
+            text("waits for consent at"),
             strong(&job.device_name),
         ];
         needs.push(Note::new("warn", line, Vec::new()));
@@ -65,16 +65,16 @@ pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
         needs.push(Note::new(
             "good",
             vec![text(
-                "Nothing. Every replica answers, no node is missing, and nobody waits for a decision.",
+                "Nothing. All replicas are responding, no nodes are missing, and no approvals are pending.",
             )],
             Vec::new(),
         ));
     }
     let sections = vec![
-        Section::new("Needs you", Body::Notes(needs)),
+        Section::new("Needs attention", Body::Notes(needs)),
         figures(&status, &jobs.page.unwrap_or_default().counts, &workers),
         cluster::picture(&status),
-        journal::latest(visit, "What changed", "").await?.half(),
+        journal::latest(visit, "Recent changes", "").await?.half(),
     ];
     Ok(Page::new(
         "",
@@ -150,14 +150,14 @@ fn figures(status: &StatusResponse, jobs: &BTreeMap<String, u64>, workers: &GetF
             bar(jobs),
         ),
         figure(
-            "Workers' slots in use",
+            "Worker slots in use",
             "workers",
             workers.slots_used,
             format!("of {}", grouped(workers.slots)),
             bar(&workers.workers),
         ),
         figure(
-            "May still fail",
+            "Failures tolerated",
             "cluster",
             status.failures_tolerated.into(),
             format!("of {}", count(status.voters.into(), "replica")),

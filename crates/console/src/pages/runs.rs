@@ -100,7 +100,7 @@ fn facts(run: &RunInfo) -> Section {
     let (id, is_open) = (&run.id, run.ended_at_ms == 0);
     let facts = vec![
         ("Worker", vec![item("workers", &run.worker_id, &run.worker_name)]),
-        ("Waits for", vec![text(&run.waits_for)]),
+        ("Waiting for", vec![text(&run.waits_for)]),
         (
             "Cause",
             vec![
@@ -123,7 +123,7 @@ fn facts(run: &RunInfo) -> Section {
             "Attempt",
             vec![
                 text(format!("{} of {}", run.attempt, run.max_attempts)),
-                quiet(format!("· {}, fence {}", run.effect, run.fence)),
+                quiet(format!("· {}, fencing token {}", run.effect, run.fence)),
             ],
         ),
         ("Sandbox", vec![text(run.sandbox.join(", "))]),

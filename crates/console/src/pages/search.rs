@@ -41,7 +41,7 @@ pub(super) async fn page(visit: &Visit<'_>, view: &Params) -> Result<Page> {
     let head = match &found {
         Ok(found) if found.complete => vec![quiet(format!("up to the newest row, {}", place(found.indexed)))],
         Ok(found) if found.truncated_before_ms != 0 => vec![
-            strong("The index is full, and lacks the rows before"),
+            strong("The index is full and does not include rows before"),
             time(found.truncated_before_ms),
         ],
         Ok(found) if found.indexed.is_some() => vec![

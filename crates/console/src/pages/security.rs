@@ -16,7 +16,7 @@ use crate::view::{
 use crate::visit::{Result, Visit};
 use crate::words::{grouped, visible};
 
-const NOT_YOURS: &str = "a session needs the role admin for this; use the command line";
+const NOT_YOURS: &str = "this requires a session with the admin role; use the command line";
 
 pub(super) async fn page(visit: &Visit<'_>) -> Result<Page> {
     let own = visit
@@ -90,7 +90,7 @@ async fn operators(visit: &Visit<'_>, own: &SessionInfo) -> Result<Section> {
             "Name",
             "Role",
             "State",
-            "Certificate ends~",
+            "Certificate expires~",
             "Added by~",
             "Action",
         ],
@@ -185,7 +185,7 @@ fn roots(ca: &StatusResponse) -> Section {
         let begun = mono(root.fingerprint.get(..12).unwrap_or_default());
         row![root.number; [begun], [state(&root.status)], [time(root.not_after_ms)]]
     });
-    Section::table("Roots", &["Fingerprint", "State", "Ends"], rows.collect()).half()
+    Section::table("Root CAs", &["Fingerprint", "State", "Expires"], rows.collect()).half()
 }
 
 fn rotation(visit: &Visit<'_>, ca: &StatusResponse, own: &SessionInfo) -> Section {
@@ -207,12 +207,12 @@ fn rotation(visit: &Visit<'_>, ca: &StatusResponse, own: &SessionInfo) -> Sectio
         action::REVERT_ROOT.button(visit, &ca.phase).when(under_way),
         action::ADVANCE_ROOT
             .button(visit, &ca.phase)
-            .off_if(is_early, "not all hold the new root yet")
+            .off_if(is_early, "some holders do not have the new root CA yet")
             .when(under_way),
     ];
     let share = |some: u64, all: u64| {
         vec![text(format!(
-            "{} of {} hold the roots",
+            "{} of {} have the current root CAs",
             grouped(some),
             grouped(all)
         ))]
@@ -233,16 +233,14 @@ fn rotation(visit: &Visit<'_>, ca: &StatusResponse, own: &SessionInfo) -> Sectio
         ("Missing", missing.collect()),
         ("Warnings", vec![text(ca.warnings.join(". "))]),
     ];
-    Section::facts("Rotation of the root", facts)
-        .aside(buttons)
-        .half()
+    Section::facts("Root CA rotation", facts).aside(buttons).half()
 }
 
 fn authorities(visit: &Visit<'_>, ca: &StatusResponse) -> Section {
     let rows = ca.authorities.iter().map(|one| {
         let rotate = action::ROTATE_AUTHORITY
             .button(visit, one.replica_id)
-            .off_if(one.rotation_asked, "it was asked for already");
+            .off_if(one.rotation_asked, "a rotation was already requested");
         row![one.fingerprint;
             [strong(&one.replica), quiet(format!("no. {}", one.number))],
             [state(&one.status)],
@@ -253,8 +251,15 @@ fn authorities(visit: &Visit<'_>, ca: &StatusResponse) -> Section {
         ]
     });
     Section::table(
-        "Authorities",
-        &["Replica", "State", "Certificates~", "Revoked~", "Ends~", "Action"],
+        "Intermediate CAs",
+        &[
+            "Replica",
+            "State",
+            "Certificates~",
+            "Revoked~",
+            "Expires~",
+            "Action",
+        ],
         rows.collect(),
     )
     .command("palyra ca status")

@@ -25,7 +25,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         .collect();
     let form = Form {
         to: "settings".to_owned(),
-        lead: "These are kept in this browser.".to_owned(),
+        lead: "These settings are stored in this browser.".to_owned(),
         hidden: Params::default(),
         fields: vec![
             field("theme", "Theme", THEMES.map(String::from).into()),
@@ -50,7 +50,7 @@ pub(super) fn page(visit: &Visit<'_>) -> Page {
         ("p", "pause and resume"),
         (
             "g, then a letter",
-            "the page that begins with it; h for the journal",
+            "go to the page that starts with that letter; h for the journal",
         ),
         ("?", "this page"),
     ];

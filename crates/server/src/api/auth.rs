@@ -65,7 +65,7 @@ impl Api {
                 self.control
                     .note_denial(None, &source.to_string(), "authenticate", &error);
                 return Err(Error::Busy {
-                    what: "wrong tokens from this address",
+                    what: "invalid tokens from this address",
                 });
             }
             Err(_) => self

@@ -76,9 +76,12 @@ impl ResolvesServerCert for ConfiguredCertificate {
                 match self.files.read() {
                     Ok(key) => {
                         shown.1 = Arc::new(key);
-                        tracing::info!(file = %self.files.certificate.display(), "the API shows a new certificate");
+                        tracing::info!(file = %self.files.certificate.display(), "loaded a new certificate for the \
+                            HTTP API");
                     }
-                    Err(error) => tracing::error!("the API still shows its old certificate: {error:#}"),
+                    Err(error) => tracing::error!(
+                        "cannot load the new certificate for the HTTP API, keeping the old one: {error:#}"
+                    ),
                 }
             }
         }
@@ -101,10 +104,10 @@ impl Files {
         let text = read(&self.certificate)?;
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(text.as_bytes())
             .collect::<Result<_, _>>()
-            .map_err(|error| anyhow::anyhow!("{certificate} is no PEM: {error}"))?;
-        anyhow::ensure!(!chain.is_empty(), "{certificate} holds no certificate in PEM");
+            .map_err(|error| anyhow::anyhow!("{certificate} is not valid PEM: {error}"))?;
+        anyhow::ensure!(!chain.is_empty(), "{certificate} contains no PEM certificate");
         let secret = PrivateKeyDer::from_pem_slice(read(&self.key)?.as_bytes())
-            .map_err(|error| anyhow::anyhow!("{key} holds no key in PEM without a password: {error}"))?;
+            .map_err(|error| anyhow::anyhow!("{key} contains no unencrypted PEM key: {error}"))?;
         let shown = CertifiedKey::from_der(chain, secret, &provider());
         shown.map_err(|error| anyhow::anyhow!("{key} is not the key of {certificate}: {error}"))
     }

@@ -113,7 +113,7 @@ async fn show(State(api): State<Arc<Api>>, parts: Parts) -> Response {
         Err(error) => return api.signed_out(&parts, &error, &view.at(path)),
     };
     if let Err(late) = tokio::time::timeout(CATCH_UP, api.control.read(None)).await {
-        tracing::debug!(%late, "a page of the console is served without the leader's word");
+        tracing::debug!(%late, "serving a console page without confirming freshness with the leader");
     }
     let (begun, visit) = (Instant::now(), visitor.visit());
     let page = palyra_console::page(&visit, path, &view).await;

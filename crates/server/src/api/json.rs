@@ -45,7 +45,7 @@ impl Reader<'_> {
         if text.is_empty() {
             return Ok(());
         }
-        let wrong = |error| BadRequest::new("", format!("its body is no JSON object: {error}"));
+        let wrong = |error| BadRequest::new("", format!("the body is not a JSON object: {error}"));
         let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(text).map_err(wrong)?;
         let mut others = serde_json::Map::new();
         for (name, raw) in fields {
@@ -121,7 +121,7 @@ impl Reader<'_> {
         match (field.kind(), json) {
             (Kind::Message(kind), json) if !json.is_string() => {
                 if at.matches('.').count() > DEPTH {
-                    return Err(BadRequest::new(at, "it is nested too deep"));
+                    return Err(BadRequest::new(at, "it is nested too deeply"));
                 }
                 let mut message = DynamicMessage::new(kind);
                 self.read_object(&mut message, json, at)?;
@@ -158,7 +158,12 @@ impl Reader<'_> {
         text: &str,
         at: &str,
     ) -> Result<Value, BadRequest> {
-        let no_number = |_| BadRequest::new(at, format!("{:?} is no number that fits", short(text)));
+        let no_number = |_| {
+            BadRequest::new(
+                at,
+                format!("{:?} is not a number in the allowed range", short(text)),
+            )
+        };
         Ok(match field.kind() {
             Kind::String => Value::String(text.to_owned()),
             Kind::Bytes => Value::Bytes(read_bytes(self.forms.format_of(field), text, at)?.into()),
@@ -180,7 +185,7 @@ impl Reader<'_> {
             }
             Kind::Uint32 | Kind::Fixed32 => Value::U32(text.trim().parse().map_err(no_number)?),
             Kind::Uint64 | Kind::Fixed64 => Value::U64(text.trim().parse().map_err(no_number)?),
-            Kind::Float | Kind::Double => return Err(BadRequest::new(at, "fractions are not taken")),
+            Kind::Float | Kind::Double => return Err(BadRequest::new(at, "fractions are not supported")),
             Kind::Enum(kind) => {
                 let wanted = text.trim().to_ascii_uppercase();
                 let mut values = kind.values();
@@ -190,7 +195,10 @@ impl Reader<'_> {
                 });
                 let found = found.ok_or_else(|| {
                     let names: Vec<String> = kind.values().map(|value| value.name().to_owned()).collect();
-                    BadRequest::new(at, format!("{:?} is none of {}", short(text), names.join(", ")))
+                    BadRequest::new(
+                        at,
+                        format!("{:?} is not one of {}", short(text), names.join(", ")),
+                    )
                 })?;
                 Value::EnumNumber(found.number())
             }
@@ -205,7 +213,7 @@ impl Reader<'_> {
         let ((index, ordinal), (Some(index_field), Some(ordinal_field))) =
             (parts.unwrap_or((text, "0")), fields)
         else {
-            return Err(BadRequest::new(at, "it is a text, not an object"));
+            return Err(BadRequest::new(at, "it is a string, not an object"));
         };
         let mut message = DynamicMessage::new(kind.clone());
         message.set_field(&index_field, self.read_text(&index_field, index, at)?);
@@ -240,7 +248,7 @@ impl Reader<'_> {
         match rest {
             Some(key) if field.is_map() => self.read_pair(into, &field, key, text, name),
             Some(rest) if field.kind().as_message().is_some() => self.read_into(into, &field, rest, text),
-            Some(_) => Err(BadRequest::new(name, format!("{first} has no parts"))),
+            Some(_) => Err(BadRequest::new(name, format!("{first} has no nested fields"))),
             None if field.is_map() => {
                 let (key, value) = text
                     .split_once('=')
@@ -254,7 +262,10 @@ impl Reader<'_> {
                         list.push(value);
                     }
                 } else if into.has_field(&field) && *into.get_field(&field) != value {
-                    return Err(BadRequest::new(name, "it is given twice, and takes one value"));
+                    return Err(BadRequest::new(
+                        name,
+                        "it is given twice but accepts only one value",
+                    ));
                 } else {
                     into.set_field(&field, value);
                 }
@@ -272,7 +283,7 @@ impl Reader<'_> {
     ) -> Result<(), BadRequest> {
         match into.get_field_mut(holder).as_message_mut() {
             Some(inner) => self.read_parameter(inner, name, text),
-            None => Err(BadRequest::new(name, "it has no parts")),
+            None => Err(BadRequest::new(name, "it has no nested fields")),
         }
     }
 
@@ -286,7 +297,7 @@ impl Reader<'_> {
     ) -> Result<(), BadRequest> {
         let kind = field.kind();
         let Some(entry) = kind.as_message() else {
-            return Err(BadRequest::new(at, "it holds no pairs"));
+            return Err(BadRequest::new(at, "it is not a map"));
         };
         let value = self.read_text(&entry.map_entry_value_field(), text, at)?;
         if let Some(map) = into.get_field_mut(field).as_map_mut()
@@ -294,7 +305,10 @@ impl Reader<'_> {
                 .insert(MapKey::String(key.to_owned()), value.clone())
                 .is_some_and(|old| old != value)
         {
-            return Err(BadRequest::new(at, "it is given twice, and takes one value"));
+            return Err(BadRequest::new(
+                at,
+                "it is given twice but accepts only one value",
+            ));
         }
         Ok(())
     }
@@ -308,18 +322,18 @@ fn field_of(kind: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
 fn unknown(kind: &MessageDescriptor, at: &str) -> BadRequest {
     let names: Vec<String> = kind.fields().map(|field| field.name().to_owned()).collect();
     let there = match names.as_slice() {
-        [] => "nothing is taken here".to_owned(),
-        names => format!("there are {}", names.join(", ")),
+        [] => "no fields are accepted here".to_owned(),
+        names => format!("the valid fields are {}", names.join(", ")),
     };
     BadRequest::new(at, format!("there is no such field; {there}"))
 }
 
 fn read_bytes(holds: BytesFormat, text: &str, at: &str) -> Result<Vec<u8>, BadRequest> {
-    let wrong = |what: &str| BadRequest::new(at, format!("it is no {what}"));
+    let wrong = |what: &str| BadRequest::new(at, format!("it is not valid {what}"));
     match holds {
         BytesFormat::Json => serde_json::from_str::<&RawValue>(text)
             .map(|value| value.get().as_bytes().to_vec())
-            .map_err(|error| BadRequest::new(at, format!("it is no JSON: {error}"))),
+            .map_err(|error| BadRequest::new(at, format!("it is not valid JSON: {error}"))),
         BytesFormat::Text => Ok(text.as_bytes().to_vec()),
         BytesFormat::Hash => {
             let digits = text.trim().as_bytes();
@@ -332,9 +346,7 @@ fn read_bytes(holds: BytesFormat, text: &str, at: &str) -> Result<Vec<u8>, BadRe
                 [high, low] => Some(digit(*high)? << 4 | digit(*low)?),
                 _ => None,
             });
-            pairs
-                .collect::<Option<_>>()
-                .ok_or_else(|| wrong("hexadecimal number"))
+            pairs.collect::<Option<_>>().ok_or_else(|| wrong("hexadecimal"))
         }
         BytesFormat::Certificate if text.contains("-----BEGIN") => {
             let body: String = text
@@ -371,10 +383,10 @@ fn whole(number: &serde_json::Number) -> String {
 
 fn kind_of(json: &Json) -> &'static str {
     match json {
-        Json::Null => "nothing",
+        Json::Null => "null",
         Json::Bool(_) => "true or false",
         Json::Number(_) => "a number",
-        Json::String(_) => "a text",
+        Json::String(_) => "a string",
         Json::Array(_) => "a list",
         Json::Object(_) => "an object",
     }

@@ -123,7 +123,7 @@ async fn never_sniffed(mut response: Response) -> Response {
 }
 
 async fn wrong_method(State(api): State<Arc<Api>>) -> Problem {
-    let wrong = BadRequest::new("", "this path takes another method");
+    let wrong = BadRequest::new("", "this path does not support this HTTP method");
     api.refuse(&wrong).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 

@@ -45,7 +45,7 @@ pub(super) enum SignInError {
         "the identity provider cannot be used: {0:#}; try again, or have an admin check [oidc] in palyrad.toml"
     )]
     Provider(anyhow::Error),
-    #[error("the sign-in is refused: {0:#}; begin it again")]
+    #[error("the sign-in is refused: {0:#}; start it again")]
     Refused(anyhow::Error),
     #[error(
         "{login} is in no group that has a role here (the claim {claim:?} has {}); ask an admin for one",
@@ -173,16 +173,18 @@ impl Provider {
         if query.get("code").is_empty() {
             let (error, why) = (query.get("error"), query.get("error_description"));
             return Err(SignInError::Refused(anyhow!(
-                "the provider says {error:.64} {why:.200}"
+                "the provider returned {error:.64} {why:.200}"
             )));
         }
         let discovery = self.discovery().await?;
         if !["", &discovery.issuer].contains(&query.get("iss")) {
-            return Err(SignInError::Refused(anyhow!("the code is of another issuer")));
+            return Err(SignInError::Refused(anyhow!(
+                "the code is from a different issuer"
+            )));
         }
         let identified = timeout(TIMEOUT, self.identify(&discovery, flow, query.get("code"))).await;
         identified
-            .context("it does not answer")
+            .context("the request timed out")
             .map_err(SignInError::Provider)?
     }
 
@@ -227,7 +229,7 @@ impl Provider {
                 .map_err(SignInError::Provider)?;
             if user_info["sub"] != claims["sub"] {
                 return Err(SignInError::Refused(anyhow!(
-                    "the user info is of another subject"
+                    "the user info is for a different subject"
                 )));
             }
         }
@@ -316,15 +318,15 @@ impl Provider {
         let url = format!("{issuer}/.well-known/openid-configuration");
         let found: Discovery = timeout(TIMEOUT, self.https.json(&url, None, None))
             .await
-            .context("it does not answer")??;
+            .context("the request timed out")??;
         ensure!(
             found.issuer.trim_end_matches('/') == issuer,
-            "it calls itself {:.200}, not {issuer}",
+            "it reports the issuer {:.200}, not {issuer}",
             found.issuer
         );
         ensure!(
             https_url(&found.authorization_endpoint).is_some(),
-            "its authorization endpoint is no https URL"
+            "its authorization endpoint is not an https URL"
         );
         Ok(found)
     }

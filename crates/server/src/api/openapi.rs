@@ -19,11 +19,11 @@ const REFUSALS: &[(&str, &str)] = &[
         "401",
         "The token or session is missing, unknown, expired or revoked",
     ),
-    ("403", "The caller may not do this"),
-    ("404", "There is no such thing"),
+    ("403", "The caller does not have permission"),
+    ("404", "The resource does not exist"),
     ("408", "The body did not arrive in time"),
-    ("409", "The request does not fit the present state"),
-    ("410", "The thing has expired"),
+    ("409", "The request conflicts with the current state"),
+    ("410", "The resource has expired"),
     ("412", "The replica has not reached `min_index`"),
     ("413", "The body is too large"),
     ("429", "A limit is reached"),
@@ -49,10 +49,7 @@ pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
     schemas.insert("Problem".to_owned(), problem());
     let mut paths = Map::new();
     paths.insert(browser::SIGN_IN.to_owned(), json!({ "post": sign_in() }));
-    let sign_out = cookie_operation(
-        "SignOut",
-        "Ends the session of the cookie, and removes the cookie.",
-    );
+    let sign_out = cookie_operation("SignOut", "Ends the cookie's session and clears the cookie.");
     paths.insert(browser::SIGN_OUT.to_owned(), json!({ "post": sign_out }));
     let problem =
         json!({ "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } });
@@ -79,7 +76,7 @@ pub(super) fn document(calls: &[Call], forms: &BytesFormats) -> Json {
         "info": {
             "title": "Palyra",
             "version": "1",
-            "description": "Every call that operators have. Any replica answers it.",
+            "description": "All operator calls. Any replica can serve them.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         "servers": [{ "url": "/" }],
@@ -109,7 +106,10 @@ fn cookie_operation(name: &str, text: &str) -> Json {
 }
 
 fn sign_in() -> Json {
-    let mut operation = cookie_operation("SignIn", "Trades a sign-in secret for a session cookie, once.");
+    let mut operation = cookie_operation(
+        "SignIn",
+        "Exchanges a single-use sign-in secret for a session cookie.",
+    );
     let schema = json!({
         "type": "object",
         "properties": { "secret": { "type": "string" } },
@@ -297,7 +297,8 @@ fn parameters(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Vec<Json>
         } else if name == "request_id" {
             parameters.push(json!({
                 "name": "Idempotency-Key", "in": "header",
-                "description": "A unique text, such as a UUID. A repeated request is answered and not done again.",
+                "description": "A unique string, such as a UUID. A repeated request gets a response but is not \
+                    executed again.",
                 "schema": { "type": "string", "minLength": 1 },
             }));
         } else if !matches!(call.body, BodyKind::Object) {
@@ -308,7 +309,7 @@ fn parameters(call: &Call, forms: &BytesFormats, texts: &mut Texts) -> Vec<Json>
     if call.cursor().is_some() {
         parameters.push(json!({
             "name": "Last-Event-ID", "in": "header",
-            "description": "The id of the last event that was read, at any replica. It wins over `after`.",
+            "description": "The id of the last event received, from any replica. It overrides `after`.",
             "schema": cursor(),
         }));
     }
@@ -369,7 +370,7 @@ fn in_query(
 fn problem() -> Json {
     json!({
         "type": "object",
-        "description": "RFC 9457, with the code, and what to do now",
+        "description": "RFC 9457 problem details, with the error code and the next step",
         "properties": {
             "type": { "type": "string" },
             "title": { "type": "string" },
@@ -377,8 +378,8 @@ fn problem() -> Json {
             "detail": { "type": "string" },
             "code": { "type": "string" },
             "next": { "type": "string" },
-            "retryable": { "type": "boolean", "description": "The same request may be sent again as it is" },
-            "unknown": { "type": "boolean", "description": "It may have been done" },
+            "retryable": { "type": "boolean", "description": "Whether the same request can be retried" },
+            "unknown": { "type": "boolean", "description": "Whether the request may have taken effect" },
             "retry_after_ms": { "type": "integer" },
             "leader_id": { "type": "integer" },
             "served_by": { "type": "integer" },

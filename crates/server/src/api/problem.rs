@@ -49,7 +49,7 @@ impl Problem {
             "" => wrong.cause.clone(),
             at => format!("{at}: {}", wrong.cause),
         };
-        let next = "see what the call takes: GET /openapi.json";
+        let next = "see the call's parameters in GET /openapi.json";
         Problem::new(&Error::invalid("request", cause, next), served_by)
     }
 
@@ -73,7 +73,7 @@ impl Problem {
         if self.detail.class == "stale" && min_index > 0 {
             self.status = StatusCode::PRECONDITION_FAILED;
             self.detail.message = format!("this replica has not reached min_index {min_index}");
-            "send an index that this cluster has answered with".clone_into(&mut self.detail.next);
+            "send an index that this cluster has returned".clone_into(&mut self.detail.next);
         }
         self
     }

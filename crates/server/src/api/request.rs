@@ -27,11 +27,11 @@ impl Api {
             match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, largest)).await {
                 Ok(Ok(bytes)) => return Ok(bytes),
                 Ok(Err(_)) => (
-                    format!("its body is larger than {largest} bytes, or was cut off"),
+                    format!("the body is larger than {largest} bytes, or was truncated"),
                     StatusCode::PAYLOAD_TOO_LARGE,
                 ),
                 Err(_) => (
-                    format!("its body did not arrive within {} s", BODY_TIMEOUT.as_secs()),
+                    format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs()),
                     StatusCode::REQUEST_TIMEOUT,
                 ),
             };
@@ -46,7 +46,7 @@ impl Api {
         body: Bytes,
     ) -> Result<DynamicMessage, BadRequest> {
         let in_path = RawPathParams::from_request_parts(parts, &()).await;
-        let in_path = in_path.map_err(|_| BadRequest::new("", "its path is no UTF-8"))?;
+        let in_path = in_path.map_err(|_| BadRequest::new("", "the path is not valid UTF-8"))?;
         let mut message = DynamicMessage::new(call.input.clone());
         let reader = Reader { forms: &self.forms };
         match &call.body {
@@ -60,7 +60,7 @@ impl Api {
                 .iter()
                 .any(|text| text.contains(char::REPLACEMENT_CHARACTER));
             if replaced && !query.to_ascii_uppercase().contains("%EF%BF%BD") {
-                return Err(BadRequest::new("", "its query is no UTF-8"));
+                return Err(BadRequest::new("", "the query is not valid UTF-8"));
             }
             reader.read_parameter(&mut message, &name, &value)?;
         }

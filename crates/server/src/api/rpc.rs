@@ -132,7 +132,7 @@ impl hyper::body::Body for Watched {
 
 pub(super) fn decoded(call: &Call, bytes: Bytes) -> Result<DynamicMessage, Status> {
     DynamicMessage::decode(call.output.clone(), bytes)
-        .map_err(|error| Status::internal(format!("E1015: the answer does not decode: {error}")))
+        .map_err(|error| Status::internal(format!("E1015: cannot decode the response: {error}")))
 }
 
 fn request(peer: Arc<Peer>, message: &DynamicMessage) -> tonic::Request<Bytes> {

@@ -127,6 +127,6 @@ async fn converse(connection: Connection, router: Router, stop: CancellationToke
         }
     };
     if let Err(error) = ended {
-        tracing::debug!(error, "a connection of the API ended early");
+        tracing::debug!(error, "an HTTP API connection closed with an error");
     }
 }

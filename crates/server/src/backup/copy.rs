@@ -111,7 +111,7 @@ impl Database {
             || palyra_state::state_hash(&view).to_string() != manifest.state_hash
         {
             return Err(refused(palyra_backup::Error::Damaged(
-                "its state is not that of its manifest",
+                "its state does not match its manifest",
             )));
         }
         Ok((database, manifest))
@@ -139,8 +139,9 @@ pub(super) fn cluster_of(view: &View) -> Result<Cluster, Failure> {
     let born = cluster::cluster(view).ok_or_else(|| Failure::new(Code::Absent, "it holds no state yet"))?;
     let (level, known) = (born.feature_level, limits::FEATURE_LEVEL);
     if level > known {
-        let message =
-            format!("its feature level is {level}, and this palyrad knows {known}; use a later release");
+        let message = format!(
+            "its feature level is {level}, but this palyrad supports only {known}; use a later release"
+        );
         return Err(Failure::new(Code::Unsupported, message));
     }
     Ok(born)
@@ -161,7 +162,7 @@ pub(super) fn keys_of(view: &View, ring: &Keyring) -> Result<Keys, Failure> {
     let (Some(kek), Ok(key)) = (kek, ring.open(Purpose::RootKey, &context, &born.root_key_sealed)) else {
         return Err(Failure::new(
             Code::Auth,
-            "the cluster's current KEK is missing; put it into kek.next of the folder",
+            "the cluster's current KEK is missing; put it into kek.next in the data directory",
         ));
     };
     let key = KeyPair::from_pkcs8(&key).map_err(anyhow::Error::from)?;

@@ -71,11 +71,13 @@ impl Founded {
         let config = Config::parse(&text, Path::new(layout::CONFIG))?;
         if !config.kek.command.is_empty() {
             report.notes.push(
-                "kek.command runs in the new folder: copy what it needs from the former one".to_owned(),
+                "kek.command runs in the new data directory: copy the files that it needs from the old one"
+                    .to_owned(),
             );
         } else if former.is_some_and(|dir| !dir.join(layout::KEK).exists()) {
             report.notes.push(
-                "the new folder holds its key in kek.key: remove that if a command prints it".to_owned(),
+                "the new data directory stores its key in kek.key: remove that file if you use kek.command"
+                    .to_owned(),
             );
         }
         let told = config.advertised_addresses();
@@ -195,7 +197,7 @@ fn config_text(
         let path = config.get(section).and_then(|section| section.get(key)?.as_str());
         if let Some(path) = path.filter(|path| Path::new(path).is_relative()) {
             notes.push(format!(
-                "{section}.{key} names {path}: copy that file from the former folder"
+                "{section}.{key} names {path}: copy that file from the old data directory"
             ));
         }
     }

@@ -21,7 +21,7 @@ pub(crate) fn answer() -> Result<(), Failure> {
     let request = serde_json::from_str(&line).map_err(|_| {
         Failure::new(
             Code::Usage,
-            "palyra and palyrad are of different releases; install both from one",
+            "palyra and palyrad are from different releases; install both from the same release",
         )
     });
     let answer = request.and_then(carry_out).map_err(Failure::into_refusal);

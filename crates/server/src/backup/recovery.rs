@@ -32,8 +32,8 @@ pub(crate) fn refuse_fenced(dir: &Path) -> Result<(), Failure> {
     }
     let successor = String::from_utf8_lossy(&files::read(&path)?).trim().to_owned();
     let message = format!(
-        "{} is fenced: its cluster was recovered as {successor}; join that one with an empty folder; only if that \
-         recovery broke off, delete its new folder and {}, and repeat it",
+        "{} is fenced: its cluster was recovered as {successor}; join that cluster with an empty directory; only if \
+         the recovery was interrupted, delete its new directory and {}, and repeat it",
         dir.display(),
         path.display()
     );
@@ -66,14 +66,17 @@ impl Usable {
         if let Some(index) = palyra_replica::diverged_at(&database.0).map_err(|error| open_failure(&error))? {
             return Err(Failure::new(
                 Code::Diverged,
-                format!("its state differs from a majority's at index {index}"),
+                format!("its state differs from the majority's at index {index}"),
             ));
         }
         let own = &config.replica;
         if owner.is_none_or(|owner| {
             owner.replica_id != own.id || owner.cluster_id.to_string() != own.present_id()
         }) {
-            return Err(Failure::new(Code::Foreign, "its database is another replica's"));
+            return Err(Failure::new(
+                Code::Foreign,
+                "its database belongs to another replica",
+            ));
         }
         let view = database.view()?;
         shown.feature_level = copy::cluster_of(&view)?.feature_level;
@@ -112,7 +115,7 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
     for path in paths.iter().collect::<BTreeSet<_>>() {
         if !path.join(layout::CONFIG).exists() {
             let message = format!(
-                "{} has no {}; name only folders of replicas",
+                "{} has no {}; give only data directories of replicas",
                 path.display(),
                 layout::CONFIG
             );
@@ -130,7 +133,9 @@ fn open_all(paths: &[PathBuf]) -> Result<Vec<Survivor>, Failure> {
             let (one, other) = (path.display(), other.shown.path.display());
             return Err(Failure::new(
                 Code::Foreign,
-                format!("{one} and {other} are of different clusters; name those of one"),
+                format!(
+                    "{one} and {other} belong to different clusters; give directories of one cluster only"
+                ),
             ));
         }
         let lock = DataDirLock::claim(&config.replica.data_dir).map_err(|error| match error.code() {
@@ -176,8 +181,8 @@ fn unexamined(path: &Path, failure: &Failure) -> Failure {
         return failure.clone();
     }
     let message = format!(
-        "{} could not be examined, and may be sound: {}; free space on its disk, or copy the folder to a disk that \
-         this user can write to, and run the command again",
+        "{} could not be examined, and may be intact: {}; free space on its disk, or copy the directory to a disk \
+         that this user can write to, and run the command again",
         path.display(),
         failure.cause()
     );
@@ -203,7 +208,7 @@ fn best(all: &[Survivor]) -> Result<&Usable, Failure> {
                 .map(|one| format!("{}: {}", one.shown.replica, one.shown.problem))
                 .collect();
             let message = format!(
-                "no folder can be used ({}); see palyra backup restore --help",
+                "no data directory is usable ({}); see palyra backup restore --help",
                 problems.join(". ")
             );
             Failure::new(Code::Damaged, message)
@@ -253,7 +258,7 @@ pub(super) fn recover(told: &Survey, target: &Target, given: Keyring) -> Result<
     if judge(&all)? != *told {
         return Err(Failure::new(
             Code::Precondition,
-            "the folders have changed meanwhile; run the command again",
+            "the data directories have changed since they were examined; run the command again",
         ));
     }
     let ring = keks_of(&all, given)?;

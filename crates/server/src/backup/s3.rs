@@ -129,7 +129,7 @@ impl Bucket {
         for (what, name) in [("region", region), ("bucket", bucket)] {
             ensure!(
                 is_name(name),
-                "{name:?} is no {what}; use letters, digits, '.', '-' and '_'"
+                "{name:?} is not a valid {what}; use letters, digits, '.', '-' and '_'"
             );
         }
         ensure!(
@@ -202,7 +202,7 @@ impl Bucket {
             let begun = self
                 .send(&Call::new(Method::POST, &path, &[("uploads", "")]))
                 .await?;
-            let upload = first(begun.body(), "UploadId").context("the store names no UploadId")?;
+            let upload = first(begun.body(), "UploadId").context("the store returned no UploadId")?;
             let sent = self.put_parts(&path, &upload, &mut source, size).await;
             if sent.is_err() {
                 // Abort the upload, or the store keeps billing for its parts. Report the original error.
@@ -232,7 +232,7 @@ impl Bucket {
             let tag = answer
                 .headers()
                 .get(header::ETAG)
-                .context("the store names no ETag")?
+                .context("the store returned no ETag")?
                 .to_str()?;
             parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>");
         }
@@ -284,14 +284,17 @@ impl Bucket {
                     .into_body();
                 ensure!(
                     page.contains("<ListBucketResult"),
-                    "the answer is no listing; is this the port of the S3 API?"
+                    "the response is not a bucket listing; is this the port of the S3 API?"
                 );
                 keys.extend(elements(&page, "Key"));
                 if first(&page, "IsTruncated").as_deref() != Some("true") {
                     keys.sort();
                     return Ok(keys);
                 }
-                token = Some(first(&page, "NextContinuationToken").context("the store names no next page")?);
+                token = Some(
+                    first(&page, "NextContinuationToken")
+                        .context("the store returned no continuation token")?,
+                );
             }
             Err(anyhow!("it has more than {PAGES_MAX} pages; use a longer prefix"))
         };
@@ -311,7 +314,7 @@ impl Bucket {
     /// Returns an object's URL path. Rejects empty segments and dot segments, which could address something else.
     pub(crate) fn path(&self, key: &str) -> Result<String> {
         let is_plain = key.split('/').all(|part| !matches!(part, "" | "." | ".."));
-        ensure!(is_plain, "the key {key:?} has a part that is empty, . or ..");
+        ensure!(is_plain, "the key {key:?} has a segment that is empty, . or ..");
         let key = encode(key).replace("%2F", "/");
         Ok(match self.virtual_host {
             true => format!("/{key}"),

@@ -153,7 +153,7 @@ impl BackupWriter for Host {
             let send = |piece| {
                 runtime
                     .block_on(pieces.send_timeout(piece, STALL))
-                    .map_err(|_| io::Error::other("its reader has left"))
+                    .map_err(|_| io::Error::other("the client disconnected"))
             };
             let sent = Checkpoint::take(&scratch, replica, &ring).and_then(|checkpoint| {
                 let size = checkpoint.size();
@@ -185,7 +185,7 @@ impl BackupWriter for Host {
             match tokio::time::timeout(PROBE_LIMIT, probe).await {
                 Ok(probed) => probed.map_err(|error| format!("{error:#}")),
                 Err(_) => Err(format!(
-                    "{} did not answer within {PROBE_LIMIT:?}",
+                    "{} did not respond within {PROBE_LIMIT:?}",
                     schedule.target
                 )),
             }

@@ -143,7 +143,7 @@ impl Runner {
         let revision = record.revision;
         let is_news = retried.is_none_or(|it| Some(it.step) != step);
         if is_news && let Err(error) = self.control.record_scheduled_backup(record).await {
-            tracing::warn!(%error, "the outcome of the scheduled backup is not recorded");
+            tracing::warn!(%error, "cannot record the outcome of the scheduled backup");
             return tokio::time::sleep(UNRECORDED).await;
         }
         self.unfinished = stored.zip(step).map(|(stored, step)| Unfinished {
@@ -163,7 +163,7 @@ impl Runner {
             return false;
         }
         self.handed_over_at = now;
-        tracing::warn!("this replica has no room for the scheduled backup, and looks for another leader");
+        tracing::warn!("not enough disk space for the scheduled backup; trying to transfer leadership");
         self.control.hand_over_for_backup(size).await
     }
 }

@@ -87,7 +87,7 @@ fn is_private_tmp(mountinfo: &str, dir: &Path) -> bool {
 pub(super) fn unusable(dir: &Path, error: &io::Error) -> anyhow::Error {
     let dir = dir.display();
     let text = match error.kind() {
-        io::ErrorKind::NotFound => format!("there is no folder {dir}; make it"),
+        io::ErrorKind::NotFound => format!("the directory {dir} does not exist; create it"),
         _ => format!("cannot write to {dir}: {error}"),
     };
     let may_be_hidden = matches!(

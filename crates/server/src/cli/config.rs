@@ -57,14 +57,14 @@ pub(super) fn check(path: &Path) -> Result<(), Failure> {
             println!("  {name:<8} is off");
             continue;
         }
-        println!("  {name:<8} listens on {listen}, others are told {advertised}");
+        println!("  {name:<8} listens on {listen}, advertised as {advertised}");
     }
     let environment = Environment::of_process()?;
     for (key, variable) in environment.keys() {
         println!("  {key} is set by {variable}");
     }
     for variable in environment.ignored {
-        eprintln!("palyrad: warning: {variable} names no section of the configuration, and is ignored");
+        eprintln!("palyrad: warning: {variable} matches no configuration section and is ignored");
     }
     Ok(())
 }

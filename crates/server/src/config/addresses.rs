@@ -78,8 +78,11 @@ impl Config {
             let ip: Option<IpAddr> = address.host().parse().ok();
             // An IPv6 zone names a local interface, so it means nothing to other machines.
             if ip.is_some_and(|ip| ip.is_unspecified()) || address.host() != address.plain_host() {
-                let next = "set it to a name or address of this machine that the others reach";
-                return Err(("advertise.host", format!("nobody can connect to {text}; {next}")));
+                let next = "set it to a name or address at which other machines can reach this one";
+                return Err((
+                    "advertise.host",
+                    format!("other machines cannot connect to {text}; {next}"),
+                ));
             }
         }
         Ok(())
@@ -97,7 +100,7 @@ impl Config {
             &listens.http,
         ] {
             if seen.contains(&address) {
-                return Err(("listen.base_port", format!("{address} is given to two listeners")));
+                return Err(("listen.base_port", format!("{address} is used by two listeners")));
             }
             seen.push(address);
         }

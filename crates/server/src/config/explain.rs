@@ -63,7 +63,7 @@ pub(super) fn problem(message: &str) -> String {
         Some(nearest) if distance(unknown, nearest) <= 1 + unknown.len() / 3 => {
             format!("unknown key; did you mean `{nearest}`?")
         }
-        _ => format!("unknown key; known here are {}", known.join(", ")),
+        _ => format!("unknown key; valid keys are {}", known.join(", ")),
     }
 }
 

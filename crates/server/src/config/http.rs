@@ -48,7 +48,7 @@ impl HttpSection {
 
     pub(super) fn check(&self) -> Result<(), super::Problem> {
         if let Some(wrong) = self.trusted_origins.iter().find(|text| origin(text).is_none()) {
-            let cause = format!("{wrong:?} is no origin; write https://HOST or https://HOST:PORT");
+            let cause = format!("{wrong:?} is not a valid origin; write https://HOST or https://HOST:PORT");
             return Err(("http.trusted_origins", cause));
         }
         let prefix = self.prefix();
@@ -64,7 +64,7 @@ impl HttpSection {
             (None, Some(_)) => "http.certificate",
             _ => return Ok(()),
         };
-        Err((missing, "certificate and key are set together".to_owned()))
+        Err((missing, "certificate and key must be set together".to_owned()))
     }
 }
 

@@ -375,8 +375,10 @@ impl Config {
     pub(crate) fn load(path: &Path) -> Result<Config, ConfigError> {
         let refuse = |error: std::io::Error| {
             let next = match error.kind() {
-                ErrorKind::NotFound => "; `palyra cluster init --data-dir DIR` or `palyrad join` make it",
-                ErrorKind::PermissionDenied => "; run palyrad as the owner of the folder",
+                ErrorKind::NotFound => {
+                    "; create it with `palyra cluster init --data-dir DIR` or `palyrad join`"
+                }
+                ErrorKind::PermissionDenied => "; run palyrad as the owner of the data directory",
                 _ => "",
             };
             ConfigError(format!(
@@ -426,10 +428,7 @@ impl Config {
     fn check(&self) -> Result<(), Problem> {
         self.check_replica()?;
         if u16::MAX - layout::METRICS_PORT < self.listen.base_port || self.listen.base_port < 1024 {
-            let cause = format!(
-                "{} leaves no room; 1024 to 65530 is allowed",
-                self.listen.base_port
-            );
+            let cause = format!("{} is out of range; use 1024 to 65530", self.listen.base_port);
             return Err(("listen.base_port", cause));
         }
         self.check_listeners()?;
@@ -455,7 +454,7 @@ impl Config {
             need(
                 lives.short_lives || life >= SENSIBLE,
                 key,
-                "less than a minute is for tests; set certificates.short_lives = true if this is one",
+                "a lifetime under one minute is only for tests; set certificates.short_lives = true to allow it",
             )?;
         }
         need(
@@ -494,16 +493,19 @@ impl Config {
             ..
         } = &self.replica;
         if *id == 0 {
-            return Err(("replica.id", "0 is no replica id; the first is 1".to_owned()));
+            return Err((
+                "replica.id",
+                "0 is not a valid replica id; ids start at 1".to_owned(),
+            ));
         }
         if !identity::is_name(name) {
             return Err((
                 "replica.name",
-                format!("{name:?} is no name; use a-z, 0-9, '.', '-', '_'"),
+                format!("{name:?} is not a valid name; use a-z, 0-9, '.', '-', '_'"),
             ));
         }
         if !identity::is_ulid(cluster_id) {
-            return Err(("replica.cluster_id", format!("{cluster_id:?} is no ULID")));
+            return Err(("replica.cluster_id", format!("{cluster_id:?} is not a ULID")));
         }
         TrustDomain::new(trust_domain).map_err(|error| ("replica.trust_domain", error.to_string()))?;
         Ok(())

@@ -66,7 +66,7 @@ impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Size<MIN, MAX> {
         )
         .ok_or_else(|| {
             D::Error::custom(format!(
-                "{text:?} is no size; write \"512KiB\", \"16MiB\" or \"1GiB\""
+                "{text:?} is not a valid size; write \"512KiB\", \"16MiB\" or \"1GiB\""
             ))
         })?;
         if bytes < MIN || bytes > MAX {
@@ -196,6 +196,6 @@ mod tests {
         assert!(refused("\"99999999999999999999s\"", "\"1KiB\"", "1").contains("not a duration"));
         assert!(refused("\"5M\"", "\"1KiB\"", "1").contains("not a duration"));
         assert!(refused("\"5 months\"", "\"1KiB\"", "1").contains("not a duration"));
-        assert!(refused("\"1s\"", "\"many\"", "1").contains("no size"));
+        assert!(refused("\"1s\"", "\"many\"", "1").contains("not a valid size"));
     }
 }

@@ -93,7 +93,7 @@ fn unknown_key_error_shows_line_and_suggestion() {
     );
     let error = parse(&fresh().replace("[log]", "[log]\nzzzzzz = 1")).unwrap_err();
     assert!(
-        error.contains("log.zzzzzz: unknown key; known here are level, format"),
+        error.contains("log.zzzzzz: unknown key; valid keys are level, format"),
         "{error}"
     );
 }
@@ -194,7 +194,7 @@ fn addresses_are_normalised_and_invalid_forms_are_rejected() {
         (
             "\"r2.example\"",
             "\"fe80::1%eth0\"",
-            "advertise.host: nobody can connect to",
+            "advertise.host: other machines cannot connect to",
         ),
     ] {
         let error = parse(&fresh().replacen(from, to, 1)).unwrap_err();

@@ -94,7 +94,7 @@ impl Gateway {
         let end_point = peer.end_point.ok_or_else(|| {
             self.fail(
                 Refusal::Protocol {
-                    cause: "enrolment has a listener of its own",
+                    cause: "enrolment calls must use the enrolment listener",
                 }
                 .into(),
             )
@@ -115,7 +115,7 @@ fn connection<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
     let found = request.extensions().get::<Arc<Peer>>();
     found
         .cloned()
-        .ok_or_else(|| Status::internal("E1015: the listener has not said whose connection this is"))
+        .ok_or_else(|| Status::internal("E1015: the request has no connection information"))
 }
 
 /// Returns the identity in the request's client certificate.
@@ -123,5 +123,5 @@ fn identity<T>(request: &Request<T>) -> Result<PeerIdentity, Status> {
     let peer = connection(request)?;
     peer.identity
         .clone()
-        .ok_or_else(|| Status::unauthenticated("E1001: this call takes a certificate"))
+        .ok_or_else(|| Status::unauthenticated("E1001: this call requires a client certificate"))
 }

@@ -8,8 +8,10 @@ use http::Request;
 use palyra_control::{Control, ControlConfig, Keys, Limits, Timings, found};
 use palyra_pki::ca::HostNames;
 use palyra_pki::seal::Purpose;
+use palyra_pki::tls::SharedIdentity;
 use palyra_pki::{
-    Authority, IssuedCert, Kek, KeyPair, PeerIdentity, Role as CertificateRole, Root, SpiffeId, TrustDomain,
+    Authority, IssuedCert, Kek, KeyPair, PeerIdentity, Role as CertificateRole, Root, SpiffeId, TrustBundle,
+    TrustDomain,
 };
 use palyra_proto::access::v1::{AddOperatorRequest, RemoveOperatorRequest};
 use palyra_replica::testing::Bus;
@@ -121,6 +123,10 @@ pub(crate) struct Fixture {
     pub(crate) replica: Replica,
     routes: Routes,
     pub(crate) admin: PeerIdentity,
+    /// The admin's certificate chain and key, for TLS clients.
+    pub(crate) admin_identity: Arc<SharedIdentity>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) trust: TrustBundle,
     /// A node identity whose certificate the cluster's CA signed, but which is not registered.
     unknown_node: PeerIdentity,
     _bus: Arc<Bus>,
@@ -143,14 +149,15 @@ impl Fixture {
             .sign_authority(&key.make_csr().unwrap(), 1, now, &mut rng)
             .unwrap();
         let authority = Authority::new(signed.der.clone(), key).unwrap();
-        let issue = |role, id: &str| {
+        let issue = |role, id: &str, csr: Vec<u8>| {
             let id = SpiffeId::new(domain.clone(), role, id).unwrap();
             authority
-                .issue_from_csr(&csr(), &id, 3_600_000, &none, now, &mut rng)
+                .issue_from_csr(&csr, &id, 3_600_000, &none, now, &mut rng)
                 .unwrap()
         };
-        let operator = issue(CertificateRole::Operator, "root");
-        let node = issue(CertificateRole::Node, "01JD7ZB2C4D6E8F0G1H3J5K7M9");
+        let admin_key = KeyPair::generate(&mut rng).unwrap();
+        let operator = issue(CertificateRole::Operator, "root", admin_key.make_csr().unwrap());
+        let node = issue(CertificateRole::Node, "01JD7ZB2C4D6E8F0G1H3J5K7M9", csr());
         let replica_id = SpiffeId::replica(domain.clone(), 1).unwrap();
         let replica = root
             .issue_from_csr(&csr(), &replica_id, 3_600_000, &none, now, &mut rng)
@@ -169,29 +176,30 @@ impl Fixture {
                 peer: "127.0.0.1:7444".to_owned(),
                 node: "127.0.0.1:7441".to_owned(),
                 enrol: "127.0.0.1:7442".to_owned(),
-                http: String::new(),
                 metrics: "127.0.0.1:7445".to_owned(),
-                quic: String::new(),
+                ..Addresses::default()
             },
             authority_cert_der: signed.der.into(),
             replica_certificate: recorded(&replica, 0),
             operator_name: "root".to_owned(),
             operator_certificate: recorded(&operator, 1),
         };
-        let (admin, unknown_node) = (
-            PeerIdentity::from_der(&operator.der).unwrap(),
-            PeerIdentity::from_der(&node.der).unwrap(),
-        );
         let bus = Bus::new();
-        let keys = Keys { authority, kek };
-        let (control, replica) = start(&bus, engine, cluster_id, domain, keys, genesis).await;
-        let (routes, _) = Gateway::new(control.clone()).node_routes(1 << 20).unwrap();
+        let keys = Keys {
+            authority: crate::startup::copy(&authority).unwrap(),
+            kek,
+        };
+        let (control, replica) = start(&bus, engine, cluster_id, domain.clone(), keys, genesis).await;
+        let chain = vec![operator.der.clone(), authority.der().to_vec()];
         Fixture {
+            routes: Gateway::new(control.clone()).node_routes(1 << 20).unwrap().0,
             control,
             replica,
-            routes,
-            admin,
-            unknown_node,
+            admin: PeerIdentity::from_der(&operator.der).unwrap(),
+            admin_identity: SharedIdentity::new(chain, &admin_key).unwrap(),
+            authority: Arc::new(authority),
+            trust: TrustBundle::new(&name, domain, vec![root.der().to_vec()]).unwrap(),
+            unknown_node: PeerIdentity::from_der(&node.der).unwrap(),
             _bus: bus,
         }
     }

@@ -59,9 +59,11 @@ impl Disk {
         let stopped = self.is_write_stopped.load(Ordering::Relaxed);
         let failed = self.background_errors() > 0;
         (self.stalled() >= REPORT_AFTER).then_some(match (stopped, failed) {
-            (true, true) => "the database takes no writes, for it can't write its files; is the disk full?",
-            (true, false) => "the database takes no writes until it has compacted what it has",
-            (false, _) => "the disk does not answer",
+            (true, true) => {
+                "the database accepts no writes because it cannot write its files; is the disk full?"
+            }
+            (true, false) => "the database accepts no writes until compaction catches up",
+            (false, _) => "the disk is not responding",
         })
     }
 
@@ -221,14 +223,14 @@ fn tell(database: &OpenDatabase, disk: &Disk, dir: &Path, asked: &Receiver<()>) 
         if failed > disk.background_errors.swap(failed, Ordering::Relaxed) {
             tracing::warn!(
                 failed,
-                "the database can't flush or compact its files; is the disk full?"
+                "the database cannot flush or compact its files; is the disk full?"
             );
         }
         let trouble = disk.trouble();
         if trouble != told {
             match trouble {
                 Some(trouble) => tracing::warn!(seconds = disk.stalled(), "{trouble}"),
-                None => tracing::info!("the disk takes writes again"),
+                None => tracing::info!("the disk accepts writes again"),
             }
             told = trouble;
         }

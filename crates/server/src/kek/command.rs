@@ -23,7 +23,7 @@ const POLL: Duration = Duration::from_millis(10);
 pub(super) fn run(command: &[String], dir: &Path, patience: Duration) -> Result<Keyring, FilesError> {
     let program = &command[0];
     let failed = |code, cause: String| {
-        let next = "run it as the replica's user: it has to print the text of a kek.key file";
+        let next = "run it as the replica's user: it must print the contents of a kek.key file";
         FilesError::new(code, format!("kek.command ({program}) {cause}; {next}"))
     };
     let mut child = Command::new(program)
@@ -33,9 +33,10 @@ pub(super) fn run(command: &[String], dir: &Path, patience: Duration) -> Result<
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(|error| failed(Code::Precondition, format!("does not start: {error}")))?;
+        .map_err(|error| failed(Code::Precondition, format!("cannot be started: {error}")))?;
     let text = output(&mut child, patience).map_err(|cause| failed(Code::KekCommand, cause))?;
-    Keyring::from_text(&text).map_err(|error| failed(Code::Precondition, format!("prints what is {error}")))
+    Keyring::from_text(&text)
+        .map_err(|error| failed(Code::Precondition, format!("printed invalid output: {error}")))
 }
 
 fn output(child: &mut Child, patience: Duration) -> Result<Zeroizing<String>, String> {
@@ -51,13 +52,13 @@ fn output(child: &mut Child, patience: Duration) -> Result<Zeroizing<String>, St
         if waited.elapsed() > patience {
             let _ = killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL);
             let _ = child.wait();
-            return Err(format!("did not end within {} s", patience.as_secs()));
+            return Err(format!("did not exit within {} s", patience.as_secs()));
         }
         std::thread::sleep(POLL);
     };
     match reader.join() {
         Ok(Ok(text)) if status.success() => Ok(text),
         Ok(Ok(_)) => Err(format!("failed with {status}")),
-        _ => Err("prints too much, or no text".to_owned()),
+        _ => Err("printed too much, or invalid text".to_owned()),
     }
 }

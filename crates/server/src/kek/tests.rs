@@ -66,7 +66,7 @@ fn kek_command_error_does_not_leak_its_output() {
         ("echo canary; exit 3", command::TIMEOUT, "exit status: 3"),
         ("echo canary", command::TIMEOUT, "not a key"),
         ("yes canary", command::TIMEOUT, "too much"),
-        ("sleep 600", Duration::ZERO, "did not end"),
+        ("sleep 600", Duration::ZERO, "did not exit"),
     ] {
         let words = ["sh", "-c", script].map(str::to_owned);
         let error = command::run(&words, Path::new("."), patience)

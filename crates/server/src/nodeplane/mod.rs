@@ -60,10 +60,7 @@ impl NodePlane {
     }
 
     /// Handles `node.health`: reports whether this replica serves nodes, without contacting a quorum.
-    #[expect(
-        clippy::unused_async,
-        reason = "as every call, for the tables of the transports"
-    )]
+    #[expect(clippy::unused_async, reason = "the transports expect every call to be async")]
     pub(crate) async fn health(
         self,
         from: Origin,
@@ -295,7 +292,7 @@ fn capability(capability: wire::Capability) -> Result<Capability, Error> {
         let shown: String = capability.effect.chars().take(32).collect();
         Error::invalid(
             "capabilities.effect",
-            format!("{shown:?} is no effect"),
+            format!("{shown:?} is not a valid effect"),
             "send idempotent or once",
         )
     })?;

@@ -42,7 +42,7 @@ impl NodePlane {
         // Authorise before waiting for the first message, so that an unknown node cannot hold a stream open.
         self.control.admit_node(&from.peer)?;
         let connection = from.connection.ok_or(Error::Busy {
-            what: "connections that it has not entered",
+            what: "unregistered connections",
         })?;
         let (attach, trust_generation) = self.first_message(&from, &mut inbound, connection).await?;
         let device_id = attach.device_id.clone();
@@ -86,7 +86,7 @@ impl NodePlane {
         let protocol = |cause| Error::from(Refusal::Protocol { cause });
         let message = tokio::time::timeout(self.control.timings().heartbeat_timeout, inbound.next())
             .await
-            .map_err(|_| protocol("no message came in time"))?
+            .map_err(|_| protocol("the first message did not arrive in time"))?
             .ok_or_else(|| protocol("the stream ended before its first message"))?
             .map_err(|broken| match broken {
                 Broken::Refused(error) => error,
@@ -211,7 +211,7 @@ impl Reader {
                 lines: lines.lines,
                 progress: None,
             }),
-            Some(Body::Attach(_)) => return Err(protocol("a session is attached once")),
+            Some(Body::Attach(_)) => return Err(protocol("a session can be attached only once")),
             Some(Body::Worker(message)) => Inbound::Worker(worker::inbound(message)?),
             None => return Err(protocol("a message without a body")),
         };

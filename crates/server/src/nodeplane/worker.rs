@@ -17,7 +17,7 @@ pub(super) fn inbound(message: wire::WorkerMessage) -> Result<FromWorker, Error>
     };
     Ok(match message.body {
         None => {
-            let cause = "a message of a worker without a body";
+            let cause = "a worker message has no body";
             return Err(Refusal::Protocol { cause }.into());
         }
         Some(Body::Report(report)) => {

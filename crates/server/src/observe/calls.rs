@@ -154,11 +154,7 @@ pub(super) fn write(page: &mut Page) {
     };
     let used: Vec<(String, Counts)> = used().into_iter().map(labelled).collect();
     let name = "grpc_server_handled_total";
-    page.family(
-        name,
-        "counter",
-        "Calls of operators and proxies that were answered.",
-    );
+    page.family(name, "counter", "Completed operator and proxy calls.");
     for (labels, counts) in &used {
         for (number, (code, count)) in (0..).zip(CODES.iter().zip(counts.codes)) {
             // Export failure series from 0, or `rate` would miss the first burst.
@@ -171,7 +167,7 @@ pub(super) fn write(page: &mut Page) {
     page.family(
         name,
         "histogram",
-        "Time until a call is answered, or its stream is open.",
+        "Time until a call returns its response or opens its stream.",
     );
     for (labels, counts) in &used {
         counts.durations.write(page, name, labels);

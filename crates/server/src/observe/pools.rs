@@ -7,7 +7,7 @@ use super::Page;
 pub(super) fn write(page: &mut Page, control: &Control) {
     let pools = control.pool_usage();
     let name = "palyra_pool_used";
-    page.family(name, "gauge", "How much of a shared pool is taken.");
+    page.family(name, "gauge", "Amount of a shared pool in use.");
     for pool in &pools {
         page.sample(name, &format!("pool=\"{}\"", pool.name), pool.used);
     }
@@ -20,7 +20,7 @@ pub(super) fn write(page: &mut Page, control: &Control) {
     page.family(
         name,
         "counter",
-        "Requests refused for a limit, or before they entered the log.",
+        "Requests rejected by a limit, or before they were written to the log.",
     );
     for (reason, count) in control.limit_refusals() {
         page.sample(name, &format!("reason=\"{reason}\""), count);

@@ -95,7 +95,7 @@ pub(super) fn write(page: &mut Page) {
     let (exported, dropped) = (EXPORTED.load(Ordering::Relaxed), DROPPED.load(Ordering::Relaxed));
     page.counter(
         "palyra_trace_spans_exported_total",
-        "Spans that the collector took.",
+        "Spans accepted by the collector.",
         exported,
     );
     page.counter(
@@ -210,14 +210,14 @@ impl Exporter {
                 }
                 Ok(Ok(response)) => {
                     let status = response.status();
-                    set_problem(&format!("the collector answers {status}"));
+                    set_problem(&format!("the collector returned {status}"));
                     if !matches!(status.as_u16(), 429 | 502..=504) {
                         break;
                     }
                     self.not_before = Instant::now() + retry_after(response.headers()).unwrap_or_default();
                 }
                 Ok(Err(error)) => set_problem(&format!("the collector cannot be reached: {error:#}")),
-                Err(_) => set_problem("the collector does not answer in time"),
+                Err(_) => set_problem("the request to the collector timed out"),
             }
         }
         0
@@ -265,7 +265,7 @@ fn trust(settings: &Settings) -> Result<Trust> {
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).ok();
     Ok(trust.with_identity(
         chain,
-        key.context("OTEL_EXPORTER_OTLP_CLIENT_KEY names no key in PEM")?,
+        key.context("OTEL_EXPORTER_OTLP_CLIENT_KEY is not a PEM key file")?,
     ))
 }
 

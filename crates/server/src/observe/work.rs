@@ -17,7 +17,7 @@ pub(super) fn write(page: &mut Page, control: &Control, replica: &Replica) {
         ("schedules_auto_paused", "Schedules that the cluster has paused.", work.schedules_auto_paused),
         ("schedules_unapproved", "Schedules without a valid approval.", work.schedules_unapproved),
         ("nodes_gone_expected", "Gone nodes that are revoked or cordoned.", work.nodes_gone_expected),
-        ("approvals_pending", "Approvals of pairings, grants and schedules that wait.", pending),
+        ("approvals_pending", "Pending approvals of pairings, grants and schedules.", pending),
         ("approval_oldest_age_seconds", "Age of the oldest waiting approval.", work.oldest_approval_age_ms / 1000),
         ("jobs_awaiting_mediation", "Jobs that wait for consent at their node.", work.jobs_awaiting_mediation),
     ];

@@ -72,7 +72,7 @@ impl ConnectionLimiter {
         let limits = self.limits();
         let mut taken = self.lock();
         if taken.handshakes >= limits.handshakes {
-            return Admission::Full("limits.handshakes are under way");
+            return Admission::Full("the listener has reached limits.handshakes");
         }
         if taken.handshakes >= limits.retry_above && !is_proved {
             return Admission::Prove;
@@ -83,7 +83,7 @@ impl ConnectionLimiter {
             .map_or(0, |source_usage| source_usage.handshakes);
         // Reserve a quarter for other sources, so one that never completes handshakes cannot block everyone.
         if source_usage >= limits.handshakes - limits.handshakes / 4 {
-            return Admission::Full("the source has three quarters of limits.handshakes under way");
+            return Admission::Full("the source is using three quarters of limits.handshakes");
         }
         taken.handshakes += 1;
         taken.by_source.entry(source).or_default().handshakes += 1;

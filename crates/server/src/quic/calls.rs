@@ -165,7 +165,7 @@ async fn only_request<Q: Message + Default>(reader: &mut Reader) -> Result<Q, Ca
         return Err(Fault::Malformed { cause }.into());
     };
     let request = Q::decode(bytes).map_err(|_| Fault::Malformed {
-        cause: "the request is no protobuf message of the type that this call takes",
+        cause: "the request is not a protobuf message of the expected type",
     })?;
     Ok(request)
 }
@@ -279,18 +279,18 @@ fn inbound<M: Message + Default>(
     let refused = |fault: &OnceLock<Fault>, what: Fault| {
         // Only the first fault is kept, since it ends the stream.
         let _ = fault.set(what);
-        let cause = "the stream brought what is no message of a session";
+        let cause = "the stream carried an invalid session message";
         nodeplane::Broken::Refused(Refusal::Protocol { cause }.into())
     };
     let messages = stream::unfold(Some((reader, fault)), move |state| async move {
         let (mut reader, fault) = state?;
         let message = match reader.next().await {
             Ok(Some(Item::Message(bytes))) => M::decode(bytes).map_err(|_| {
-                let cause = "a message is no protobuf message of the type that this call takes";
+                let cause = "a message is not a protobuf message of the expected type";
                 refused(&fault, Fault::Malformed { cause })
             }),
             Ok(Some(Item::Header(_) | Item::Status(_))) => {
-                let cause = "only messages follow the header";
+                let cause = "only messages may follow the header";
                 Err(refused(&fault, Fault::Malformed { cause }))
             }
             Ok(None) => return None,

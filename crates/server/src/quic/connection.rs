@@ -76,7 +76,7 @@ async fn run_handshake(shared: &Shared, incoming: Incoming) -> Option<Connection
             None
         }
         Err(_) => {
-            tracing::debug!(listener = "quic", %source, "handshake took too long");
+            tracing::debug!(listener = "quic", %source, "handshake timed out");
             None
         }
     }
@@ -86,7 +86,7 @@ fn identity(connection: &Connection) -> Result<(PeerIdentity, Vec<u8>), String> 
     let shown = connection.peer_identity();
     let chain = shown.and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
     let leaf = chain.as_deref().and_then(|chain| chain.first());
-    let leaf = leaf.ok_or("no certificate was shown")?;
+    let leaf = leaf.ok_or("no certificate was presented")?;
     Ok((
         PeerIdentity::from_der(leaf).map_err(|error| error.to_string())?,
         leaf.to_vec(),
@@ -131,8 +131,9 @@ async fn stay(
     let (close, reason) = tokio::select! {
         biased;
         ended = ordered_out(&guard) => ended,
-        () = permit.replaced() => (Close::Replaced, "a newer connection of this identity took its place".to_owned()),
-        () = shared.stop.now.cancelled() => (Close::Draining, "the replica is about to stop".to_owned()),
+        () = permit.replaced() => (Close::Replaced, "a newer connection with the same identity replaced \
+            this one".to_owned()),
+        () = shared.stop.now.cancelled() => (Close::Draining, "the replica is shutting down".to_owned()),
         ended = take_calls(shared, connection, &callee) => ended,
     };
     // The select above has dropped all calls, so nothing more is read from this connection.
@@ -153,7 +154,7 @@ async fn take_calls(shared: &Shared, connection: &Connection, callee: &Arc<Calle
     let mut stopping = false;
     loop {
         if stopping && tasks.is_empty() {
-            return (Close::Draining, "the replica is about to stop".to_owned());
+            return (Close::Draining, "the replica is shutting down".to_owned());
         }
         tokio::select! {
             biased;

@@ -65,23 +65,23 @@ impl Meter {
         [
             (
                 "quic_connections_total",
-                "QUIC connections whose handshake was done.",
+                "QUIC connections that completed their handshake.",
                 read(&self.accepted),
             ),
             (
                 "quic_retries_total",
-                "Handshakes that were asked for a proof of their address.",
+                "QUIC handshakes that required address validation.",
                 read(&self.retries),
             ),
             (
                 "quic_refused_total",
-                "QUIC connections that a limit or a failed handshake ended.",
+                "QUIC connections rejected by a limit or a failed handshake.",
                 read(&self.refused),
             ),
             ("quic_calls_total", "Calls over QUIC.", read(&self.calls)),
             (
                 "quic_faults_total",
-                "Calls over QUIC that the framing refused.",
+                "QUIC calls rejected by the framing layer.",
                 read(&self.faults),
             ),
         ]
@@ -157,8 +157,12 @@ pub(crate) fn serve(
     stop: &Stop,
 ) -> Result<impl Future<Output = anyhow::Result<()>> + use<>, Failure> {
     let limits = Limits::of(config);
-    let endpoint = endpoint(&tls.quic, socket, &limits, &secret(config, kek))
-        .map_err(|error| Failure::new(Code::Internal, format!("QUIC can't be served: {error:#}")))?;
+    let endpoint = endpoint(&tls.quic, socket, &limits, &secret(config, kek)).map_err(|error| {
+        Failure::new(
+            Code::Internal,
+            format!("cannot start the QUIC listener: {error:#}"),
+        )
+    })?;
     let shared = Arc::new(Shared {
         control: control.clone(),
         plane: NodePlane::new(control.clone()),
@@ -219,7 +223,7 @@ async fn run(endpoint: Endpoint, shared: Arc<Shared>) {
     endpoint.set_server_config(None);
     tasks.close();
     shared.stop.now.run_until_cancelled(tasks.wait()).await;
-    endpoint.close(Close::Draining.code(), b"the replica is about to stop");
+    endpoint.close(Close::Draining.code(), b"the replica is shutting down");
     // Bound the wait, because dead peers never acknowledge the close.
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 }

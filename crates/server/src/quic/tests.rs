@@ -3,30 +3,20 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::{BufMut, BytesMut};
-use palyra_control::{ControlConfig, Keys, Limits as ControlLimits, Timings, found};
+use palyra_pki::KeyPair;
 use palyra_pki::ca::HostNames;
-use palyra_pki::seal::Purpose;
-use palyra_pki::tls::{ALPN_NODE, Clock, SharedIdentity, SharedTrust, client_verified};
-use palyra_pki::{
-    Authority, IssuedCert, Kek, KeyPair, PeerIdentity, Role, Root, SpiffeId, TrustBundle, TrustDomain,
-};
+use palyra_pki::tls::{ALPN_NODE, Clock, SharedTrust, client_verified};
 use palyra_proto::common::v1::ErrorDetail;
 use palyra_proto::quic::v1 as wire;
 use palyra_proto::quic::v1::frame::Kind;
 use palyra_quic::frame::Item;
 use palyra_quic::{DEFAULT_MAX_FRAME_BYTES, Reader, VERSION, Writer, method};
-use palyra_replica::testing::Bus;
-use palyra_replica::{Replica, ReplicaConfig};
-use palyra_state::cluster::{Addresses, Genesis};
-use palyra_state::identity::NewCertificate;
-use palyra_state::{Actor, Envelope, Fingerprint, Id};
-use palyra_storage::{Disk, MemEngine};
 use prost::Message;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, RecvStream, SendStream};
 
 use super::*;
-use crate::grpc::tests::{addition, removal};
+use crate::grpc::tests::{Fixture as ClusterFixture, addition, removal};
 
 /// The timeout for an expected event. Only a failing test waits this long.
 const SOON: Duration = Duration::from_secs(60);
@@ -37,18 +27,6 @@ async fn soon<T>(what: impl Future<Output = T>) -> T {
 
 fn rng(out: &mut [u8]) {
     palyra_platform::fill_random(out);
-}
-
-fn recorded(issued: &IssuedCert, authority: u64) -> NewCertificate {
-    NewCertificate {
-        der: issued.der.clone().into(),
-        spki: Fingerprint::from_bytes(issued.spki_sha256),
-        serial: issued.serial.as_bytes()[..16].to_vec().into(),
-        not_before: issued.not_before_ms,
-        not_after: issued.not_after_ms,
-        authority,
-        authority_number: 0,
-    }
 }
 
 fn limits() -> Limits {
@@ -66,114 +44,24 @@ fn limits() -> Limits {
     }
 }
 
-/// A replica's QUIC listener, and the identity of a registered operator.
+/// A replica's QUIC listener in front of a single-replica cluster.
 struct Fixture {
     address: SocketAddr,
     control: Control,
     meter: Arc<Meter>,
     stop: Stop,
-    operator: Arc<SharedIdentity>,
-    operator_peer: PeerIdentity,
     trust: Arc<SharedTrust>,
     tls: Tls,
     serving: tokio::task::JoinHandle<()>,
-    _bus: Arc<Bus>,
-}
-
-/// The genesis entry, keys and identities of a single-replica test cluster.
-struct Made {
-    genesis: Genesis,
-    keys: Keys,
-    domain: TrustDomain,
-    trust: TrustBundle,
-    operator: Arc<SharedIdentity>,
-    operator_peer: PeerIdentity,
-}
-
-fn make(cluster_id: Id) -> Made {
-    let name = cluster_id.to_string();
-    let domain = TrustDomain::for_cluster(&name).unwrap();
-    let (now, none) = (palyra_platform::wall_ms(), HostNames::default());
-    let root = Root::create(&name, &domain, now, &mut rng).unwrap();
-    let key = KeyPair::generate(&mut rng).unwrap();
-    let signed = root
-        .sign_authority(&key.make_csr().unwrap(), 1, now, &mut rng)
-        .unwrap();
-    let authority = Authority::new(signed.der.clone(), key).unwrap();
-    let operator_key = KeyPair::generate(&mut rng).unwrap();
-    let id = SpiffeId::new(domain.clone(), Role::Operator, "root").unwrap();
-    let csr = operator_key.make_csr().unwrap();
-    let operator = authority
-        .issue_from_csr(&csr, &id, 3_600_000, &none, now, &mut rng)
-        .unwrap();
-    let replica_id = SpiffeId::replica(domain.clone(), 1).unwrap();
-    let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
-    let replica = root
-        .issue_from_csr(&csr, &replica_id, 3_600_000, &none, now, &mut rng)
-        .unwrap();
-    let kek = Kek::generate(&mut rng);
-    let sealed = kek
-        .seal(Purpose::RootKey, name.as_bytes(), root.key().to_pkcs8(), &mut rng)
-        .unwrap();
-    let genesis = Genesis {
-        cluster_id,
-        trust_domain: domain.to_string(),
-        root_cert_der: root.der().to_vec().into(),
-        root_key_sealed: sealed.into(),
-        replica_name: "r1".to_owned(),
-        addresses: Addresses {
-            peer: "127.0.0.1:7444".to_owned(),
-            node: "127.0.0.1:7441".to_owned(),
-            enrol: "127.0.0.1:7442".to_owned(),
-            ..Addresses::default()
-        },
-        authority_cert_der: signed.der.into(),
-        replica_certificate: recorded(&replica, 0),
-        operator_name: "root".to_owned(),
-        operator_certificate: recorded(&operator, 1),
-    };
-    let chain = vec![operator.der.clone(), authority.der().to_vec()];
-    Made {
-        genesis,
-        trust: TrustBundle::new(&name, domain.clone(), vec![root.der().to_vec()]).unwrap(),
-        keys: Keys { authority, kek },
-        domain,
-        operator: SharedIdentity::new(chain, &operator_key).unwrap(),
-        operator_peer: PeerIdentity::from_der(&operator.der).unwrap(),
-    }
+    cluster: ClusterFixture,
 }
 
 impl Fixture {
     async fn new(limits: Limits) -> Fixture {
-        let cluster_id = Id::from_bytes(palyra_platform::new_ulid_bytes());
-        let made = make(cluster_id);
-        let own = Authority::new(
-            made.keys.authority.der().to_vec(),
-            KeyPair::from_pkcs8(made.keys.authority.key().to_pkcs8()).unwrap(),
-        )
-        .unwrap();
+        let cluster = ClusterFixture::new().await;
+        let control = cluster.control.clone();
         let names = HostNames::from_hosts(["127.0.0.1"]);
-        let tls = Tls::new(Arc::new(own), made.trust.clone(), 1, names).unwrap();
-        let bus = Bus::new();
-        let engine = Arc::new(MemEngine::open(&Disk::new("r1")).unwrap());
-        let replica = Replica::open(ReplicaConfig::new(1, cluster_id), engine, bus.transport(1))
-            .await
-            .unwrap();
-        let config = ControlConfig {
-            replica_id: 1,
-            cluster_id,
-            trust_domain: made.domain,
-            version: "test".to_owned(),
-            timings: Timings::default(),
-            limits: ControlLimits::default(),
-        };
-        let control = Control::start(config, replica.clone(), made.keys);
-        bus.attach(1, replica.peer_service());
-        replica.start();
-        let id = Id::from_bytes(palyra_platform::new_ulid_bytes());
-        found(&replica, Envelope::new(id, Actor::System, made.genesis))
-            .await
-            .unwrap();
+        let tls = Tls::new(Arc::clone(&cluster.authority), cluster.trust.clone(), 1, names).unwrap();
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = socket.local_addr().unwrap();
         let (meter, stop) = (Arc::new(Meter::default()), Stop::default());
@@ -195,19 +83,17 @@ impl Fixture {
             control,
             meter,
             stop,
-            operator: made.operator,
-            operator_peer: made.operator_peer,
-            trust: SharedTrust::new(made.trust),
+            trust: SharedTrust::new(cluster.trust.clone()),
             tls,
             serving,
-            _bus: bus,
+            cluster,
         }
     }
 
     /// A client that offers `alpn`.
     fn client(&self, alpn: &[u8]) -> Endpoint {
         let clock = Clock::new(palyra_platform::wall_ms);
-        let identity = Some(Arc::clone(&self.operator));
+        let identity = Some(Arc::clone(&self.cluster.admin_identity));
         let tls = client_verified(Arc::clone(&self.trust), None, identity, &clock, &[alpn]).unwrap();
         let crypto = QuicClientConfig::try_from(tls).unwrap();
         let mut endpoint = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
@@ -451,7 +337,7 @@ async fn removing_operator_closes_its_connection() {
     let fixture = Fixture::new(limits()).await;
     let admin = fixture
         .control
-        .admit_operator(&fixture.operator_peer, palyra_state::access::Role::Admin)
+        .admit_operator(&fixture.cluster.admin, palyra_state::access::Role::Admin)
         .unwrap();
     let csr = KeyPair::generate(&mut rng).unwrap().make_csr().unwrap();
     fixture

@@ -41,10 +41,11 @@ pub(crate) async fn ask(args: Args) -> Result<(), Failure> {
     let stream = connect(&data_dir).await?;
     // Create the file first, so that an unwritable path cannot lose the new admin's credential.
     let mut file = create_new(&out, Mode::Secret, Folder::Any)
-        .map_err(|error| unwritten(&out, &error, "name another file: --out FILE"))?;
+        .map_err(|error| unwritten(&out, &error, "choose another file with --out FILE"))?;
     let done = match credential(stream, &name).await {
         Ok(text) => write(&mut file, &text).map_err(|error| {
-            let next = format!("{name} was let in: ask again with another --name, and remove it");
+            let next =
+                format!("the admin {name} was created: try again with another --name, then remove {name}");
             unwritten(&out, &error, &next)
         }),
         Err(failure) => Err(failure),
@@ -69,18 +70,17 @@ async fn connect(dir: &Path) -> Result<UnixStream, Failure> {
     };
     connected.map_err(|error| {
         let (code, next) = match error.kind() {
-            io::ErrorKind::PermissionDenied => (
-                Code::Precondition,
-                "ask as root, or as the user that the replica runs as",
-            ),
+            io::ErrorKind::PermissionDenied => {
+                (Code::Precondition, "run this as root or as the replica's user")
+            }
             _ => (
                 Code::Unreachable,
-                "start the replica of this folder, and as many others as make a majority",
+                "start this replica, and enough others for a majority",
             ),
         };
         Failure::new(
             code,
-            format!("no replica answers in {}: {error}; {next}", dir.display()),
+            format!("no replica is responding in {}: {error}; {next}", dir.display()),
         )
     })
 }
@@ -94,7 +94,7 @@ async fn credential(stream: UnixStream, name: &str) -> Result<Zeroizing<String>,
         login: login(),
     };
     let answer = exchange(stream, &question).await.map_err(|error| {
-        let message = format!("the replica did not answer: {error}; see its log, and ask again");
+        let message = format!("the replica did not respond: {error}; check its log, and try again");
         Failure::new(Code::Unreachable, message)
     })?;
     match answer {
@@ -116,7 +116,7 @@ async fn credential(stream: UnixStream, name: &str) -> Result<Zeroizing<String>,
             } else {
                 Code::Precondition
             };
-            Err(Failure::new(code, format!("no admin was let in: {why}")))
+            Err(Failure::new(code, format!("no admin was created: {why}")))
         }
     }
 }

@@ -31,7 +31,7 @@ fn warning_starts_in_last_third_of_admin_certificate_lifetime() {
     assert_eq!(warning(Some(&last), 21 * limits::DAY - 1, dir), None);
     let said = warning(Some(&last), 21 * limits::DAY, dir).unwrap();
     assert!(
-        said.contains("ann's, ends in 240 hours") && said.contains("as ann: palyra operator renew"),
+        said.contains("(ann) expires in 240 hours") && said.contains("as ann: palyra operator renew"),
         "{said}"
     );
     let said = warning(None, 31 * limits::DAY, dir).unwrap();

@@ -37,7 +37,9 @@ pub(super) async fn start(State(api): State<Arc<Api>>, parts: Parts) -> Response
 pub(super) async fn callback(State(api): State<Arc<Api>>, parts: Parts) -> Response {
     let query = address(&parts).1;
     let Some(flow) = api.open_flow(&parts, query.get("state")) else {
-        let cause = anyhow!("it began in another browser, under another host name, or over ten minutes ago");
+        let cause = anyhow!(
+            "it was started in another browser, under another host name, or more than ten minutes ago"
+        );
         return api.sign_in_failed(&parts, &SignInError::Refused(cause), "");
     };
     let finished = api.finish_flow(&parts, &flow, &query).await;
@@ -59,7 +61,7 @@ impl Api {
         self.console
             .provider
             .as_ref()
-            .context("this replica has none")
+            .context("none is configured on this replica")
             .map_err(SignInError::Provider)
     }
 
@@ -86,7 +88,7 @@ impl Api {
         let state = serde_json::to_string(&flow)
             .ok()
             .and_then(|flow| self.control.seal_sign_in(&flow, &binding, FLOW_LIFE))
-            .ok_or_else(|| internal("the state of a sign-in cannot be sealed"))?;
+            .ok_or_else(|| internal("cannot encrypt the sign-in state"))?;
         let seconds = FLOW_LIFE.as_secs();
         let headers = [
             (

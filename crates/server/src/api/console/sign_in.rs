@@ -120,10 +120,10 @@ impl Api {
         let notice = match error {
             Error::Refused(Refusal::NoToken) if parts.method.is_safe() => String::new(),
             Error::Rejected(reject) if reject.kind() == Code::SignInUnknown => {
-                "This link was used already, or is older than a minute.".to_owned()
+                "This link has already been used, or is more than a minute old.".to_owned()
             }
             Error::Rejected(_) | Error::Refused(Refusal::NoToken) => {
-                "Your session has ended. Sign in to go on where you were.".to_owned()
+                "Your session has ended. Sign in to continue where you left off.".to_owned()
             }
             _ => format!("{}: {error}; {}", error.code(), error.next()),
         };

@@ -71,7 +71,7 @@ impl Visitor {
         let call = row(name).and_then(|(path, _)| api.calls.get(path));
         let call = call.ok_or_else(|| {
             api.fail(&Error::Internal(format!(
-                "the console calls {name}, which there is not"
+                "the console made the unknown call {name}"
             )))
         })?;
         let takes = |field| call.input.get_field_by_name(field).is_some();

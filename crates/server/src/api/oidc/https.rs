@@ -49,7 +49,7 @@ impl Https {
         authorization: Option<String>,
         form: Option<String>,
     ) -> Result<bytes::Bytes> {
-        let url = https_url(url).context("it is no https URL")?;
+        let url = https_url(url).context("it is not an https URL")?;
         let mut request = Request::get(url).header(header::ACCEPT, "application/json");
         if let Some(value) = authorization {
             request = request.header(header::AUTHORIZATION, value);
@@ -70,7 +70,7 @@ impl Https {
             let field = |name: &str| told[name].as_str().unwrap_or_default();
             let cause = format!("{:.64} {:.400}", field("error"), field("error_description"));
             bail!(
-                "it answers {status} {}",
+                "it returned {status} {}",
                 cause.trim().replace(char::is_control, " ")
             );
         }

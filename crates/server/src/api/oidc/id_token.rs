@@ -29,7 +29,7 @@ pub(super) struct Expected<'a> {
 /// Verifies the token against `keys` (a JWKS) and the expected values, and returns its claims.
 pub(super) fn validate(token: &str, keys: &Value, expected: &Expected<'_>) -> Result<Value> {
     let [header, payload, signature] = token.split('.').collect::<Vec<_>>()[..] else {
-        bail!("it is no signed JWT");
+        bail!("it is not a signed JWT");
     };
     let signed = &token.as_bytes()[..=header.len() + payload.len()];
     let (header, signature): (Value, _) = (serde_json::from_slice(&decode(header)?)?, decode(signature)?);
@@ -48,7 +48,7 @@ pub(super) fn validate(token: &str, keys: &Value, expected: &Expected<'_>) -> Re
     let mut candidates = members(&keys["keys"]).iter().filter(fits);
     ensure!(
         candidates.any(|key| verify(algorithm, key, signed, &signature).is_some()),
-        "its signature ({algorithm:.16}) is by no key that the provider publishes"
+        "its signature ({algorithm:.16}) does not match any key that the provider publishes"
     );
     let claims = serde_json::from_slice(&decode(payload)?)?;
     check_claims(&claims, expected)?;
@@ -106,7 +106,7 @@ fn check_claims(claims: &Value, expected: &Expected<'_>) -> Result<()> {
     );
     ensure!(
         claims["nonce"] == expected.nonce,
-        "its nonce is of another sign-in"
+        "its nonce belongs to a different sign-in"
     );
     ensure!(
         claims["sub"].as_str().is_some_and(|sub| !sub.is_empty()),
@@ -145,7 +145,7 @@ pub(super) fn check_verified(claims: &Value, name: &str) -> Result<()> {
     let verified = &claims["email_verified"];
     ensure!(
         name != "email" || verified.is_null() || verified == true || verified == "true",
-        "the provider has not verified your mail address"
+        "the provider has not verified your email address"
     );
     Ok(())
 }
@@ -325,7 +325,7 @@ mod tests {
             assert_verdict(&signed(seed, &text(header)), wanted);
         }
         let none = text(json!({ "alg": "none" }));
-        assert_verdict(&none, "no signed JWT");
+        assert_verdict(&none, "not a signed JWT");
         assert_verdict(&format!("{none}."), "signature (none)");
         let keyed = text(json!({ "alg": "HS256" }));
         let tag = hmac::sign(

@@ -62,7 +62,7 @@ impl Fault {
         }
         let seconds = header(header::RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
         Fault {
-            error: anyhow!("the store answers {}", text.replace(char::is_control, " ")),
+            error: anyhow!("the store returned {}", text.replace(char::is_control, " ")),
             is_transient: matches!(status.as_u16(), 408 | 429 | 500 | 502..=504)
                 || TRANSIENT.contains(&code.as_str()),
             retry_after: Duration::from_secs(seconds.unwrap_or(0)),

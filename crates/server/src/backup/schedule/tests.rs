@@ -264,7 +264,7 @@ async fn schedule_with_unwritable_target_is_rejected_unless_forced() {
         request.force = true;
     };
     cluster.set(forced).await.unwrap();
-    assert!(cluster.after(0).await.failure.contains("there is no folder"));
+    assert!(cluster.after(0).await.failure.contains("does not exist"));
 }
 
 #[tokio::test]
