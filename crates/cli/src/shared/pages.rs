@@ -14,7 +14,7 @@ pub(crate) const PAGE: usize = 1_000;
 /// The `--limit` option of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Args)]
 pub(crate) struct Limit {
-    /// The maximum number of entries to list. Lists ordered by time keep the newest
+    /// Maximum entries to list (the newest, if time-ordered)
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = parse_count)]
     limit: usize,
 }
