@@ -1,4 +1,5 @@
-# Alert rules for Prometheus. They expect one scrape job for each cluster, with `palyra` in its name: docs/monitoring.md.
+# Alert rules for Prometheus. They expect one scrape job for each cluster, with `palyra` in its name.
+# See docs/guides/monitoring.md.
 groups:
   - name: palyra
     rules:
@@ -7,7 +8,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} does not answer.
+          summary: Replica {{ $labels.instance }} is down or cannot be scraped.
           runbook: docs/alerts/PalyraReplicaDown.md
       - alert: PalyraNoLeader
         expr: palyra_has_leader == 0 or palyra_quorum_age_milliseconds > 30000
@@ -21,14 +22,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} serves no nodes.
+          summary: Replica {{ $labels.instance }} is not ready to serve nodes.
           runbook: docs/alerts/PalyraNotReady.md
       - alert: PalyraLeaderFlapping
         expr: increase(palyra_leader_changes_total[15m]) > 4
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees frequent elections.
+          summary: Replica {{ $labels.instance }} reports frequent leader changes.
           runbook: docs/alerts/PalyraLeaderFlapping.md
       - alert: PalyraReplicaLagging
         expr: palyra_raft_applied_index < on (job, namespace) group_left max by (job, namespace) (palyra_raft_applied_index offset 2m)
@@ -41,7 +42,7 @@ groups:
         expr: palyra_state_diverged == 1
         labels: {severity: critical}
         annotations:
-          summary: Replica {{ $labels.instance }} has another state than its peers.
+          summary: Replica {{ $labels.instance }} has diverged from the state of its peers.
           runbook: docs/alerts/PalyraStateDiverged.md
       - alert: PalyraCallsFailing
         expr: |
@@ -98,7 +99,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} has a clock that is off.
+          summary: Replica {{ $labels.instance }} has a clock skew of more than 10 seconds.
           runbook: docs/alerts/PalyraClockSkew.md
       - alert: PalyraCertificateNotRenewed
         expr: palyra_certificate_expiry_timestamp_seconds{certificate="replica"} - time() < ignoring (certificate) palyra_certificate_lifetime_seconds / 4
@@ -112,62 +113,62 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: Replica {{ $labels.instance }} has an authority or root that ends within 30 days.
+          summary: Replica {{ $labels.instance }} has an intermediate or root CA that expires within 30 days.
           runbook: docs/alerts/PalyraAuthorityExpiring.md
       - alert: PalyraAdminAccessEnding
         expr: palyra_admin_access_seconds < 7 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} says that the last certificate of an admin ends within 7 days.
+          summary: Replica {{ $labels.instance }} reports that the last admin certificate expires within 7 days.
           runbook: docs/alerts/PalyraAdminAccessEnding.md
       - alert: PalyraNodesOffline
         expr: (palyra_nodes_offline + palyra_nodes_gone) / (palyra_nodes_offline + palyra_nodes_gone + palyra_nodes_online) > 0.25
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees more than a quarter of the nodes offline.
+          summary: Replica {{ $labels.instance }} reports that more than 25% of the nodes are offline.
           runbook: docs/alerts/PalyraNodesOffline.md
       - alert: PalyraNodesGone
         expr: palyra_nodes_gone > 0 unless palyra_nodes_gone <= palyra_nodes_gone_expected
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees nodes that are gone.
+          summary: Replica {{ $labels.instance }} reports nodes that have been offline long enough to be marked as gone.
           runbook: docs/alerts/PalyraNodesGone.md
       - alert: PalyraSchedulesBlocked
         expr: palyra_schedules_blocked + palyra_schedules_auto_paused + palyra_schedules_unapproved > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees schedules that cannot start.
+          summary: Replica {{ $labels.instance }} reports schedules that cannot start.
           runbook: docs/alerts/PalyraSchedulesBlocked.md
       - alert: PalyraSchedulesFailing
         expr: palyra_schedules_failing > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees schedules that keep failing or being skipped.
+          summary: Replica {{ $labels.instance }} reports schedules that keep failing or being skipped.
           runbook: docs/alerts/PalyraSchedulesFailing.md
       - alert: PalyraSchedulesLate
         expr: palyra_schedules_overdue + palyra_schedules_ahead > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees schedules that are overdue or ahead.
+          summary: Replica {{ $labels.instance }} reports schedules that are overdue or ahead of the cluster's clock.
           runbook: docs/alerts/PalyraSchedulesLate.md
       - alert: PalyraApprovalsWaiting
         expr: palyra_approval_oldest_age_seconds > 900
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees an approval that has waited for 15 minutes.
+          summary: Replica {{ $labels.instance }} reports an approval that has been pending for more than 15 minutes.
           runbook: docs/alerts/PalyraApprovalsWaiting.md
       - alert: PalyraMediationWaiting
         expr: palyra_jobs_awaiting_mediation > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees jobs that wait for consent at their node.
+          summary: Replica {{ $labels.instance }} reports jobs that are waiting for consent at their node.
           runbook: docs/alerts/PalyraMediationWaiting.md
       - alert: PalyraWorkFailing
         expr: |
@@ -177,7 +178,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} sees more than a quarter of the jobs, runs or tasks fail.
+          summary: Replica {{ $labels.instance }} reports that more than 25% of jobs, runs or tasks failed in the last hour.
           runbook: docs/alerts/PalyraWorkFailing.md
       - alert: PalyraBackupFailing
         expr: palyra_backup_failing == 1
@@ -191,19 +192,19 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} knows no export of the key that opens the backups.
+          summary: Replica {{ $labels.instance }} reports that the key needed to restore backups has not been exported.
           runbook: docs/alerts/PalyraBackupKeyNotExported.md
       - alert: PalyraBackupOverdue
         expr: time() - palyra_backup_last_success_timestamp_seconds > 2 * (palyra_backup_interval_seconds > 0)
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} knows no backup of the last two intervals.
+          summary: Replica {{ $labels.instance }} reports no successful backup in the last two backup intervals.
           runbook: docs/alerts/PalyraBackupOverdue.md
       - alert: PalyraBackupUntested
         expr: palyra_backup_last_success_timestamp_seconds - palyra_backup_last_trial_timestamp_seconds > 30 * 86400
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.instance }} knows no trial restore of a recent backup.
+          summary: Replica {{ $labels.instance }} reports that no recent backup has passed a trial restore.
           runbook: docs/alerts/PalyraBackupUntested.md

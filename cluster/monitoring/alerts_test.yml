@@ -11,7 +11,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad does not answer.
+              summary: Replica bad is down or cannot be scraped.
               runbook: docs/alerts/PalyraReplicaDown.md
   - interval: 1m
     input_series:
@@ -37,7 +37,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad serves no nodes.
+              summary: Replica bad is not ready to serve nodes.
               runbook: docs/alerts/PalyraNotReady.md
   - interval: 1m
     input_series:
@@ -49,7 +49,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees frequent elections.
+              summary: Replica bad reports frequent leader changes.
               runbook: docs/alerts/PalyraLeaderFlapping.md
   - interval: 1m
     input_series:
@@ -73,7 +73,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad has another state than its peers.
+              summary: Replica bad has diverged from the state of its peers.
               runbook: docs/alerts/PalyraStateDiverged.md
   - interval: 1m
     input_series:
@@ -169,7 +169,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad knows no export of the key that opens the backups.
+              summary: Replica bad reports that the key needed to restore backups has not been exported.
               runbook: docs/alerts/PalyraBackupKeyNotExported.md
   - interval: 1m
     input_series:
@@ -211,7 +211,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad has a clock that is off.
+              summary: Replica bad has a clock skew of more than 10 seconds.
               runbook: docs/alerts/PalyraClockSkew.md
   - interval: 1m
     input_series:
@@ -237,7 +237,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: palyra, instance: bad, certificate: root}
             exp_annotations:
-              summary: Replica bad has an authority or root that ends within 30 days.
+              summary: Replica bad has an intermediate or root CA that expires within 30 days.
               runbook: docs/alerts/PalyraAuthorityExpiring.md
   - interval: 1m
     input_series:
@@ -249,7 +249,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad says that the last certificate of an admin ends within 7 days.
+              summary: Replica bad reports that the last admin certificate expires within 7 days.
               runbook: docs/alerts/PalyraAdminAccessEnding.md
   - interval: 1m
     input_series:
@@ -265,7 +265,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees more than a quarter of the nodes offline.
+              summary: Replica bad reports that more than 25% of the nodes are offline.
               runbook: docs/alerts/PalyraNodesOffline.md
   - interval: 1m
     input_series:
@@ -279,7 +279,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees nodes that are gone.
+              summary: Replica bad reports nodes that have been offline long enough to be marked as gone.
               runbook: docs/alerts/PalyraNodesGone.md
   - interval: 1m
     input_series:
@@ -295,7 +295,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees schedules that cannot start.
+              summary: Replica bad reports schedules that cannot start.
               runbook: docs/alerts/PalyraSchedulesBlocked.md
   - interval: 1m
     input_series:
@@ -307,7 +307,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees schedules that keep failing or being skipped.
+              summary: Replica bad reports schedules that keep failing or being skipped.
               runbook: docs/alerts/PalyraSchedulesFailing.md
   - interval: 1m
     input_series:
@@ -321,7 +321,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees schedules that are overdue or ahead.
+              summary: Replica bad reports schedules that are overdue or ahead of the cluster's clock.
               runbook: docs/alerts/PalyraSchedulesLate.md
   - interval: 1m
     input_series:
@@ -333,7 +333,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees an approval that has waited for 15 minutes.
+              summary: Replica bad reports an approval that has been pending for more than 15 minutes.
               runbook: docs/alerts/PalyraApprovalsWaiting.md
   - interval: 1m
     input_series:
@@ -345,7 +345,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees jobs that wait for consent at their node.
+              summary: Replica bad reports jobs that are waiting for consent at their node.
               runbook: docs/alerts/PalyraMediationWaiting.md
   - interval: 1m
     input_series:
@@ -363,7 +363,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad sees more than a quarter of the jobs, runs or tasks fail.
+              summary: Replica bad reports that more than 25% of jobs, runs or tasks failed in the last hour.
               runbook: docs/alerts/PalyraWorkFailing.md
   - interval: 1m
     input_series:
@@ -377,7 +377,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad knows no backup of the last two intervals.
+              summary: Replica bad reports no successful backup in the last two backup intervals.
               runbook: docs/alerts/PalyraBackupOverdue.md
   - interval: 1m
     input_series:
@@ -391,5 +391,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: palyra, instance: bad}
             exp_annotations:
-              summary: Replica bad knows no trial restore of a recent backup.
+              summary: Replica bad reports that no recent backup has passed a trial restore.
               runbook: docs/alerts/PalyraBackupUntested.md

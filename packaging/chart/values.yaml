@@ -1,33 +1,34 @@
 image:
-  # Required: where you have pushed the image of packaging/image.
+  # Required: the repository that you pushed the image to. packaging/image builds the image.
   repository: ""
-  # Empty: the chart's appVersion. Quote a tag that looks like a number.
+  # Default: the chart's appVersion. Quote a tag that looks like a number.
   tag: ""
   pullPolicy: IfNotPresent
-  # Names of Secrets.
+  # Names of image pull Secrets.
   pullSecrets: []
 
-# 1, 3, 5 or 7. New pods wait to be joined; remove a replica from the cluster before its pod.
+# 1, 3, 5 or 7. A new pod waits for `palyra-pod join`. Before scaling down, remove the replica from the cluster.
 replicas: 3
 
-# RollingUpdate restarts the pods one by one, even while another pod is down. OnDelete leaves each restart to you.
+# RollingUpdate restarts the pods one by one, even while another pod is down. With OnDelete, you restart each pod.
 updateStrategy: RollingUpdate
 
 # Sections of palyrad.toml, such as {limits: {sessions: 30000}}. `palyrad config defaults` lists the keys.
 config: {}
 
-# Pods run without palyrad, for offline work on their volumes.
+# If true, the pods run without palyrad, for offline work on their volumes.
 maintenance: false
 
 storage:
   size: 10Gi
-  # Empty: the default class.
+  # Default: the cluster's default StorageClass.
   className: ""
 
-# For nodes and operators outside of Kubernetes. With a domain each pod gets a LoadBalancer, and is advertised as POD.DOMAIN.
+# Access for nodes and operators outside Kubernetes. If domain is set, each pod gets a LoadBalancer Service and is
+# advertised as POD.DOMAIN.
 external:
   domain: ""
-  # false leaves out the UDP port, for load balancers that cannot mix TCP and UDP. Nodes then use gRPC.
+  # Set to false to omit the UDP port, for load balancers that cannot mix TCP and UDP. Nodes then use gRPC.
   quic: true
   annotations: {}
 
@@ -40,7 +41,7 @@ resources:
     cpu: 500m
     memory: 512Mi
 
-# required: no two replicas share a machine. preferred: they may, as in a trial on one machine.
+# required: each replica runs on a different Kubernetes node. preferred: replicas may share one, as in a test cluster.
 antiAffinity: required
 nodeSelector: {}
 tolerations: []
@@ -55,7 +56,7 @@ podSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
-# For certificates, client secrets or a folder of backups.
+# Use these to add certificates, client secrets or a backup directory.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

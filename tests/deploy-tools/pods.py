@@ -155,7 +155,7 @@ def story(first, second, third):
     print("a cluster is founded by hand, once")
     first.start()
     second.start()
-    first.refuses("palyra-pod init", "palyra-2 does not answer")
+    first.refuses("palyra-pod init", "palyra-2 does not respond")
     third.start()
     second.refuses("palyra-pod init", "only palyra-0")
     second.refuses("palyra-pod join", "no token")
@@ -176,7 +176,7 @@ def story(first, second, third):
         pod.stop()
     shutil.rmtree(first.folder / "data")
     first.start()
-    first.refuses("palyra-pod init", "palyra-1 does not answer")
+    first.refuses("palyra-pod init", "palyra-1 does not respond")
     second.start("maintenance.yaml")
     first.refuses("palyra-pod init", "palyra-1 holds a replica")
     assert second.attempt("pidof palyrad").returncode == 1

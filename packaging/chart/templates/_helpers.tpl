@@ -12,7 +12,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{/* The configuration as variables. palyrad.toml stays on the volume, because it holds the replica's identity. */}}
 {{- define "palyra.config" -}}
 {{- if or .Values.config.replica .Values.config.listen }}
-{{- fail "config.replica and config.listen are the chart's own: its probes and Services depend on them" }}
+{{- fail "config.replica and config.listen are managed by the chart, whose probes and Services depend on them; remove them from your values" }}
 {{- end }}
 {{- $listen := ternary (dict "host" "::" "metrics" "[::]:7445") (dict "host" "0.0.0.0" "metrics" "0.0.0.0:7445") .Values.ipv6 }}
 {{- /* Nodes would otherwise try the unreachable UDP port before each fallback to gRPC. */}}
@@ -30,7 +30,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 
 {{/* YAML reads 1.10 as the number 1.1, and the text is lost. --set passes whole numbers exactly. */}}
 {{- define "palyra.image" -}}
-{{- $repository := required "set image.repository to where you have pushed the image" .Values.image.repository }}
+{{- $repository := required "set image.repository to the repository that you pushed the image to" .Values.image.repository }}
 {{- if kindIs "float64" .Values.image.tag }}
 {{- fail "image.tag was read as a number: put it in quotes, or use --set-string" }}
 {{- end }}
