@@ -13,18 +13,22 @@ need_packages() {
     command -v curl >/dev/null || command -v cargo >/dev/null || missing+=(curl ca-certificates)
     ls /usr/lib/llvm-*/lib/libclang.so* /usr/lib/*/libclang*.so* >/dev/null 2>&1 \
         || [ -n "${LIBCLANG_PATH:-}" ] || missing+=(libclang-dev)
-    # Tests build the benchmarks as well: these speak with etcd by a library that compiles etcd's own protocol files.
-    [ "${PALYRA_NEEDS:-}" != tests ] || command -v protoc >/dev/null || missing+=(protobuf-compiler)
+    # The benchmarks talk to etcd through a library that compiles etcd's protocol files.
+    [ "${PALYRA_NEEDS:-}" != harness ] || command -v protoc >/dev/null || missing+=(protobuf-compiler)
     # The fault harness cuts networks with it.
     [ -z "${PALYRA_NEEDS:-}" ] || PATH=$PATH:/usr/sbin command -v nft >/dev/null || missing+=(nftables)
-    [ ${#missing[@]} -eq 0 ] || install_packages "${missing[@]}"
+    [ ${#missing[@]} -eq 0 ] || install_packages "${missing[@]}" || return 1
+    # Optional: clang compiles RocksDB for the dev profile minutes faster than g++. It is not worth a password prompt.
+    if ! command -v clang++ >/dev/null && command -v apt-get >/dev/null && { [ "$(id -u)" = 0 ] || [ ${#missing[@]} != 0 ]; }; then
+        install_packages --no-install-recommends clang || true
+    fi
 }
 
 install_packages() { # install_packages NAME...: Debian's names
     local missing=("$@") sudo=()
     [ "$(id -u)" = 0 ] || sudo=(sudo)
     if command -v apt-get >/dev/null; then
-        say "installing: ${missing[*]}"
+        say "Installing with ${sudo[*]:+sudo }apt-get: ${missing[*]}"
         { "${sudo[@]}" apt-get update -q && DEBIAN_FRONTEND=noninteractive "${sudo[@]}" apt-get install -y -q "${missing[@]}"; } \
             >/tmp/palyra-apt.$$ 2>&1 || { cat /tmp/palyra-apt.$$ >&2; say "error: apt-get failed"; return 1; }
         rm -f /tmp/palyra-apt.$$
@@ -74,7 +78,7 @@ need_counting() {
     version=$(awk '/^name = "gungraun-runner"$/ { getline; gsub(/"/, "", $3); print $3 }' Cargo.lock)
     export PATH="$tools/bin:$PATH"
     [ "$("$tools/bin/gungraun-runner" --version 2>/dev/null)" = "gungraun-runner $version" ] && return 0
-    say "installing: gungraun-runner $version"
+    say "Installing gungraun-runner $version into $tools"
     CARGO_TARGET_DIR="$tools/build" cargo install gungraun-runner --version "=$version" --locked --debug --force --quiet \
         --root "$tools" >&2 || { say "error: gungraun-runner cannot be installed"; return 1; }
     rm -rf "$tools/build"

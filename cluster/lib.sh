@@ -100,12 +100,13 @@ has_voters() { [ "$(voters)" = "$1" ]; }
 build() {
     if [ -z "${PALYRA_BIN:-}" ]; then
         . "$here/../.ci/toolchain.sh"
-        local from=$SECONDS usual="about twelve minutes on two cores, the first time on this machine"
-        [ -x "$CARGO_TARGET_DIR/debug/palyrad" ] && usual="seconds, or up to three minutes after a git pull"
-        say "[1/2] Building palyrad and palyra: $usual."
-        (cd "$here/.." && cargo build --locked --workspace --bin palyrad --bin palyra) || die "the build failed"
+        local from=$SECONDS profile=${profile:-dev}
+        PALYRA_BIN=$CARGO_TARGET_DIR/${profile/dev/debug}
+        say "[1/2] Building palyrad and palyra."
+        (cd "$here/.." && cargo build --quiet --locked --workspace --profile "$profile" --bin palyrad --bin palyra \
+            --message-format json-render-diagnostics | { "$here/progress" "$PALYRA_BIN" || cat >/dev/null; }) \
+            || die "the build failed"
         say "[1/2] Built in $(minutes $((SECONDS - from)))."
-        PALYRA_BIN=$CARGO_TARGET_DIR/debug
     fi
     mkdir -p "$run/bin"
     # A running program's file cannot be written, but it can be replaced.

@@ -1,21 +1,23 @@
-//! Compiles RocksDB in a few large units: a fifth of the processor time that its own crate takes, file by file.
+//! Compiles RocksDB as a unity build: a few large units, in a fifth of the time that `librocksdb-sys` needs.
 //!
-//! `ROCKSDB_LIB_DIR`, which `.cargo/config.toml` sets, names the folder that `librocksdb-sys` links the library from;
-//! this script puts it there. Without the variable that crate compiles its files itself: docs/decisions/builds.md.
+//! The library goes into the directory `ROCKSDB_LIB_DIR`, which `.cargo/config.toml` sets and `librocksdb-sys` links
+//! from. Without that variable, `librocksdb-sys` compiles file by file. See docs/design/decisions/builds.md.
 
-// The rule is about the database's files; a build script has its own.
+// The ban on `std::fs` protects the database's files, and does not apply to a build script.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 use std::{env, error, fs, process};
 
-/// Sources in one unit. With more, a machine of many cores waits for the last unit; with fewer, headers are read more
-/// often.
+/// Source files per unit. Larger units parse the headers less often, but need more memory and use fewer cores.
 const FILES_PER_UNIT: usize = 36;
+/// Source files per unit without optimisation, where parsing headers is a larger part of the time.
+const FILES_PER_PLAIN_UNIT: usize = 77;
 
-/// Sources that only unused functions of the C API refer to, and the linker drops those. A feature that needs one of
-/// them fails to link until its line is taken out here.
+/// Sources that only unused functions of the C API refer to; the linker drops those functions. A feature that needs
+/// one of these sources fails to link until its line is removed.
 const UNUSED: [&str; 20] = [
     "test_util/transaction_test_util",
     "tools/",
@@ -42,24 +44,25 @@ const UNUSED: [&str; 20] = [
 fn main() -> Result<(), Box<dyn error::Error>> {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    println!("cargo:rerun-if-env-changed=ROCKSDB_OPT_LEVEL");
     if env::var_os("CARGO_FEATURE_ROCKS").is_none() {
         return Ok(());
     }
-    let Some(folder) = env::var_os("ROCKSDB_LIB_DIR").map(PathBuf::from) else {
+    let Some(directory) = env::var_os("ROCKSDB_LIB_DIR").map(PathBuf::from) else {
         println!(
             "cargo:warning=RocksDB is compiled file by file, which takes half an hour of processor time; with \
-             ROCKSDB_LIB_DIR set to an empty folder of yours it takes three minutes"
+             ROCKSDB_LIB_DIR set to an empty directory it takes two to six minutes"
         );
         return Ok(());
     };
-    let library = folder.join("librocksdb.a");
+    let library = directory.join("librocksdb.a");
     println!("cargo:rerun-if-changed={}", library.display());
     let sources = sources()?;
     let made_from = made_from(&sources)?;
-    let label = folder.join("made-from");
-    // Both profiles share the folder, and a release's library serves the other one too.
-    let level = if env::var("PROFILE")? == "release" { 3 } else { 1 };
-    let level_label = folder.join("opt-level");
+    let label = directory.join("made-from");
+    // All profiles share the directory, and use a library of a higher level if one is there.
+    let level = opt_level()?;
+    let level_label = directory.join("opt-level");
     let found_level = fs::read_to_string(&level_label)
         .ok()
         .and_then(|text| text.parse().ok());
@@ -67,22 +70,36 @@ fn main() -> Result<(), Box<dyn error::Error>> {
     if library.exists() && is_current && found_level.unwrap_or(1) >= level {
         return Ok(());
     }
-    // A library that somebody else put there, such as the system's own, is theirs.
-    if library.exists() && !label.exists() || folder.join("librocksdb.so").exists() {
+    // Never replace a library that this script did not build, such as the system's.
+    if library.exists() && !label.exists() || directory.join("librocksdb.so").exists() {
         return Ok(());
     }
     let compiled = compile(&sources, level)?;
-    fs::create_dir_all(&folder)?;
-    // Another build may link from this folder: it sees the old library or the new one, never half of one.
-    let new = folder.join(format!("new-{}", process::id()));
+    fs::create_dir_all(&directory)?;
+    // Replace the library atomically, because another build may be linking it.
+    let new = directory.join(format!("new-{}", process::id()));
     fs::copy(compiled, &new)?;
+    // With a current timestamp, cargo would see a changed input and rebuild every crate above this one.
+    fs::File::options()
+        .write(true)
+        .open(&new)?
+        .set_modified(SystemTime::UNIX_EPOCH)?;
     fs::rename(&new, &library)?;
     fs::write(&label, made_from)?;
     fs::write(&level_label, level.to_string())?;
     Ok(())
 }
 
-/// The folder of `librocksdb-sys`. Its build script would tell it as well, minutes later: it generates bindings first.
+/// The optimisation level for RocksDB: 3 in a release, otherwise this crate's level but at most 1.
+fn opt_level() -> Result<u32, Box<dyn error::Error>> {
+    Ok(match env::var("ROCKSDB_OPT_LEVEL") {
+        Ok(level) => level.parse()?,
+        Err(_) if env::var("PROFILE")? == "release" => 3,
+        Err(_) => u32::from(env::var("OPT_LEVEL")? != "0"),
+    })
+}
+
+/// The source directory of `librocksdb-sys`. Its build script exports the path only after generating bindings.
 fn sources() -> Result<PathBuf, Box<dyn error::Error>> {
     let lock = fs::read_to_string("../../Cargo.lock").unwrap_or_default();
     let version = lock
@@ -90,25 +107,25 @@ fn sources() -> Result<PathBuf, Box<dyn error::Error>> {
         .and_then(|(_, rest)| rest.split('"').next());
     if let (Some(version), Some(registry)) = (version, registry()) {
         for index in fs::read_dir(registry)?.flatten() {
-            let folder = index.path().join(format!("librocksdb-sys-{version}"));
-            if folder.join("rocksdb_lib_sources.txt").exists() {
-                return Ok(folder);
+            let directory = index.path().join(format!("librocksdb-sys-{version}"));
+            if directory.join("rocksdb_lib_sources.txt").exists() {
+                return Ok(directory);
             }
         }
     }
-    told_by_cargo()
+    sources_from_metadata()
 }
 
-/// Where cargo unpacks what it has downloaded.
+/// The directory in which cargo unpacks downloaded crates.
 fn registry() -> Option<PathBuf> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")))?;
-    Some(home.join("registry/src")).filter(|folder| folder.exists())
+    Some(home.join("registry/src")).filter(|directory| directory.exists())
 }
 
-/// Of a vendored one, say. Cargo answers only when it has all packages of the workspace, also those that this build
-/// does not need.
-fn told_by_cargo() -> Result<PathBuf, Box<dyn error::Error>> {
+/// Asks cargo for the source directory, for example when it is vendored. This works only if every package of the
+/// workspace has been downloaded.
+fn sources_from_metadata() -> Result<PathBuf, Box<dyn error::Error>> {
     let cargo = Command::new(env::var("CARGO")?)
         .args(["metadata", "--format-version", "1", "--offline"])
         .output()?;
@@ -118,15 +135,15 @@ fn told_by_cargo() -> Result<PathBuf, Box<dyn error::Error>> {
         .skip(1)
         .filter_map(|rest| rest.split('"').next());
     let manifest = manifests.find(|path| path.contains("/librocksdb-sys"));
-    let folder = manifest.and_then(|path| Path::new(path).parent());
-    let told = || {
-        let said = String::from_utf8_lossy(&cargo.stderr);
-        format!("the sources of librocksdb-sys are not found: {said}")
+    let directory = manifest.and_then(|path| Path::new(path).parent());
+    let not_found = || {
+        let stderr = String::from_utf8_lossy(&cargo.stderr);
+        format!("the sources of librocksdb-sys are not found: {stderr}")
     };
-    Ok(folder.ok_or_else(told)?.to_owned())
+    Ok(directory.ok_or_else(not_found)?.to_owned())
 }
 
-/// What a library depends on: another one of these is another library.
+/// The cache key of the library: its version, target, CPU features and omitted sources.
 fn made_from(sources: &Path) -> Result<String, env::VarError> {
     let version = sources.file_name().unwrap_or_default().to_string_lossy();
     let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
@@ -155,20 +172,25 @@ fn compile(sources: &Path, level: u32) -> Result<PathBuf, Box<dyn error::Error>>
         .warnings(false)
         .cargo_metadata(false);
     build.flag("-w").flag("-include").flag("cstdint");
-    for folder in [
+    for directory in [
         "rocksdb/include",
         "rocksdb",
         "rocksdb/third-party/gtest-1.8.1/fused-src",
         ".",
     ] {
-        build.include(sources.join(folder));
+        build.include(sources.join(directory));
     }
     build.include(lz4).define("LZ4", "1").define("NDEBUG", "1");
     build
         .define("HAVE_ALIGNED_NEW", None)
         .define("HAVE_UINT128_EXTENSION", None);
     platform(&mut build);
-    for (number, files) in files.chunks(FILES_PER_UNIT).enumerate() {
+    let per_unit = if level == 0 {
+        FILES_PER_PLAIN_UNIT
+    } else {
+        FILES_PER_UNIT
+    };
+    for (number, files) in files.chunks(per_unit).enumerate() {
         let unit = out.join(format!("unit{number}.cc"));
         let includes: String = files
             .iter()
@@ -177,18 +199,24 @@ fn compile(sources: &Path, level: u32) -> Result<PathBuf, Box<dyn error::Error>>
         fs::write(&unit, includes)?;
         build.file(unit);
     }
-    // A linker that reads its libraries once has passed by lz4-sys when it comes here.
+    // Include LZ4's objects, because a single-pass linker reads lz4-sys before this library.
     for object in fs::read_dir(env::var("DEP_LZ4_ROOT")?)? {
         let object = object?.path();
         if object.to_string_lossy().ends_with("-lz4.o") || object.to_string_lossy().ends_with("-lz4hc.o") {
             build.object(object);
         }
     }
-    build.try_compile("rocksdb")?;
+    // Without optimisation, clang needs two fifths of gcc's time. If it is missing or fails, use the default compiler.
+    let try_clang = level == 0
+        && env::var_os("CXX").is_none()
+        && Command::new("clang++").arg("--version").output().is_ok();
+    if !try_clang || build.clone().compiler("clang++").try_compile("rocksdb").is_err() {
+        build.try_compile("rocksdb")?;
+    }
     Ok(out.join("librocksdb.a"))
 }
 
-/// The definitions that RocksDB's own build finds out by trying.
+/// Sets the flags and macros that RocksDB's own build detects by probing.
 fn platform(build: &mut cc::Build) {
     let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
     let has = |feature: &str| features.split(',').any(|found| found == feature);
