@@ -12,6 +12,7 @@
 //! | `--list` | prints the names of all tests |
 
 use std::fs::File;
+use std::io::Write;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::process::Command;
@@ -73,7 +74,8 @@ macro_rules! tests {
 
 /// Reports that the running test, or a part of it, cannot run on this machine. `tests/run` counts these lines.
 pub fn skip(reason: &str) {
-    println!("skipped: {}: {reason}", CURRENT.lock().unwrap());
+    let name = CURRENT.lock().unwrap();
+    writeln!(std::io::stdout(), "skipped: {name}: {reason}").unwrap();
 }
 
 /// Distributes the tests over `copies` processes of this program, since tests mostly wait. With command-line arguments,
